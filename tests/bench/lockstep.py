@@ -4,9 +4,9 @@
     python -m tests.bench.lockstep 4 --shared            # each node learns from the transitions of all
     python -m tests.bench.lockstep 1                     # one machine
 
-Every node has one environment and makes ``--ratio`` optimiser steps per env_step. With N nodes, the learning rate is sqrt(N) times that of
-one, the most that zpala chooses. Every ``--average-every`` env_steps the nodes average in
-random pairs, as ``zpala node`` does. All nodes compute in one batch of matrices, so that eight of them cost less than eight processes.
+Every node has one environment and makes ``--ratio`` optimiser steps per env_step. Every ``--average-every`` env_steps the nodes average in
+random pairs, and the learning rate grows with the number of nodes, as in ``zpala node``; ``--factor 2`` fixes that growth.
+All nodes compute in one batch of matrices, so that eight of them cost less than eight processes.
 Time doesn't count here: with a slow simulator, it is the number of env_steps of one machine. Prints one JSON row per evaluation: env_steps
 per node, and the mean return of the nodes' mean policy. ``--picture curves.png rows.jsonl`` draws them.
 """
@@ -28,10 +28,13 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn import functional
 
+from zpala.gossip.step_factor import StepFactor
+from zpala.node.process import prepare_process
+
 EPISODES = 5
 GAMMA, TAU = 0.99, 0.005
 COLOURS = ("#0072B2", "#D55E00", "#009E73")
-FIRST_RANDOM = 1_000  # env_steps of all nodes with random actions
+FIRST_RANDOM = 250  # env_steps of each node with random actions
 
 Layers = list[tuple[Tensor, Tensor]]
 
@@ -51,6 +54,11 @@ def run(network: Layers, inputs: Tensor) -> Tensor:
     for number, (weight, bias) in enumerate(network):
         inputs = torch.baddbmm(bias, inputs if number == 0 else inputs.relu(), weight)
     return inputs
+
+
+def mean_square(vectors: Tensor) -> float:
+    """Of the lengths of ``vectors`` [nodes, numel]."""
+    return float(vectors.square().sum(1).mean())
 
 
 def draw(outputs: Tensor) -> tuple[Tensor, Tensor]:
@@ -105,14 +113,20 @@ class Nodes:
                     torch._foreach_lerp_(list(target_pair), list(pair), TAU)
 
     @torch.no_grad()
-    def average(self, rng: np.random.Generator) -> None:
-        """Random pairs of nodes average; with an odd number, one node doesn't."""
+    def vector(self) -> Tensor:
+        """A copy of the parameters [nodes, numel]."""
+        return torch.cat([tensor.reshape(self.count, -1) for tensor in self.parameters], 1)
+
+    @torch.no_grad()
+    def average(self, rng: np.random.Generator) -> Tensor:
+        """Random pairs of nodes average; with an odd number, one node doesn't. Returns each node's partner, itself if it has none."""
         order = rng.permutation(self.count)
         partner = np.arange(self.count)
         for one, other in zip(order[::2], order[1::2], strict=False):
             partner[one], partner[other] = other, one
         for tensor in self.parameters:
             tensor.copy_((tensor + tensor[partner]) / 2)
+        return torch.from_numpy(partner)
 
     @torch.no_grad()
     def act(self, observations: NDArray[Any]) -> NDArray[np.float32]:
@@ -163,6 +177,11 @@ def plot(rows: Sequence[dict[str, Any]], env: str, picture: Path) -> None:
     figure.savefig(picture, metadata={"Software": None})
 
 
+def make(env: str) -> gymnasium.Env[Any, Any]:
+    """An environment with vectors as observations."""
+    return gymnasium.wrappers.FlattenObservation(gymnasium.make(env))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("nodes", help="their number; with --picture the file with rows")
@@ -178,39 +197,49 @@ def main() -> None:
     parser.add_argument("--hidden", type=int, default=128)
     parser.add_argument("--lr", type=float, default=3e-4, help="of one node alone")
     parser.add_argument("--batch", type=int, default=128)
+    parser.add_argument("--factor", type=float, help="of the learning rate; by default what zpala chooses")
     options = parser.parse_args()
     if options.picture is not None:
         plot([json.loads(line) for line in Path(options.nodes).read_text(encoding="utf-8").splitlines()], options.env, options.picture)
         return
-    torch.set_num_threads(1)
-    torch.set_flush_denormal(True)
+    prepare_process(threads=1)
     torch.manual_seed(options.seed)
     rng = np.random.default_rng(options.seed)
     count = int(options.nodes)
-    environments = [gymnasium.make(options.env) for _ in range(count)]
+    environments = [make(options.env) for _ in range(count)]
     space: Any = environments[0].action_space
     width, action, scale = environments[0].observation_space.shape[0], space.shape[0], float(space.high[0])  # type: ignore[index]
-    nodes = Nodes(count, width, action, options.hidden, options.lr * count**0.5, options.seed)
+    nodes = Nodes(count, width, action, options.hidden, options.lr, options.seed)
+    factor, square_moved = StepFactor(momentum=0.9), 0.0
     memory = np.zeros(
         (count, options.steps, 2 * width + action + 2), np.float32
     )  # observation, action, reward, terminated, next observation
     stored = torch.from_numpy(memory)
     observations = np.stack([each.reset(seed=1_000 * options.seed + number)[0] for number, each in enumerate(environments)])
-    began, test = time.monotonic(), gymnasium.make(options.env)
+    began, test = time.monotonic(), make(options.env)
     for step in range(options.steps):
-        learns = (step + 1) * count > FIRST_RANDOM
+        learns = step >= FIRST_RANDOM
         actions = nodes.act(observations) if learns else rng.uniform(-1, 1, (count, action)).astype(np.float32)
         for number, each in enumerate(environments):
             following, reward, terminated, truncated, _ = each.step(actions[number] * scale)
             memory[number, step] = np.concatenate([observations[number], actions[number], [reward, terminated], following])
             observations[number] = each.reset()[0] if terminated or truncated else following
+        before = nodes.vector() if learns and count > 1 else None
+        nodes.optimizer.param_groups[0]["lr"] = options.lr * (options.factor or factor.value)
         for _ in range(options.ratio * learns):
             drawn = torch.from_numpy(rng.integers(0, step + 1, (count, options.batch)))
             every = rng.integers(0, count, (count, options.batch))
             source = torch.from_numpy(every) if options.shared else torch.arange(count).unsqueeze(1)
             nodes.learn(stored[source, drawn], width)
-        if count > 1 and step % options.average_every == 0:
-            nodes.average(rng)
+        if before is not None:
+            now = nodes.vector()
+            square_moved += mean_square(now - before)
+            factor.updated(count)
+            if step % options.average_every == 0:
+                partner, length = nodes.average(rng), mean_square(now)
+                paired = partner != torch.arange(count)
+                factor.exchanged(count, mean_square((now - now[partner])[paired]) / length, square_moved / length)
+                square_moved = 0.0
         if (step + 1) % options.every == 0:
             found = nodes.evaluate(test, scale)
             row = {
@@ -218,6 +247,7 @@ def main() -> None:
                 "nodes": count,
                 "shared": options.shared,
                 "lr": options.lr,
+                "factor": round(options.factor or factor.value, 2),
                 "ratio": options.ratio,
                 "seed": options.seed,
             }
