@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.processes import stdout_of
-from zpala.metrics import read_rows
+from zpala.metrics_log import read_rows
 
 ROOT = Path(__file__).resolve().parent.parent
 

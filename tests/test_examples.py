@@ -16,7 +16,7 @@ from imageio_ffmpeg import count_frames_and_secs
 from tests.bench.allreduce import Task, run
 from tests.cluster.processes import SMALL, ZPALA, Processes, column, spread
 from zpala.gossip.hosts import parse_hosts
-from zpala.metrics import read_rows
+from zpala.metrics_log import read_rows
 from zpala.node.claim import is_own_address
 from zpala.settings import EnvironmentConfig
 from zpala.tools.environment_check import examine

@@ -8,10 +8,10 @@ import sys
 from pathlib import Path
 
 import pytest
-
 from tests.test_metrics import ROW
+
 from zpala.config import ConfigError, load_config
-from zpala.metrics import MetricsLog
+from zpala.metrics_log import MetricsLog
 from zpala.tools.start import check_wandb
 
 pytest.importorskip("wandb")

@@ -12,7 +12,7 @@ from zpala.callback import Callback
 from zpala.checkpoints import result_path
 from zpala.config import OPTION_FIELDS, OTHER_NAMES, TABLES, ConfigError, load_config
 from zpala.exit_codes import ExitCode, describe_status
-from zpala.metrics import read_rows
+from zpala.metrics_log import read_rows
 from zpala.rl.algorithms.registry import ALGORITHMS
 from zpala.run_directory import default_run_directory, node_directories
 from zpala.tools.evaluate import Evaluation, evaluate_runs, trained

@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import logging
 import os
-import re
 import threading
 import time
 import weakref
@@ -42,6 +41,14 @@ COMPARE_S = 10.0  # longest time for that
 SAME = 1e-3  # distance of equal models, relative to that of their steps: a GPU may round differently
 
 _listeners: set[int] = set()  # file descriptors of the open ``Gossip`` objects
+_ARGUMENTS = {  # of ``Gossip``, by the option of ``zpala node`` that errors name
+    "--insecure": "insecure=True",
+    "--wait-for N": "wait_for=N",
+    "--wait-for": "wait_for",
+    "--peers": "peers",
+    "--name": "name",
+    "--key": "key",
+}
 _held: dict[str, Claim] = {}  # by ``rank``, until ``Gossip`` takes the line over
 _lines: dict[str, Host] = {}  # the last one of this process, by ``peers``
 _log = logging.getLogger(__name__)
@@ -234,7 +241,7 @@ def _place(peers: str | Path) -> str:
 
 
 def _claim(peers: str | Path, name: str | None, key: str | Path | None, insecure: bool, settings: GossipSettings) -> tuple[HostList, Claim]:
-    """All processes, and the line of this one: that of ``rank``, or else the first free one."""
+    """All processes, and this one's claim. If ``rank`` has made a claim, it is reused."""
     path, place = user_path(peers), _place(peers)
     try:
         _, hosts = hosts_at_start(path, settings.wait_for, settings.start_timeout_s)
@@ -247,8 +254,9 @@ def _claim(peers: str | Path, name: str | None, key: str | Path | None, insecure
             claim.close()
             raise ConfigError(f"name is {name!r}, but zpala.rank() has chosen {hosts[claim.rank].name}. Give rank() the same name.")
     except (ConfigError, NodeError) as error:  # it names options of the command line
-        text = str(error).replace("--insecure", "insecure=True").replace("--wait-for N", "wait_for=N").replace("--wait-for", "wait_for")
-        text = re.sub("--(peers|name|key)", r"\1", text)
+        text = str(error)
+        for option, argument in _ARGUMENTS.items():
+            text = text.replace(option, argument)
         if _listeners and "in use" in text:
             text += " This process has an open Gossip object: call its close()."
         raise type(error)(text) from None

@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import ClassVar
 
-from zpala.metrics import Row, format_line, jsonable
+from zpala.metrics_log import Row, format_line, jsonable
 from zpala.streams import print_error, print_result
 
 FORMAT_VARIABLE = "ZPALA_LOG_FORMAT"

@@ -282,7 +282,7 @@ class NodeConfig(Section):
         description="Address to listen on, host:port; by default all addresses of this machine, or only 127.0.0.1 if hosts.txt has it.",
     )
     name: str | None = Field(
-        None, description="This node's name or host:port in hosts.txt; by default the first free line of this machine."
+        None, description="This node's name or host:port in hosts.txt; by default the first with this machine's address and an unused port."
     )
 
     _home = field_validator("key")(lambda path: None if path is None else user_path(path))

@@ -17,7 +17,7 @@ from pathlib import Path
 from threading import Event, Thread
 from typing import Any
 
-from zpala.metrics import parse_rows, scalars
+from zpala.metrics_log import parse_rows, scalars
 
 LAST_ROWS_S = 120.0  # time for the upload after the end of the node
 START_S = 1e7  # timeout of W&B's start, which waits for the network

@@ -38,8 +38,8 @@ def measure_cluster(kind: str, config: Config, nodes: int, slow: float, seconds:
         run_file = Path(folder, "run.toml")
         run_file.write_text(endless(config).to_toml(), encoding="utf-8")
         command = [sys.executable, "-m", "tests.bench.cluster_rivals", kind, str(run_file), folder]
-        children = [Child(f"{kind} {line}", [*command, str(line), str(nodes)], variables.get(line, {})) for line in range(nodes)]
-        return measure(children, [f"n{line}" for line in range(nodes)], seconds=seconds, warmup_s=WARMUP_S)
+        children = [Child(f"{kind} {rank}", [*command, str(rank), str(nodes)], variables.get(rank, {})) for rank in range(nodes)]
+        return measure(children, [f"n{rank}" for rank in range(nodes)], seconds=seconds, warmup_s=WARMUP_S)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

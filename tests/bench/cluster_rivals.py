@@ -51,7 +51,7 @@ class Synchronous:
 
 
 class Ring:
-    """Learner ``line``'s place in a ring: it sends its parameters to the next learner and averages with those of the one before.
+    """Learner ``rank``'s place in a ring: it sends its parameters to the next learner and averages with those of the one before.
 
     Args:
         folder: of the two files that all learners share: a buffer f32[numel] for each, and whether it has a message that wasn't read yet.
@@ -59,11 +59,11 @@ class Ring:
         max_staleness: after so many updates without a message the learner waits for one.
     """
 
-    def __init__(self, folder: Path, line: int, learners: int, parameters: Tensor, max_staleness: int) -> None:
+    def __init__(self, folder: Path, rank: int, learners: int, parameters: Tensor, max_staleness: int) -> None:
         self.exchanges = 0
         self.waited_s = 0.0
         self._parameters, self._max_staleness, self._staleness = parameters, max_staleness, 0
-        self._line, self._before = line, (line - 1) % learners
+        self._rank, self._before = rank, (rank - 1) % learners
         for name, nbytes in (("buffers", 4 * learners * parameters.numel()), ("unread", learners)):
             with (folder / name).open("ab") as file:
                 file.truncate(nbytes)  # zeros, whoever comes first
@@ -73,9 +73,9 @@ class Ring:
     @torch.no_grad()
     def updated(self) -> None:
         """To be called after every update. Raises TimeoutError when the learner before sends nothing for ``TIMEOUT_S`` seconds."""
-        if not self._unread[self._line]:
-            self._buffers[self._line].copy_(self._parameters)
-            self._unread[self._line] = 1
+        if not self._unread[self._rank]:
+            self._buffers[self._rank].copy_(self._parameters)
+            self._unread[self._rank] = 1
         self._staleness += 1
         began = time.perf_counter()
         while not self._unread[self._before]:
@@ -94,12 +94,12 @@ class Ring:
 def main() -> None:
     """Learns until the process is ended."""
     begin()
-    kind, run_file, folder, line, learners = sys.argv[1], Path(sys.argv[2]), Path(sys.argv[3]), int(sys.argv[4]), int(sys.argv[5])
+    kind, run_file, folder, rank, learners = sys.argv[1], Path(sys.argv[2]), Path(sys.argv[3]), int(sys.argv[4]), int(sys.argv[5])
     config = load_config(run_file, {}, {})
-    learner = Learner(config, line, learners)
+    learner = Learner(config, rank, learners)
     store, timeout = f"file://{folder / 'group'}", timedelta(seconds=TIMEOUT_S)
-    dist.init_process_group("gloo", init_method=store, rank=line, world_size=learners, timeout=timeout)
-    ring = Ring(folder, line, learners, learner.parts.flat.parameters, config.gossip.max_staleness) if kind == "shm" else None
+    dist.init_process_group("gloo", init_method=store, rank=rank, world_size=learners, timeout=timeout)
+    ring = Ring(folder, rank, learners, learner.parts.flat.parameters, config.gossip.max_staleness) if kind == "shm" else None
     communication = ring or Synchronous(learner)
     dist.barrier()
     learner.report.start(time.monotonic())

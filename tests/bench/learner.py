@@ -16,21 +16,21 @@ from zpala.tools.child import say
 
 
 class Learner:
-    """Learner number ``line`` of ``learners`` on this machine.
+    """Learner number ``rank`` of ``learners`` on this machine.
 
     Raises: UsageError: see ``specification`` and ``build_parts``.
     """
 
-    def __init__(self, config: Config, line: int = 0, learners: int = 1) -> None:
-        config = with_own_environments(config, line, learners)
+    def __init__(self, config: Config, rank: int = 0, learners: int = 1) -> None:
+        config = with_own_environments(config, rank, learners)
         e = config.environment
-        device = choose_device(config.node, line)
+        device = choose_device(config.node, rank)
         spec = specification(e)
         threads = config.node.threads
         if threads == "auto":  # as in a node
             threads = share_of_cores(learners) if spec.images else 1
         prepare_process(threads)
-        self.parts = build_parts(config, spec, line, device)
+        self.parts = build_parts(config, spec, rank, device)
         self.report = Report(spec.frame_skip, config.run.log_interval_s, time.monotonic())
         self.rollout = Rollout(
             spec,
@@ -41,13 +41,13 @@ class Learner:
             device=device,
         )
         self.updates = 0
-        self._name = f"n{line}"
+        self._name = f"n{rank}"
         self._env_steps = 0
         self._learning_rate = value_at(config.algorithm.lr, 0.0)
         self._environments = make_environments(
             e.id,
             e.num_envs,
-            seeds=environment_seeds(config.run.seed, line, 0, e.num_envs),
+            seeds=environment_seeds(config.run.seed, rank, 0, e.num_envs),
             num_threads=threads,
             action_masks=spec.masked is not None,
             **e.options(),

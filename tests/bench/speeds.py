@@ -44,11 +44,11 @@ def measure_nodes(
     """Runs ``nodes`` nodes, measures ``seconds`` after ``warmup_s`` seconds of training, and stops them.
 
     Args:
-        variables: environment variables of single nodes, by line.
+        variables: environment variables of single nodes, by rank.
     Raises:
         ChildFailed: a node ended; the text has its last output.
     """
-    names = [f"n{line}" for line in range(nodes)]
+    names = [f"n{rank}" for rank in range(nodes)]
     own = variables or {}
     with tempfile.TemporaryDirectory(prefix="zpala-bench-") as folder:
         run_file, hosts = Path(folder, "run.toml"), Path(folder, "hosts.txt")
@@ -56,7 +56,7 @@ def measure_nodes(
         hosts.write_text("".join(f"{name} 127.0.0.1:{port}\n" for name, port in zip(names, free_ports(nodes), strict=True)))
         command = [*COMMAND, "node", "--peers", str(hosts), str(run_file), "--run-dir", f"{folder}/run", "--name"]
         children = [
-            Child(f"zpala node {name}", [*command, name], {FORMAT_VARIABLE: "json", **own.get(line, {})}) for line, name in enumerate(names)
+            Child(f"zpala node {name}", [*command, name], {FORMAT_VARIABLE: "json", **own.get(rank, {})}) for rank, name in enumerate(names)
         ]
         return measure(children, names, seconds=seconds, warmup_s=warmup_s)
 

@@ -17,7 +17,7 @@ from tempfile import TemporaryFile
 import numpy as np
 
 from zpala.checkpoints import load_checkpoint
-from zpala.metrics import read_rows
+from zpala.metrics_log import read_rows
 from zpala.tools.fork_server import AVAILABLE, ForkedProcess, ForkServer
 from zpala.tools.launch import free_ports
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.cluster.processes import SMALL, Processes
 from zpala.exit_codes import ExitCode
-from zpala.metrics import read_rows
+from zpala.metrics_log import read_rows
 
 CODE = """
 from pathlib import Path

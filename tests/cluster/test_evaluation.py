@@ -12,7 +12,7 @@ import pytest
 from tests.cluster.processes import LIMIT_S, Processes, alive
 from zpala.checkpoints import load_checkpoint
 from zpala.exit_codes import ExitCode
-from zpala.metrics import read_rows
+from zpala.metrics_log import read_rows
 
 pytestmark = pytest.mark.cluster
 

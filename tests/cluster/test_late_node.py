@@ -12,7 +12,7 @@ from tests.cluster.processes import Process, Processes, column, spread, vector
 from zpala.checkpoints import load_checkpoint
 from zpala.config import load_config
 from zpala.exit_codes import ExitCode
-from zpala.metrics import read_rows
+from zpala.metrics_log import read_rows
 from zpala.node.build import specification
 from zpala.rl.networks.network import build_network
 

@@ -98,9 +98,9 @@ def test_a_list_that_begins_with_the_same_nodes_follows(later: str) -> None:
 @pytest.mark.parametrize(
     ("later", "said"),
     [
-        ("a 10.0.0.1:1\n\nx 10.0.0.2:1\nc 10.0.0.3:1", "h.txt:3: node number 2 was b and is now x; "),
-        ("a 10.0.0.1:1\nc 10.0.0.3:1\nb 10.0.0.2:1", "h.txt:2: node number 2 was b and is now c; "),
-        (f"a 10.0.0.1:1 {KEY}\n", "h.txt:1: node number 1 (a) has another key; "),
+        ("a 10.0.0.1:1\n\nx 10.0.0.2:1\nc 10.0.0.3:1", "h.txt:3: rank 1 was b and is now x; "),
+        ("a 10.0.0.1:1\nc 10.0.0.3:1\nb 10.0.0.2:1", "h.txt:2: rank 1 was b and is now c; "),
+        (f"a 10.0.0.1:1 {KEY}\n", "h.txt:1: rank 0 (a) has another key; "),
         ("a 10.0.0.1:1\nb 10.0.0.2:1\n", "h.txt:2: the file has only 2 of 3 nodes: c, previously on line 3, is missing; "),
     ],
     ids=["renamed", "swapped", "key", "shorter"],
@@ -212,7 +212,7 @@ def test_a_file_without_a_node_is_rejected_with_an_example(text: str) -> None:
 def test_number_of_nodes() -> None:
     lines = [f"10.{index >> 16}.{index >> 8 & 255}.{index & 255}:5670" for index in range(LINES_MAX + 1)]
     assert len(parse_hosts("\n".join(lines[:LINES_MAX]), "h")) == LINES_MAX
-    with pytest.raises(HostsError, match=f"h:{LINES_MAX + 1}: node number {LINES_MAX + 1}; a run has at most {LINES_MAX} nodes"):
+    with pytest.raises(HostsError, match=f"h:{LINES_MAX + 1}: too many nodes; a run has at most {LINES_MAX} nodes"):
         parse_hosts("\n".join(lines), "h")
 
 

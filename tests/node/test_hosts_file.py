@@ -79,7 +79,7 @@ def test_a_file_that_is_still_being_written_is_not_read(copy: Copy) -> None:
         (TWO + "n1 10.0.0.3:5000\n", "hosts.txt:3: the name n1 is already on line 2"),
         (TWO[:17], "hosts.txt:1: the file has only 1 of 2 nodes: n1, previously on line 2, is missing"),
         ("", "hosts.txt:1: no node in the file"),
-        ("n1 10.0.0.2:5000\nn0 10.0.0.1:5000\n", "hosts.txt:1: node number 1 was n0 and is now n1"),
+        ("n1 10.0.0.2:5000\nn0 10.0.0.1:5000\n", "hosts.txt:1: rank 0 was n0 and is now n1"),
         (b"\xff\xfe\n", "hosts.txt is not UTF-8 text"),
         (b"#" * (BYTES_MAX + 1), "larger than 32 MiB, so not a hosts.txt"),
     ],

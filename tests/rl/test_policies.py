@@ -12,7 +12,7 @@ from torch.distributions import Independent, Normal, TransformedDistribution
 from torch.distributions.transforms import TanhTransform
 
 from zpala.rl.environments.action_spaces import Box, Discrete, MultiDiscrete
-from zpala.rl.networks.policies import Gaussian, Policy, SquashedGaussian, policy_for
+from zpala.rl.networks.policies import Distribution, Gaussian, SquashedGaussian, distribution_for
 
 INFINITY = float("inf")
 LARGEST = torch.finfo(torch.float32).max  # how some environments write a missing bound
@@ -23,14 +23,14 @@ def numbers(*shape: int, seed: int = 0) -> Tensor:
     return torch.randn(shape, generator=torch.Generator().manual_seed(seed))
 
 
-def draws_of(policy: Policy, outputs: Tensor, seed: int = 0) -> Tensor:
+def draws_of(policy: Distribution, outputs: Tensor, seed: int = 0) -> Tensor:
     noise = torch.empty((len(outputs), *policy.noise_shape))
     policy.fill(noise, torch.Generator().manual_seed(seed))
     return policy.draw(outputs, noise)
 
 
 def test_one_choice() -> None:
-    policy, logits = policy_for(Discrete(4)), numbers(50, 4)
+    policy, logits = distribution_for(Discrete(4)), numbers(50, 4)
     actions = draws_of(policy, logits)
     reference = Reference(logits=logits)
     found = policy.evaluate(logits, actions)
@@ -42,7 +42,7 @@ def test_one_choice() -> None:
 
 def test_several_choices_are_independent() -> None:
     """Every pair of actions comes as often as the product of both chances says, within four standard errors."""
-    policy, logits = policy_for(MultiDiscrete((2, 3))), numbers(5).expand(60_000, 5)
+    policy, logits = distribution_for(MultiDiscrete((2, 3))), numbers(5).expand(60_000, 5)
     assert (policy.outputs, policy.noise_shape) == (5, (5,))
     actions = draws_of(policy, logits)
     first, second = Reference(logits=logits[0, :2]), Reference(logits=logits[0, 2:])
@@ -58,7 +58,7 @@ def test_several_choices_are_independent() -> None:
 
 
 def test_gaussian() -> None:
-    policy, outputs = policy_for(BOX), numbers(40_000, 4) * 0.5
+    policy, outputs = distribution_for(BOX), numbers(40_000, 4) * 0.5
     reference = Independent(Normal(outputs[:, :2], outputs[:, 2:].exp()), 1)
     actions = draws_of(policy, outputs)
     found = policy.evaluate(outputs, actions)
@@ -72,7 +72,7 @@ def test_gaussian() -> None:
 
 
 def test_squashed_gaussian_stays_within_the_space() -> None:
-    policy, outputs = policy_for(BOX, squash=True), numbers(10_000, 4) * 2
+    policy, outputs = distribution_for(BOX, squash=True), numbers(10_000, 4) * 2
     draws = draws_of(policy, outputs)
     actions = policy.actions(draws)
     low, high = torch.tensor(BOX.low), torch.tensor(BOX.high)
@@ -83,7 +83,7 @@ def test_squashed_gaussian_stays_within_the_space() -> None:
 
 
 def test_squashed_densities_are_those_of_a_transformed_gaussian() -> None:
-    policy, outputs = policy_for(BOX, squash=True), numbers(500, 4) * 0.7
+    policy, outputs = distribution_for(BOX, squash=True), numbers(500, 4) * 0.7
     reference = Independent(TransformedDistribution(Normal(outputs[:, :2], outputs[:, 2:].exp()), [TanhTransform(cache_size=1)]), 1)
     draws = draws_of(policy, outputs).clamp(-4, 4)  # beyond it, the reference has to invert a rounded tanh
     found = policy.evaluate(outputs, draws)
@@ -121,19 +121,24 @@ def test_the_entropy_of_a_squashed_gaussian_and_its_gradient_are_right_on_averag
 def test_infinite_bounds_cannot_be_squashed() -> None:
     for missing in (INFINITY, LARGEST):
         with pytest.raises(ValueError, match=r"squash_actions needs an action space with finite bounds"):
-            policy_for(Box((-1.0,), (missing,)), squash=True)
-    assert isinstance(policy_for(Box((-1.0,), (INFINITY,))), Gaussian)
+            distribution_for(Box((-1.0,), (missing,)), squash=True)
+    assert isinstance(distribution_for(Box((-1.0,), (INFINITY,))), Gaussian)
 
 
 def test_descriptions_tell_policies_apart() -> None:
-    policies = [policy_for(Discrete(4)), policy_for(MultiDiscrete((2, 2))), policy_for(BOX), policy_for(BOX, squash=True)]
+    policies = [
+        distribution_for(Discrete(4)),
+        distribution_for(MultiDiscrete((2, 2))),
+        distribution_for(BOX),
+        distribution_for(BOX, squash=True),
+    ]
     assert len({policy.describe() for policy in policies}) == 4
 
 
 def test_where_a_standard_gaussian_finds_no_action_half_the_width_is_the_unit() -> None:
     usual = Box((-2.0, 0.0, -INFINITY, -LARGEST), (2.0, 1.0, INFINITY, LARGEST))
-    assert policy_for(usual).describe() == "gaussian 4"
-    policy = policy_for(Box((0.0, -1.0, 0.0, 5.0), (1000.0, 1.0, 0.01, 6.0)))
+    assert distribution_for(usual).describe() == "gaussian 4"
+    policy = distribution_for(Box((0.0, -1.0, 0.0, 5.0), (1000.0, 1.0, 0.01, 6.0)))
     outputs = numbers(50, 8) * 0.3
     middle, half = torch.tensor([500.0, 0.0, 0.005, 5.5]), torch.tensor([500.0, 1.0, 0.005, 0.5])
     mean, log_std = outputs.chunk(2, dim=-1)

@@ -40,7 +40,7 @@ from tests.soak.new_rows import NewRows
 from tests.soak.slow_environments import CARTPOLE
 from zpala.checkpoints import load_checkpoint
 from zpala.exit_codes import ExitCode
-from zpala.metrics import read_rows
+from zpala.metrics_log import read_rows
 
 POLL_S = 0.2
 NOTICED_S = 5.5  # gossip.dead_s and a heartbeat

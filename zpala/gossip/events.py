@@ -60,7 +60,7 @@ class DeltaQueued:
 class View:
     """State of the cluster for the learner; sent when ``eligible`` or ``finish_reason`` changes, and at every heartbeat."""
 
-    eligible: tuple[int, ...] = ()  # lines that may hold the gate
+    eligible: tuple[int, ...] = ()  # ranks that may hold the gate
     live: int = 0  # live nodes of this run beside this one
     first: bool = True  # of the live nodes that learn, this one has the lowest rank: it evaluates
     neighbours_live: int = 0  # those of them that are neighbours in the topology

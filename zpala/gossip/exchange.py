@@ -3,16 +3,16 @@
 A node takes part in one exchange at a time. A starts it, B answers::
 
     A -> B  OFFER      B freezes a copy of its parameters; if it is busy, it answers DONE with the reason
-    B -> A  DATA       A checks B's copy and freezes its own
+    B -> A  DATA       A freezes its own copy and checks B's
     A -> B  DATA       B checks A's copy and adds w (A - B)
     B -> A  DONE       A adds w (B - A)
 
 Instead of an answer, each side may send DONE with a reason; then neither adds. A connection delivers messages in order or breaks, so
 nothing is repeated. DATA of an exchange that has ended is answered by DONE, and other late messages are ignored.
 
-B adds at most ``exchange_timeout_s`` after it froze its copy, and A waits for twice that time, so a slow connection can't make only B add.
-One case is left: the connection breaks after B has added and before A gets DONE. Then A's half is missing, and A counts the exchange as
-unconfirmed. That changes the average model by less than an update of one node does.
+B adds at most ``exchange_timeout_s`` after it froze its copy, and A waits for twice that time, so a slow transfer can't make only B add.
+One case is left: B has added, and the connection breaks, or stalls until A's timeout, before A gets DONE. Then A's half is missing, and A
+counts the exchange as unconfirmed. That moves the average model less than one update of all nodes does.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class State(Enum):
 class Exchange:
     """One side of one exchange.
 
-    ``delta``: pool buffer for the difference that this side adds. ``final``: both nodes had finished when it began: counts for the drain.
+    ``delta``: pool buffer for the difference that this side adds. ``final``: both nodes had finished training when it began.
     """
 
     xid: ExchangeId

@@ -21,7 +21,7 @@ exchanges. Nothing in an exchange waits for a learner, and every state of an exc
 
 Failed neighbours stop being eligible after a local timeout (``Membership.holds_gate``), and ``gate_limit_s`` limits every single wait.
 A restarted peer may come back with smaller versions, so a rank that is no longer eligible is forgotten. Its version may then count as fresh
-once more: at most ``max_staleness`` extra updates per gap.
+once more. Each return of a peer thus allows at most ``max_staleness`` extra updates.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Gate:
         self.waited_s = 0.0  # all waits together, up to the last ``ask``
         self.waits = 0
         self.forced = 0  # waits that lasted ``gate_limit_s``
-        self.holders: tuple[int, ...] = ()  # lines that the last wait was for
+        self.holders: tuple[int, ...] = ()  # ranks that the last wait was for
         self._eligible: frozenset[int] = frozenset()
         self._seen: dict[int, int] = {}
         self._fresh_at = 0
@@ -46,7 +46,7 @@ class Gate:
         self._asked_at = 0.0
 
     def view(self, eligible: Iterable[int]) -> None:
-        """Takes the lines that this node may wait for, from ``View``."""
+        """Takes the ranks that this node may wait for, from ``View``."""
         self._eligible = frozenset(eligible)
         for rank in self._seen.keys() - self._eligible:
             del self._seen[rank]

@@ -26,7 +26,7 @@ from zpala.gossip.membership import ACTIVE, Member, NodeState, Phase
 from zpala.gossip.messages import AGE_UNKNOWN, ENTRIES_SENT_MAX, UNDECIDED, Decision, Heartbeat, ProcessEntry
 
 FRESH_S = 30.0
-ENTRIES_MAX = 4096  # processes of all lines, or twice the lines; above that a node restarts in a loop, and isn't counted
+ENTRIES_MAX = 4096  # counted processes, or two per node if that is more; limits the memory when a node restarts in a loop
 ENV_STEPS_MAX = 2**50  # of one process; the sum of ENTRIES_MAX such entries still fits 64 bits
 RATE_WINDOW_S = 5.0
 RATE_SAMPLE_S = 0.1
@@ -177,7 +177,7 @@ class KnownProcesses:
     # ---- for this node ----------------------------------------------------------------------------------------------------------------
 
     def others(self, now: float) -> list[tuple[int, Process]]:
-        """Live lines that are not neighbours, from the entries of peers."""
+        """Live nodes that are not neighbours, from the entries of peers."""
         since, near = now - FRESH_S, self._node.members
         newest = [(rank, self._processes[rank, incarnation]) for rank, incarnation in self._newest.items() if rank not in near]
         return [(rank, process) for rank, process in newest if process.heard_at >= since and process.phase != Phase.LEAVING]

@@ -83,7 +83,7 @@ class HostList:
         for before, after in zip(self.hosts, later.hosts, strict=False):
             if before.identity != after.identity:
                 change = f"was {before.name} and is now {after.name}" if before.name != after.name else f"({after.name}) has another key"
-                text = f"{source}:{after.source_line}: node number {after.rank + 1} {change}"
+                text = f"{source}:{after.source_line}: rank {after.rank} {change}"
                 break
         else:
             if len(later) >= len(self):
@@ -137,7 +137,7 @@ def parse_hosts(text: str, source: str) -> HostList:
     if not hosts:
         raise HostsError(f"{source}:1: no node in the file; write one 'host:port' per line, for example '127.0.0.1:5670'")
     if len(hosts) > LINES_MAX:
-        raise HostsError(f"{source}:{hosts[LINES_MAX].source_line}: node number {LINES_MAX + 1}; a run has at most {LINES_MAX} nodes")
+        raise HostsError(f"{source}:{hosts[LINES_MAX].source_line}: too many nodes; a run has at most {LINES_MAX} nodes")
     return HostList(tuple(hosts))
 
 

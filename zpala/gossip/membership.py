@@ -1,6 +1,6 @@
 """This node and its peers: phases, sessions, liveness and progress, as this node sees them. Runs in the proxy thread.
 
-``NodeState`` is the record that all parts of the protocol share. ``Membership`` holds the peers: the neighbours in the topology, and lines
+``NodeState`` is the record that all parts of the protocol share. ``Membership`` holds the peers: the neighbours in the topology, and nodes
 that have connected to this node, because their copy of hosts.txt may be newer. Liveness has three independent signs: a session each way
 (connection), any message (process), updates (learner). Times are monotonic seconds, passed as arguments.
 """
@@ -23,7 +23,7 @@ WARM_UPDATES = 10  # the first updates may take long (compilation): until then a
 UNANSWERED_MAX = 3  # unanswered offers in a row; then the learner doesn't wait for the peer
 STALL_PERIODS = 20  # a learner that makes no update for so many of its update periods has stalled
 AVERAGED_WITHIN_S = 30.0  # "averaged with 3/3" looks back that far, or three updates of the peer if they take longer
-PERIOD_GROWTH = 4.0  # an update that takes longer than so many others counts as so many
+PERIOD_GROWTH = 4.0  # upper bound on one measured update period, as a multiple of the peer's mean period
 QUARANTINE_S = 1.0  # after a bad snapshot; doubles with each one until the next good one
 
 
@@ -99,11 +99,11 @@ class Member(ProcessState):
 
 
 class Membership:
-    """The peers of this node: ``lines``, and those that are added."""
+    """The peers of this node: ``ranks``, and those that are added."""
 
-    def __init__(self, lines: Iterable[int], settings: GossipSettings, now: float) -> None:
+    def __init__(self, ranks: Iterable[int], settings: GossipSettings, now: float) -> None:
         self._settings = settings
-        self._members = {rank: Member(rank=rank) for rank in sorted(lines)}
+        self._members = {rank: Member(rank=rank) for rank in sorted(ranks)}
         self._links: dict[bytes, Member] = {}
         self._seen_at = now
 
@@ -146,7 +146,7 @@ class Membership:
             member.link = None
 
     def renew(self, member: Member, incarnation: int, now: float) -> None:
-        """A new process has this line: resets everything known of the old one."""
+        """A new process has this rank: resets everything known of the old one."""
         self.unbind(member)
         member.session_out = 0
         fresh = ProcessState()
@@ -174,7 +174,7 @@ class Membership:
         if gained or condition.phase != before.phase:
             if gained and before.updates:
                 period = (now - member.progress_at) / gained
-                if member.update_period_s:  # a learner that hung for long does not have long updates
+                if member.update_period_s:  # one long hang must not inflate the mean
                     period = min(period, PERIOD_GROWTH * member.update_period_s)
                 member.update_period_s += (0.2 if member.update_period_s else 1.0) * (period - member.update_period_s)
             member.progress_at = now

@@ -73,7 +73,7 @@ class Divergence:
         """``rejoin`` copies the state of a peer."""
         self._node = node
         self._rejoin = rejoin
-        self._far: set[int] = set()  # lines that were too far in the last exchange with them
+        self._far: set[int] = set()  # ranks that were too far in the last exchange with them
 
     def near(self, rank: int) -> None:
         """An exchange with ``rank`` was possible, or it is another process now."""

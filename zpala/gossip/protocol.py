@@ -271,7 +271,7 @@ class Protocol:
         return self._settle(now)
 
     def _on_stop_message(self, link: bytes, stop: m.Stop, key: str | None, now: float) -> None:
-        """Ends this process, unless the run has ended for it, so that it ends by itself."""
+        """Stops this node for ``zpala stop``. A node that has finished training exits by itself."""
         sender, reason = self._sessions.speaker(key), ""
         if sender is None:
             reason = "hosts.txt doesn't contain the sender's key"
@@ -450,8 +450,8 @@ class Protocol:
     def on_hosts(self, hosts: HostList, topology: Topology, now: float) -> list[Action]:
         """hosts.txt has changed, and the graph with it. The caller has checked ``hosts`` with ``HostList.discontinued``.
 
-        All sessions stay, also with lines that are no longer neighbours. The node connects to new neighbours, and to the new address of a
-        line that has no working session.
+        All sessions stay, also with nodes that are no longer neighbours. The node connects to new neighbours, and to the new address of a
+        node that has no working session.
         """
         node = self._node
         _check_size(topology, hosts)

@@ -37,7 +37,7 @@ class Sessions:
     Args:
         agreement: settings that must be equal on all nodes, field -> value as text.
         name: of this node, for texts.
-        renewed: called when a line has a new process, before its first message is used.
+        renewed: called when a rank has a new process, before its first message is used.
         gives_way: see ``Startup``.
     """
 
@@ -52,14 +52,14 @@ class Sessions:
         self._node = node
         self._counters = node.counters
         self._members = node.members
-        self._lines = _by_key(node.hosts)
+        self._rank_of_key = _by_key(node.hosts)
         self.agreement = dict(agreement)
         self._settings = node.settings
         self._name = name
         self._renewed = renewed
         self._gives_way = gives_way
         self._session = node.rng.getrandbits(62)
-        self._welcomed: set[int] = set()  # lines that have given this process a session
+        self._welcomed: set[int] = set()  # ranks that have given this process a session
         self._raised = False
         self._said: set[tuple[int, str]] = set()  # what has been logged, by rank; -1: unknown
 
@@ -125,7 +125,7 @@ class Sessions:
         Peers with a session get another HELLO, so that they learn of the longer list; the session stays.
         """
         hosts = self._node.hosts
-        self._lines = _by_key(hosts)
+        self._rank_of_key = _by_key(hosts)
         news = {HOSTS: hosts.agreed(len(hosts)), GRAPH: graph}
         self.agreement.update({field: value for field, value in news.items() if field in self.agreement})
         for member in self._members:
@@ -141,13 +141,13 @@ class Sessions:
 
     def speaks_for(self, key: str | None, rank: int) -> bool:
         """Whether the owner of ``key`` (64 hex digits; None: not authenticated) may be the node of ``rank``, which may be any number."""
-        return not self._node.hosts.keyed or (key is not None and self._lines.get(key) == rank)
+        return not self._node.hosts.keyed or (key is not None and self._rank_of_key.get(key) == rank)
 
     def speaker(self, key: str | None) -> str | None:
         """The name of the node whose key is ``key``; None: no node has it. Without keys, anyone speaks, and the name is unknown: ""."""
         if not self._node.hosts.keyed:
             return ""
-        rank = self._lines.get(key)
+        rank = self._rank_of_key.get(key)
         return None if rank is None else self._node.hosts[rank].name
 
     def on_hello(self, link: bytes, hello: Hello, key: str | None, now: float) -> Member | None:
@@ -156,7 +156,7 @@ class Sessions:
             self._refuse_forgery(link, hello, key)
             return None
         if hello.rank == self._node.rank or hello.rank >= len(self._node.hosts):
-            self._refuse_line(link, hello)
+            self._refuse_rank(link, hello)
             return None
         member = self._members.get(hello.rank) or Member(rank=hello.rank)
         if hello.incarnation < member.incarnation:
@@ -204,8 +204,8 @@ class Sessions:
         different = self._node.committed and phase in ACTIVE and nonce != self._node.nonce
         return different and not self._gives_way(nonce.hex(), now)
 
-    def _refuse_line(self, link: bytes, hello: Hello) -> None:
-        """Rejects a HELLO for this node's own line, or for a line that its list doesn't have."""
+    def _refuse_rank(self, link: bytes, hello: Hello) -> None:
+        """Rejects a HELLO for this node's own rank, or for a rank that its list doesn't have."""
         theirs = hello.agreement.get(HOSTS, "")
         if hello.rank == self._node.rank:
             code = "self" if hello.incarnation == self._node.incarnation else "duplicate"
@@ -227,7 +227,7 @@ class Sessions:
         self._counters["forged"] += 1
         claimed = self._node.hosts[hello.rank] if 0 <= hello.rank < len(self._node.hosts) else None
         self._reject(link, "key", "key", claimed.key or "" if claimed else "(no such line)", key or "(none)", fatal=True)
-        sender = self._lines.get(key) if key is not None else None
+        sender = self._rank_of_key.get(key) if key is not None else None
         who = "a node without a key" if sender is None else f"the node with the key of {self._host(sender)}"
         whom = self._host(claimed.rank) if claimed else "on a line that hosts.txt doesn't have"
         text = f"{who} claims to be {whom} and was rejected: it pretends to be that node, or the copies of hosts.txt differ"
@@ -314,8 +314,8 @@ class Sessions:
             if not self._gives_way(reject.mine, now):
                 self._foreign_run(member, reject)
         elif reject.code == "self":
-            rank, own = (self._node.hosts[rank].source_line for rank in (member.rank, self._node.rank))
-            text = f"{host}, line {rank} of hosts.txt, has the address of this node, line {own}; give every node its own address"
+            line, own = (self._node.hosts[rank].source_line for rank in (member.rank, self._node.rank))
+            text = f"{host}, line {line} of hosts.txt, has the address of this node, line {own}; give every node its own address"
             self._object(member, "self", text, ExitCode.NETWORK)
         else:
             values = f"the {reject.field} of {self._name} is {reject.mine}, here it is {reject.yours}"
@@ -324,8 +324,10 @@ class Sessions:
             self._object(member, reject.code, f"{text}; use the same hosts.txt on all machines", exit_code)
 
     def _raise_incarnation(self, member: Member, known: int, now: float) -> None:
-        """A peer knows a higher incarnation of this line: takes a higher one, once, because the clock may be behind that of the process
-        before. If the peer gave this process a session earlier, it stops: the line is taken.
+        """A peer knows a process of this rank with a higher incarnation.
+
+        The clock may have been set back, so this process raises its own incarnation, once. If the peer has accepted this process
+        before, the other process really is newer, and this one stops.
         """
         if known < self._node.incarnation:  # rejects a HELLO from before the number was raised
             member.hello_sent_at = -math.inf
@@ -338,8 +340,8 @@ class Sessions:
             self._once(member.rank, "incarnation", text)
             return
         if member.rank in self._welcomed or self._raised or (self._welcomed and self._node.committed):
-            rank = self._node.hosts[self._node.rank].source_line
-            self._node.fail(ExitCode.DUPLICATE, f"another process runs as line {rank} of hosts.txt and started later: this one stops")
+            line = self._node.hosts[self._node.rank].source_line
+            self._node.fail(ExitCode.DUPLICATE, f"another process runs as line {line} of hosts.txt and started later: this one stops")
             return
         self._raised = True
         self._node.incarnation = known + 1
@@ -361,16 +363,16 @@ class Sessions:
             self._disagree(member, HOSTS, hosts.agreed(lines) if 0 < lines <= len(hosts) else reject.yours, reject.mine)
             return
         self._node.unknown_until = max(self._node.unknown_until, now + UNKNOWN_HELLOS * HELLO_S)
-        rank = self._node.hosts[self._node.rank].source_line
+        line = self._node.hosts[self._node.rank].source_line
         waits = "" if self._node.committed else "; waiting for that"
         text = (
-            f"{self._host(member.rank)} does not know this node yet: its hosts.txt has {lines} nodes; append line {rank} there, too{waits}"
+            f"{self._host(member.rank)} does not know this node yet: its hosts.txt has {lines} nodes; append line {line} there, too{waits}"
         )
         self._once(member.rank, "unknown_line", text)
 
     def _foreign_run(self, member: Member, reject: Reject) -> None:
-        """Rejected, because the peer is in another run. A node with live peers continues; a node alone stops. Of two alone, the one that
-        has learned less stops.
+        """Rejected, because the peer is in another run. This node continues if it has live peers, and stops otherwise.
+        If neither node has live peers, only the one with fewer updates stops.
 
         ``reject.fatal``: the peer has live peers.
         """

@@ -40,7 +40,7 @@ class GossipSettings(BaseModel):
 
     @property
     def stall_s(self) -> float:
-        """Time without an update after which other nodes don't wait for a live peer. Less than ``gate_limit_s``: no wait is in vain."""
+        """Time without an update after which a peer's learner counts as hanging. Waits for it then end before ``gate_limit_s``."""
         return self.dead_s
 
     @property

@@ -195,7 +195,7 @@ class Startup:
     def gives_way(self, run: str, now: float) -> bool:
         """A peer is in ``run``, a nonce as 16 hex digits: whether this node leaves its own run for it.
 
-        Nonces begin with the time in seconds, so the smaller one is older. A node that was left over from a much older run gets nobody.
+        Nonces begin with the time in seconds, so the smaller one is older. No node joins a much older run: it is probably a leftover.
         """
         node = self._node
         young = node.phase is Phase.RUNNING and now - node.since < YOUNG_S and not self._resumed

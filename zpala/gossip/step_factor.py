@@ -9,7 +9,7 @@ mean; their n / 2 exchanges with mixing weight w remove 2 w (1 - w) D^2 each. He
 
     1 - rho = w (1 - w) D^2 n / ((n - 1) k |u|^2 c).
 
-Adam's momentum b repeats a part of every step, which adds up until averaging forgets it: c = (1 + a b) / (1 - a b), where a is the
+Adam's momentum b correlates a node's successive steps, so nodes drift apart faster: c = (1 + a b) / (1 - a b), where a is the
 share of a node's distance from the mean that an update leaves, a = 1 - w n / (k (n - 1)).
 """
 

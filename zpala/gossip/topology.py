@@ -34,7 +34,7 @@ class Topology:
     adjacency: tuple[frozenset[int], ...]
 
     def neighbours(self, index: int) -> frozenset[int]:
-        """The lines that node ``index`` (0 to size - 1) can average with."""
+        """The ranks that node ``index`` (0 to size - 1) can average with."""
         return self.adjacency[index]
 
     def digest(self) -> str:

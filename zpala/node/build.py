@@ -210,14 +210,14 @@ def _network(config: Config, spec: EnvironmentSpec, device: torch.device) -> Net
     return network
 
 
-def with_own_environments(config: Config, rank: int, lines: int) -> Config:
+def with_own_environments(config: Config, rank: int, nodes: int) -> Config:
     """``config`` with this node's share of ``environment.cluster_envs`` as its ``num_envs``, if that is set. Raises UsageError."""
     wanted = config.environment.cluster_envs
     if wanted is None:
         return config
-    if wanted < lines:
-        raise UsageError(f"environment.cluster_envs = {wanted} is not enough for {lines} nodes. Use at least {lines}.")
-    share = wanted * (rank + 1) // lines - wanted * rank // lines
+    if wanted < nodes:
+        raise UsageError(f"environment.cluster_envs = {wanted} is not enough for {nodes} nodes. Use at least {nodes}.")
+    share = wanted * (rank + 1) // nodes - wanted * rank // nodes
     return config.model_copy(update={"environment": config.environment.model_copy(update={"num_envs": share})})
 
 

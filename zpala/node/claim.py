@@ -70,7 +70,7 @@ def claim_line(
     machine: Machine | None = None,
     resumed: Collection[str] = (),
 ) -> Claim:
-    """Claims the first free line of this machine.
+    """Finds the first line with this machine's address and an unused port, and listens on that port.
 
     A line belongs to this machine if its address does, or, if there is no such line, if its host is the machine's own name. For a loopback
     address the node listens on that address, otherwise on all.

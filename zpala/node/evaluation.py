@@ -23,7 +23,7 @@ from pathlib import Path
 from zpala.checkpoints import EVALUATION, CheckpointFolder, Content, best_checkpoint, evaluated_return, load_checkpoint
 from zpala.config_source import toml_source, toml_value
 from zpala.console import PARENT_VARIABLE
-from zpala.metrics import format_return
+from zpala.metrics_log import format_return
 from zpala.node.report import Row
 from zpala.run_directory import RunDirectoryError
 from zpala.settings import RunConfig

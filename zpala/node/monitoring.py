@@ -14,7 +14,7 @@ from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
-from zpala.metrics import Row
+from zpala.metrics_log import Row
 from zpala.node.errors import NetworkError
 from zpala.node.sockets import listening_socket
 

@@ -26,7 +26,7 @@ from zpala.exit_codes import SAME_SIGNAL_S, ExitCode, signal_name
 from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.settings import DRAIN_S
 from zpala.gossip.topology import Topology, load_topology
-from zpala.metrics import MetricsLog
+from zpala.metrics_log import MetricsLog
 from zpala.node.actor import STOP_LIMIT_S, ActorGroup, learned_by, stop_actors
 from zpala.node.build import (
     Parts,
@@ -81,7 +81,7 @@ def run_node(
         config: resolved settings.
         hosts, hosts_text, hosts_source: all nodes of the run, and the text and name of their file.
         hosts_file: the file to read again during the run; None if the list is not from a file.
-        name: of the line to claim; None: the first free one of this machine.
+        name: of this node in hosts.txt; None: ``claim_line`` finds the node by its address.
         resume: "never", "unfinished": see ``run_to_continue``, "auto": resume if ``config.run.directory`` has a checkpoint of this node,
             "must": fail without one.
         read_weights: reads the weights that a new run starts from; None: it starts with random ones.

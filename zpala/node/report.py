@@ -168,9 +168,9 @@ class Report:
         return row
 
 
-def gossip_row(port: Connection, elapsed_s: float, env_steps: int) -> Row:
+def gossip_row(connection: Connection, elapsed_s: float, env_steps: int) -> Row:
     """The cluster's part of a row of metrics. ``env_steps``: of this process."""
-    view, gate = port.view, port.gate
+    view, gate = connection.view, connection.gate
     return {
         **({"charts/cluster_return": round(view.return_mean, 3)} if view.return_count else {}),
         "cluster_env_steps": view.other_env_steps + env_steps,
@@ -186,8 +186,8 @@ def gossip_row(port: Connection, elapsed_s: float, env_steps: int) -> Row:
         "gossip/gate_wait_fraction": round(gate.waited_s / max(elapsed_s, 1e-9), 5),
         "gossip/gate_forced": gate.forced,
         "gossip/gate_holder": ", ".join(str(rank) for rank in gate.holders),
-        "gossip/deltas_applied": port.deltas_applied,
-        "gossip/keys_denied": port.proxy.rejections.keys_denied,
-        "gossip/handshakes_failed": port.proxy.rejections.handshakes_failed,
+        "gossip/deltas_applied": connection.deltas_applied,
+        "gossip/keys_denied": connection.proxy.rejections.keys_denied,
+        "gossip/handshakes_failed": connection.proxy.rejections.handshakes_failed,
         "phase": view.phase,
     }

@@ -130,7 +130,7 @@ class Saver:
 def content_of(
     config: Config,
     parts: Parts,
-    port: Connection,
+    connection: Connection,
     report: Report,
     progress: Progress,
     reason: str,
@@ -147,7 +147,7 @@ def content_of(
         callbacks: their states, as JSON.
         complete: false: without what only resuming needs.
     """
-    record = port.record
+    record = connection.record
     return_mean, return_count = report.newest()
     counts = [] if record is None else [list(count) for count in record.counts if count[:2] != (record.rank, record.incarnation)]
     if record is not None:  # the proxy knows this process's env_steps as of the last snapshot; here they are exact
@@ -155,15 +155,15 @@ def content_of(
     state = {
         "finish_reason": reason,
         "env_steps": report.env_steps(progress.env_steps),
-        "cluster_env_steps": port.view.other_env_steps + progress.env_steps,
+        "cluster_env_steps": connection.view.other_env_steps + progress.env_steps,
         "updates": report.updates(progress.updates),
-        "version": port.version,
-        "optimizer_steps": port.optimizer_steps,
-        "drained": port.drained or "",
+        "version": connection.version,
+        "optimizer_steps": connection.optimizer_steps,
+        "drained": connection.drained or "",
         "return_mean": return_mean,
         "return_count": return_count,
         "report": report.state(time.monotonic()),
-        "run": {"nonce": "" if record is None else record.nonce.hex(), "counts": counts, "decision": port.decision},
+        "run": {"nonce": "" if record is None else record.nonce.hex(), "counts": counts, "decision": connection.decision},
         "callbacks": callbacks,
         "network": parts.network,
         "config": config.to_toml(),

@@ -20,7 +20,7 @@ def environment_seeds(seed: int, node_index: int, actor: int, count: int, update
 
     Args:
         seed: root seed, at least 0.
-        node_index: line in hosts.txt, from 0.
+        node_index: the node's rank.
         updates: number of updates before the environments start; above 0 when the node resumes.
     """
     sequence = np.random.SeedSequence(seed, spawn_key=(_ACTOR, node_index, actor, *([updates] if updates else [])))

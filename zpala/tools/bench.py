@@ -18,7 +18,7 @@ import numpy as np
 
 from zpala.config import Config
 from zpala.exit_codes import ExitCode, describe_status
-from zpala.metrics import read_rows
+from zpala.metrics_log import read_rows
 from zpala.node.errors import NodeError
 from zpala.run_directory import process_facts
 from zpala.tools.launch import COMMAND, free_ports

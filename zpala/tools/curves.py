@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from zpala.config import ConfigError
-from zpala.metrics import read_rows
+from zpala.metrics_log import read_rows
 from zpala.run_directory import RunDirectoryError, node_directories
 from zpala.user_files import decode_text, file_label
 

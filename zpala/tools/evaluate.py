@@ -24,7 +24,7 @@ from zpala.config import Config, ConfigError, load_config
 from zpala.config_source import toml_source
 from zpala.control_groups import available_cores
 from zpala.gossip.hosts import HostsError
-from zpala.metrics import format_return
+from zpala.metrics_log import format_return
 from zpala.node.build import network_lock, specification
 from zpala.node.errors import UsageError
 from zpala.node.initial import Weights

@@ -117,7 +117,7 @@ def stored(leaf: Leaf, values: Tensor) -> Tensor:
     return values.to(getattr(torch, leaf.dtype.name))
 
 
-class Step(NamedTuple):
+class Sample(NamedTuple):
     """One step of ``zpala.load_policy`` in the environment."""
 
     inputs: dict[str, NDArray[Any]]  # of the file, by name, [1, ...] each
@@ -181,7 +181,7 @@ def export(run: Path, out: Path, checkpoint: str | None = None) -> str:
     )
 
 
-def _steps(env: Any, policy: Policy, packing: Packing, masked: bool) -> Iterator[Step]:
+def _steps(env: Any, policy: Policy, packing: Packing, masked: bool) -> Iterator[Sample]:
     """Steps ``env``, a single environment or a vector environment with one, for ``STEPPING_S``."""
     deadline = time.monotonic() + STEPPING_S
     vector = isinstance(env, VectorEnv)
@@ -194,7 +194,7 @@ def _steps(env: Any, policy: Policy, packing: Packing, masked: bool) -> Iterator
         for leaf in packing.leaves:
             name = f"observation.{leaf.name}" if leaf.name else "observation"
             inputs[name] = leaf.read(observation, 1).astype(leaf.given_dtype)  # a copy: simulators use their arrays again
-        yield Step(inputs if mask is None else {**inputs, MASK: mask[np.newaxis].astype(np.int8)}, action, begins)
+        yield Sample(inputs if mask is None else {**inputs, MASK: mask[np.newaxis].astype(np.int8)}, action, begins)
         observation, _, terminated, truncated, info = env.step(np.expand_dims(action, 0) if vector else action)
         begins = bool(np.any(terminated) or np.any(truncated))
         if begins:
@@ -225,7 +225,7 @@ def _write(graph: Graph, example: dict[str, NDArray[Any]], path: Path) -> None:
         logger.setLevel(level)
 
 
-def _compare(graph: Graph, state: dict[str, NDArray[Any]], steps: Sequence[Step], path: Path) -> tuple[float, dict[str, NDArray[Any]]]:
+def _compare(graph: Graph, state: dict[str, NDArray[Any]], steps: Sequence[Sample], path: Path) -> tuple[float, dict[str, NDArray[Any]]]:
     """The largest difference of the file's results from PyTorch's, and the last results by name.
 
     Rounding can change the choice between two equally good actions. So the file's action is compared with the best one of the file's own

@@ -31,11 +31,11 @@ from zpala.config import Config, ConfigError
 from zpala.console import FORMAT_VARIABLE
 from zpala.exit_codes import SAME_SIGNAL_S, ExitCode, describe_status, ending_signals, signal_name, status_after
 from zpala.gossip.topology import load_topology
-from zpala.metrics import read_rows
+from zpala.metrics_log import read_rows
 from zpala.run_directory import RunDirectoryError, default_run_directory, lock, node_path, write_atomically, write_run_files
 from zpala.streams import own_stdout
 from zpala.tools.fork_server import AVAILABLE, ForkedProcess, ForkServer, copies_can_train
-from zpala.tools.launch_display import Display, NodeState
+from zpala.tools.launch_display import Display, ShownNode
 from zpala.tools.output import progress
 from zpala.tools.peers import read_hosts
 from zpala.tools.process_output import PIPE_BYTES, Lines, ProcessOutput
@@ -61,7 +61,7 @@ class NodeProcess:
     process: Process
     stdout: IO[bytes]
     stderr: IO[bytes]
-    state: NodeState
+    state: ShownNode
     killed: bool = False  # by this process
     events: Lines = field(default_factory=Lines)  # stdout
     output: ProcessOutput = field(default_factory=ProcessOutput)  # stderr

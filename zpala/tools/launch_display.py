@@ -27,7 +27,7 @@ from rich.text import Text
 from zpala.checkpoints import checkpoint_paths
 from zpala.config import Config
 from zpala.exit_codes import ExitCode
-from zpala.metrics import format_number, format_percent, format_return
+from zpala.metrics_log import format_number, format_percent, format_return
 from zpala.streams import discard_output
 from zpala.tools.output import console_for, in_notebook
 from zpala.user_files import file_label
@@ -46,7 +46,7 @@ INTERRUPTED = (ExitCode.STOPPED, ExitCode.HANGUP, ExitCode.INTERRUPTED)
 
 
 @dataclass(slots=True)
-class NodeState:
+class ShownNode:
     """Newest state of one node. ``row`` holds the newest value of every key of its metrics."""
 
     name: str
@@ -84,7 +84,7 @@ class Display:
     """
 
     def __init__(self, config: Config, run: Path, names: list[str], output: IO[str], *, spaces: str = "", verbose: bool = False) -> None:
-        self.states = {name: NodeState(name) for name in names}
+        self.states = {name: ShownNode(name) for name in names}
         self._config = config
         self._run = run
         self._spaces = spaces
@@ -122,7 +122,7 @@ class Display:
         if self._live is not None:
             self._live.stop()
 
-    def log(self, state: NodeState, level: str, text: str) -> None:
+    def log(self, state: ShownNode, level: str, text: str) -> None:
         """Takes one log line of a node. Its log file has all of them; INFO lines are shown on request."""
         state.ready = True  # a node logs its first line once everything is built
         if self._verbose or level != "INFO":
@@ -133,7 +133,7 @@ class Display:
         for line in text.splitlines():
             self._messages.add(name, line, time.monotonic())
 
-    def row_came(self, state: NodeState) -> None:
+    def row_came(self, state: ShownNode) -> None:
         """Ends the interval once every running node has sent a new row. Without a terminal, prints a line about all nodes then.
 
         Prints the result of every evaluation.
@@ -289,7 +289,7 @@ class Display:
             table.add_row(f"{len(states) - len(shown)} more")
         return table
 
-    def _cells(self, state: NodeState) -> dict[str, str]:
+    def _cells(self, state: ShownNode) -> dict[str, str]:
         row = state.row
         peers = _peers(row) if self._gossips and "gossip/live" in row else "-"
         return {
@@ -305,7 +305,7 @@ class Display:
             "phase": self._phase(state),
         }
 
-    def _phase(self, state: NodeState) -> str:
+    def _phase(self, state: ShownNode) -> str:
         if state.exit_code is not None:
             if state.exit_code in INTERRUPTED:
                 return "interrupted"

@@ -145,7 +145,7 @@ def hosts_of_job(peers: str, environ: Mapping[str, str]) -> str:
     counts = [int(count) for count, times in re.findall(r"(\d+)(?:\(x(\d+)\))?", tasks) for _ in range(int(times or 1))]
     first = _first_port(peers, environ)
     addresses = [f"{name}:{first + i}" for name, count in zip(done.stdout.split(), counts, strict=True) for i in range(count)]
-    return "".join(f"n{line} {address}\n" for line, address in enumerate(addresses))
+    return "".join(f"n{rank} {address}\n" for rank, address in enumerate(addresses))
 
 
 def _first_port(peers: str, environ: Mapping[str, str]) -> int:

@@ -17,7 +17,7 @@ from rich import box
 from rich.table import Table
 
 from zpala.config import ConfigError
-from zpala.metrics import format_return
+from zpala.metrics_log import format_return
 from zpala.run_directory import RunDirectoryError, create_folder_of, write_atomically
 from zpala.tools.curves import Curve, RunCurves, Vector, csv_text, iqm_curve, mean_curve, metric_names, read_runs, title
 from zpala.tools.output import METRICS_SHOWN, text_of

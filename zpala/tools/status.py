@@ -23,7 +23,7 @@ from zpala.exit_codes import ExitCode, describe_status
 from zpala.gossip.hosts import Host
 from zpala.gossip.membership import WARM_UPDATES
 from zpala.gossip.messages import PeerStatus, Status
-from zpala.metrics import format_return
+from zpala.metrics_log import format_return
 from zpala.node.inquiry import ANSWER_S, Answer, ask
 from zpala.node.keys import secret_keys
 from zpala.run_directory import RunDirectoryError, directory_name

@@ -25,7 +25,7 @@ from zpala.rl.networks.flat import matching
 from zpala.rl.networks.lstm import LSTM
 from zpala.rl.networks.normalizer import STATISTICS, Normalizer
 from zpala.rl.networks.own import OwnTrunk
-from zpala.rl.networks.policies import Gaussian, Policy, SquashedGaussian, policy_for
+from zpala.rl.networks.policies import Distribution, Gaussian, SquashedGaussian, distribution_for
 from zpala.rl.networks.trunks import IMAGE_TRUNKS, MLP, Activation, Combined, ImageTrunk, Trunk, as_numbers, image_trunk, linear, part_of
 
 ILLEGAL = -1e30  # logit or value of a masked action; finite, because entropies and targets multiply it by 0
@@ -176,7 +176,9 @@ class ActorCritic(Network):
         state_size: S, floats of the core's state; 0 without a core.
     """
 
-    def __init__(self, inputs: Inputs, trunk: Trunk, distribution: Policy, *, critic: Trunk | None = None, core_size: int = 0) -> None:
+    def __init__(
+        self, inputs: Inputs, trunk: Trunk, distribution: Distribution, *, critic: Trunk | None = None, core_size: int = 0
+    ) -> None:
         super().__init__(inputs, trunk)
         self.core = LSTM(trunk.size, core_size) if core_size else None
         self.critic = critic
@@ -396,7 +398,7 @@ def build_network(
         network = TwinCritics(inputs, first, critics, SquashedGaussian(box.low, box.high))
     else:
         separate = first.name == MLP.name and core == "none" if separate_critic == "auto" else separate_critic
-        distribution = policy_for(spec.actions, squash=squash_actions)
+        distribution = distribution_for(spec.actions, squash=squash_actions)
         size = core_size if core == "lstm" else 0
         network = ActorCritic(inputs, first, distribution, critic=trunk() if separate else None, core_size=size)
     network.initialise(seed)

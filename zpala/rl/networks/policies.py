@@ -33,7 +33,7 @@ class Evaluated(NamedTuple):
     entropies: Tensor
 
 
-class Policy(ABC):
+class Distribution(ABC):
     """A distribution over actions for every row of outputs.
 
     Attributes:
@@ -79,7 +79,7 @@ class Policy(ABC):
         """A short description, which must be equal on nodes that average."""
 
 
-class Categorical(Policy):
+class Categorical(Distribution):
     """One of n actions."""
 
     def __init__(self, n: int) -> None:
@@ -105,7 +105,7 @@ class Categorical(Policy):
         return str(self.outputs)
 
 
-class MultiCategorical(Policy):
+class MultiCategorical(Distribution):
     """K independent choices."""
 
     def __init__(self, sizes: Sequence[int]) -> None:
@@ -173,7 +173,7 @@ def unusual_interval(low: Sequence[float], high: Sequence[float]) -> Interval | 
     return Interval(torch.where(usual, 0.0, middle).float(), torch.where(usual, 1.0, half).float())
 
 
-class Gaussian(Policy):
+class Gaussian(Distribution):
     """D independent Gaussians. The environment clips actions outside of the space, the policy doesn't.
 
     Args:
@@ -249,7 +249,7 @@ def _log_slope(draws: Tensor) -> Tensor:
     return 2.0 * (math.log(2.0) - draws - functional.softplus(-2.0 * draws)).sum(-1)
 
 
-def policy_for(space: ActionSpace, *, squash: bool = False) -> Policy:
+def distribution_for(space: ActionSpace, *, squash: bool = False) -> Distribution:
     """The distribution for an action space.
 
     Args:

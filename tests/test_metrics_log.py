@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from zpala.metrics import MetricsLog, averaged_with, format_line, jsonable, read_rows
+from zpala.metrics_log import MetricsLog, averaged_with, format_line, jsonable, read_rows
 
 ROW: dict[str, float | int | str] = {
     "node": "n0",
