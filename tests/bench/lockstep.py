@@ -32,7 +32,7 @@ from zpala.gossip.step_factor import StepFactor
 from zpala.node.process import prepare_process
 
 EPISODES = 5
-GAMMA, TAU = 0.99, 0.005
+GAMMA = 0.99
 COLOURS = ("#0072B2", "#D55E00", "#009E73")
 FIRST_RANDOM = 250  # env_steps of each node with random actions
 
@@ -87,7 +87,7 @@ class Nodes:
         self.targets = [[(weight.detach().clone(), bias.detach().clone()) for weight, bias in critic] for critic in self.critics]
         self.optimizer = torch.optim.Adam(self.parameters, lr=learning_rate, fused=True)
 
-    def learn(self, batch: Tensor, observation: int) -> None:
+    def learn(self, batch: Tensor, observation: int, tau: float) -> None:
         """One optimiser step on every node, each from its own ``batch`` [nodes, B, row]."""
         now, action, reward, ended, following = torch.split(batch, [observation, self.action, 1, 1, observation], -1)
         temperature = self.log_temperature.detach().exp()
@@ -110,7 +110,7 @@ class Nodes:
         with torch.no_grad():
             for critic, target in zip(self.critics, self.targets, strict=True):
                 for pair, target_pair in zip(critic, target, strict=True):
-                    torch._foreach_lerp_(list(target_pair), list(pair), TAU)
+                    torch._foreach_lerp_(list(target_pair), list(pair), tau)
 
     @torch.no_grad()
     def vector(self) -> Tensor:
@@ -196,6 +196,7 @@ def main() -> None:
     parser.add_argument("--target", type=float, help="stop at this return")
     parser.add_argument("--hidden", type=int, default=128)
     parser.add_argument("--lr", type=float, default=3e-4, help="of one node alone")
+    parser.add_argument("--tau", type=float, default=0.005, help="soft-update factor of the target critics")
     parser.add_argument("--batch", type=int, default=128)
     parser.add_argument("--factor", type=float, help="of the learning rate; by default what zpala chooses")
     options = parser.parse_args()
@@ -230,7 +231,7 @@ def main() -> None:
             drawn = torch.from_numpy(rng.integers(0, step + 1, (count, options.batch)))
             every = rng.integers(0, count, (count, options.batch))
             source = torch.from_numpy(every) if options.shared else torch.arange(count).unsqueeze(1)
-            nodes.learn(stored[source, drawn], width)
+            nodes.learn(stored[source, drawn], width, options.tau)
         if before is not None:
             now = nodes.vector()
             square_moved += mean_square(now - before)
@@ -248,6 +249,7 @@ def main() -> None:
                 "shared": options.shared,
                 "lr": options.lr,
                 "factor": round(options.factor or factor.value, 2),
+                "tau": options.tau,
                 "ratio": options.ratio,
                 "seed": options.seed,
             }
