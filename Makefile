@@ -26,7 +26,7 @@ soak: $(CHECKS)
 lint: $(CHECKS)
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
-	$(BIN)/mypy
+	MYPY_NUM_WORKERS=2 $(BIN)/mypy
 
 format: $(CHECKS)
 	$(BIN)/ruff check --fix .

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.test_metrics import ROW
+from tests.test_metrics_log import ROW
 
 from zpala.config import ConfigError, load_config
 from zpala.metrics_log import MetricsLog

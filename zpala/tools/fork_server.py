@@ -259,6 +259,7 @@ def serve(descriptor: int) -> list[str]:
         import torch.utils.tensorboard  # noqa: F401
     import zpala.node.node  # noqa: F401
 
+    gc.freeze()  # otherwise the first collection of each node would copy most pages that it shares with the server
     running: set[int] = set()
     while True:
         if select.select([connection], [], [], _TICK_S if running else None)[0]:
