@@ -3,12 +3,13 @@
 A run is in ``--runs``/TASK-nNODES-sSEED. One that is finished isn't repeated, and one that was stopped continues, so long tasks can be
 done in parts; ``--so-far`` shows them without training. Prints the mean return of the last 100 episodes of training beside the published
 value, and after how many env_steps of one node a run reached 80 % of the latter. ``--out`` adds a line of JSON for every run, with its
-learning curve.
+learning curve; ``--draw rows.jsonl`` draws such a file as rows.png.
 """
 
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
 import math
 import statistics
@@ -21,6 +22,7 @@ import zpala
 from zpala.run_directory import node_directories
 
 CURVE_POINTS = 100
+COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7")
 NEAR = 0.8  # of the published return
 
 
@@ -85,6 +87,28 @@ def line(task: Task, nodes: int, results: Sequence[dict[str, Any]]) -> str:
     )
 
 
+def draw(file: Path) -> None:
+    """One panel per task, one line per run, and the published return."""
+    from matplotlib.figure import Figure
+
+    rows = [json.loads(text) for text in file.read_text(encoding="utf-8").splitlines()]
+    names = [name for name in TASKS if any(row["task"] == name for row in rows)]
+    colours = dict(zip(sorted({row["nodes"] for row in rows}), itertools.cycle(COLOURS)))
+    figure = Figure(figsize=(3.4 * len(names), 3.2), dpi=100, layout="constrained")
+    legend = {}
+    for name, axes in zip(names, figure.subplots(1, len(names), squeeze=False)[0], strict=True):
+        task = TASKS[name]
+        legend[f"published, after {task.total_env_steps / 1e6:g} million"] = axes.axhline(task.published, color="grey", linestyle="--")
+        for row in (row for row in rows if row["task"] == name):
+            nodes, (steps, returns) = row["nodes"], zip(*row["curve"], strict=True)
+            (drawn,) = axes.plot([each / nodes / 1e6 for each in steps], returns, color=colours[nodes], linewidth=1.2)
+            legend[f"{nodes} node{'s' * (nodes > 1)}"] = drawn
+        axes.set(title=task.env, xlabel="million env_steps per node", ylabel="mean return")
+        axes.spines[["top", "right"]].set_visible(False)
+    figure.legend(legend.values(), legend.keys(), loc="outside lower center", ncols=len(legend), frameon=False)
+    figure.savefig(file.with_suffix(".png"), metadata={"Software": None})
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("task", nargs="?", choices=TASKS)
@@ -93,7 +117,11 @@ def main() -> None:
     parser.add_argument("--runs", type=Path, default=Path("runs/published"))
     parser.add_argument("--out", type=Path)
     parser.add_argument("--so-far", action="store_true", help="show the runs as they are")
+    parser.add_argument("--draw", type=Path, metavar="FILE", help="draw the curves that --out has collected, and end")
     options = parser.parse_args()
+    if options.draw is not None:
+        draw(options.draw)
+        return
     if options.task is None:
         for name, task in TASKS.items():
             print(f"{name:12} {task.env:16} {task.total_env_steps:>12,} env_steps  published {task.published:,.0f}  {task.source}")
@@ -101,7 +129,10 @@ def main() -> None:
     task, results = TASKS[options.task], []
     for seed in options.seeds:
         directory = options.runs / f"{options.task}-n{options.nodes}-s{seed}"
-        run = zpala.Run(directory) if options.so_far else train(task, directory, options.nodes, seed)
+        try:
+            run = zpala.Run(directory) if options.so_far else train(task, directory, options.nodes, seed)
+        except zpala.TrainingFailed as error:  # also a run that was stopped
+            parser.exit(error.status, f"{error}\n")
         results.append(result(task, options.task, options.nodes, seed, run))
         if options.out is not None:
             with options.out.open("a", encoding="utf-8") as file:
