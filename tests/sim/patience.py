@@ -40,7 +40,7 @@ class Patience:
         self._woke[me] = now
 
     def waits(self, me: Process, holders: Mapping[int, float], now: float, *, forced: bool) -> None:
-        """``me`` waits for the peers ``holders`` (line -> update period in seconds), or has stopped waiting at the limit (``forced``)."""
+        """``me`` waits for the peers ``holders`` (rank -> update period in seconds), or has stopped waiting at the limit (``forced``)."""
         for rank, period_s in holders.items():
             news, since = self._heard[me, rank]
             silence_s = now - max(since, self._woke.get(me, since))

@@ -119,6 +119,7 @@ class Simulation:
         if traced:
             self.cluster.network.trace = self._note
         self.started_at = self.cluster.now
+        self._connected_at = self.started_at  # when the nodes will have found each other after the newest partition
 
     def play(self) -> Outcome:
         """Runs the simulation."""
@@ -153,6 +154,8 @@ class Simulation:
 
     def _watch(self) -> None:
         cluster = self.cluster
+        if cluster.network.cut or cluster.network.blocked:
+            self._connected_at = cluster.now + HEALED_S
         cluster.check_total()
         cluster.ledger.check_halves(cluster.now)
         cluster.check_waits()
@@ -172,7 +175,9 @@ class Simulation:
         cluster = self.cluster
         if cluster.network.cut or cluster.network.blocked:  # nodes that are cut off would not hear of the end, or the others not of theirs
             cluster.network.heal()
-            cluster.later(HEALED_S, self._end, None)
+            self._connected_at = cluster.now + HEALED_S
+        if cluster.now < self._connected_at:  # also after a partition that has just ended by itself
+            cluster.later(WATCH_EVERY_S, self._end, None)
             return
         outside = [node for node in cluster.live() if not node.learns]
         if outside and cluster.now < self.started_at + END_AT * self.scenario.seconds + JOINED_S:
