@@ -8,8 +8,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.test_metrics_log import ROW
 
+from tests.test_metrics_log import ROW
 from zpala.config import ConfigError, load_config
 from zpala.metrics_log import MetricsLog
 from zpala.tools.start import check_wandb
