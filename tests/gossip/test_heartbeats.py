@@ -109,7 +109,7 @@ def test_the_rate_is_growth_over_the_last_seconds_and_old_env_steps_are_no_growt
 
 
 def test_a_chain_of_nodes_never_makes_news_younger() -> None:
-    """Line 0 says something once; it is passed on from 1 to 2 to ... with random pauses, each with a clock of its own."""
+    """Rank 0 says something once; it is passed on from 1 to 2 to ... with random pauses, each with a clock of its own."""
     rng = random.Random(3)
     now, entry = 100.0, told(0, 0)
     for rank in range(1, 20):

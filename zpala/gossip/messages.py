@@ -50,7 +50,7 @@ def _printable(text: str) -> str:
 
 
 Count = Annotated[int, Field(ge=0, lt=2**64)]
-Line = Annotated[int, Field(ge=0, lt=2**16)]  # of hosts.txt
+Rank = Annotated[int, Field(ge=0, lt=2**16)]  # position in hosts.txt
 Part = Annotated[int, Field(ge=0, lt=16)]  # of a node's state
 Finite = Annotated[float, Field(allow_inf_nan=False)]
 Nonce = Annotated[bytes, Field(max_length=8)]
@@ -74,7 +74,7 @@ Arguments = Annotated[str, Field(max_length=ARGUMENTS_MAX_BYTES), AfterValidator
 class ExchangeId(NamedTuple):
     """Identifies one exchange of the run: rank and incarnation of the initiator, and a number."""
 
-    rank: Line
+    rank: Rank
     incarnation: Count
     number: Count
 
@@ -86,7 +86,7 @@ class ProcessEntry(NamedTuple):
     ``phase``: its phase then. ``version``: of the checkpoint that it resumes from, while it waits for the run's start.
     """
 
-    rank: Line
+    rank: Rank
     incarnation: Count
     env_steps: Count
     age: Annotated[int, Field(ge=0, le=AGE_UNKNOWN)] = AGE_UNKNOWN
@@ -139,7 +139,7 @@ class Condition:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Hello:
     node: Text
-    rank: Line
+    rank: Rank
     incarnation: Count
     nonce: Nonce = b""  # 8 bytes; empty while the node waits at the start barrier
     agreement: dict[Word, Text] = field(default_factory=dict)  # every value must be equal
@@ -150,7 +150,7 @@ class Hello:
 class Welcome:
     session: Count
     node: Text
-    rank: Line
+    rank: Rank
     incarnation: Count
     nonce: Nonce
     condition: Condition
@@ -248,7 +248,7 @@ class Stop:
 class PeerStatus(NamedTuple):
     """A neighbour as a node sees it. ``liveness``: a value of ``membership.Liveness``. ``averaged``: within the last 30 s."""
 
-    rank: Line
+    rank: Rank
     liveness: Word
     averaged: bool
 
@@ -258,7 +258,7 @@ class Status:
     """``agreement``: as in HELLO. ``peers``: the node's neighbours, at most 64."""
 
     node: Text
-    rank: Line
+    rank: Rank
     nonce: Nonce
     agreement: dict[Word, Text]
     condition: Condition

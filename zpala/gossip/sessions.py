@@ -404,5 +404,5 @@ class Sessions:
 
 
 def _by_key(hosts: HostList) -> dict[str | None, int]:
-    """Line of each public key; empty without keys."""
+    """Rank of each public key; empty without keys."""
     return {host.key: host.rank for host in hosts} if hosts.keyed else {}

@@ -96,7 +96,7 @@ class Links:
         return sent or keep
 
     def dealers(self) -> list[tuple[int, sockets.Socket]]:
-        """Line and DEALER of every connection."""
+        """Rank and DEALER of every connection."""
         return [(rank, link.dealer) for rank, link in self._links.items() if link.dealer is not None]
 
     def maintain(self, ready: Mapping[object, int], now: float) -> bool:
