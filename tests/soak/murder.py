@@ -12,8 +12,8 @@ did not:
 * nobody ends that was not killed; every file that is left can be read; memory does not grow;
 * afterwards the run still learns: every node reaches a mean return of 475.
 
-With ``--step-ms`` the environments limit the speed, so that a dead node speeds up nobody. ``throughput`` then compares the env_steps per
-second between the first fault and the last return with those of the calm minute before.
+With ``--step-ms`` the environments run in real time, so that a dead node speeds up nobody. The nominal rate is one step per ``--step-ms``.
+``throughput`` is the share of it that the cluster reaches between the first fault and the last return, ``calm`` that of the minute before.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import median
@@ -51,6 +51,8 @@ RSS_SLOPE = 1.0  # MB/min
 RSS_AFTER_S, RSS_SPAN_S = 60.0, 120.0  # memory is looked at from the first on, for at least the second
 TARGET = 475.0
 CALM_S = 60.0
+NUM_ENVS = 8
+REAL_TIME = ("--env", CARTPOLE, "--env-arg", "real_time=true", "--num-envs", NUM_ENVS)
 # A start takes its time on a busy machine: with more of them fewer faults fit in.
 WEIGHTS = {"stop": 5, "kill": 2, "terminate": 2, "disconnect": 1}
 
@@ -86,13 +88,14 @@ class Life:
 
 
 class Soak:
-    """``folder``: where hosts.txt and the run directories go."""
+    """``folder``: where hosts.txt and the run directories go. ``settings``: of all nodes, as SECTION.FIELD=VALUE."""
 
-    def __init__(self, folder: Path, nodes: int, down: int, seed: int, step_s: float) -> None:
+    def __init__(self, folder: Path, nodes: int, down: int, seed: int, step_s: float, settings: Sequence[str]) -> None:
         self.processes = Processes(folder)
         self.rng = random.Random(seed)
         self.down = down
         self.step_s = step_s
+        self.settings = settings
         self.hosts = self.processes.hosts(nodes)
         self.ports = {name: f":{address.rpartition(':')[2]}" for name, address in map(str.split, self.hosts.read_text().splitlines())}
         self.violations: list[str] = []
@@ -113,8 +116,8 @@ class Soak:
         run = f"run{number}"
         arguments = ("--name", name, "--run-dir", run, "--total-env-steps", "1000000000", "--max-staleness", "64")
         node = ("node", "--peers", self.hosts, "--preset", "cartpole", *arguments, "--set", "run.log_interval_s=0.5")
-        slow = ("--env", CARTPOLE, "--env-arg", f"step_s={self.step_s}") if self.step_s else ()
-        process = self.processes(*node, "--set", "algorithm.lr=[4e-3, 4e-3]", *slow)
+        slow = (*REAL_TIME, "--env-arg", f"step_s={self.step_s}") if self.step_s else ()
+        process = self.processes(*node, "--set", "algorithm.lr=[4e-3, 4e-3]", *slow, *(f"--set={setting}" for setting in self.settings))
         life = Life(name, number, process, self.processes.folder / run / "nodes" / name, time.monotonic(), first)
         self.present[name] = life
         self.lives.append(life)
@@ -224,22 +227,31 @@ class Soak:
     def play(self, minutes: float, faults: int, target_minutes: float) -> dict[str, Any]:
         start_s = max(60.0, 10.0 * len(self._numbers))
         self.wait(lambda: all(life.averaging_at for life in self.present.values()), start_s, "everybody averages at the start")
-        calm = self.speed(lambda: self.wait_until(time.monotonic() + CALM_S)) if self.step_s else None
-        speed = self.speed(lambda: self.harm(minutes, faults))
+        calm = self.count(lambda: self.wait_until(time.monotonic() + CALM_S)) if self.step_s else None
+        env_steps, seconds = self.count(lambda: self.harm(minutes, faults))
         started = time.monotonic()
-        reached = self.wait(
+        reached = target_minutes > 0 and self.wait(
             lambda: all(life.games >= 100 and life.mean_return >= TARGET for life in self.present.values()),
             60 * target_minutes,
             f"every node has a mean return of {TARGET:g}: { {name: life.mean_return for name, life in self.present.items()} }",
         )
         result = self.end(minutes, faults, time.monotonic() - started if reached else None)
-        return result | ({"env_steps_per_s": round(speed), "calm": round(calm), "throughput": round(speed / calm, 4)} if calm else {})
+        if calm is None:
+            return result
+        nominal = len(self._numbers) * NUM_ENVS / self.step_s
+        return result | {
+            "seconds": round(seconds),
+            "nominal_env_steps_per_s": round(nominal),
+            "calm": round(calm[0] / calm[1] / nominal, 4),
+            "throughput": round(env_steps / seconds / nominal, 4),
+            "env_steps_lost": round(nominal * seconds - env_steps),
+        }
 
-    def speed(self, play: Callable[[], None]) -> float:
-        """env_steps per second of all nodes during ``play``."""
+    def count(self, play: Callable[[], None]) -> tuple[int, float]:
+        """env_steps of all nodes during ``play``, and its seconds."""
         before, began = sum(life.env_steps for life in self.lives), time.monotonic()
         play()
-        return (sum(life.env_steps for life in self.lives) - before) / (time.monotonic() - began)
+        return sum(life.env_steps for life in self.lives) - before, time.monotonic() - began
 
     def wait_until(self, moment: float) -> None:
         while time.monotonic() < moment:
@@ -286,6 +298,7 @@ class Soak:
             "came_back": len(back),
             "rss_slope_mb_per_min": _spread(slopes),
             "distance": _spread([distance for life in self.lives for distance in life.distances]),
+            "median_return": round(median(life.mean_return for life in self.present.values())),
             "files_read": readable,
             "target_reached_after_s": None if target_s is None else round(target_s, 1),
             "violations": self.violations,
@@ -330,10 +343,11 @@ def main() -> None:
     parser.add_argument("--down", type=int, default=2, help="so many at the same time at most")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--step-ms", type=float, default=0.0, help="how long a step of the environments takes")
-    parser.add_argument("--target-minutes", type=float, default=10.0)
+    parser.add_argument("--target-minutes", type=float, default=10.0, help="longest wait for the return after the faults; 0: don't check")
+    parser.add_argument("--set", action="append", default=[], metavar="SECTION.FIELD=VALUE", help="as of zpala node")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="zpala-soak-") as folder:
-        soak = Soak(Path(folder), options.nodes, options.down, options.seed, options.step_ms / 1000)
+        soak = Soak(Path(folder), options.nodes, options.down, options.seed, options.step_ms / 1000, options.set)
         try:
             result = soak.play(options.minutes, options.faults, options.target_minutes)
         finally:
