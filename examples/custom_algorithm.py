@@ -3,7 +3,7 @@
     zpala launch -n 2 --algorithm examples/custom_algorithm.py:Reinforce --total-env-steps 200000
 
 ``ReinforceSettings`` has the defaults, and the settings that this algorithm adds to those of all algorithms: ``--set
-algorithm.baseline=false``. zpala/rl/algorithms/algorithm.py describes the methods. Between two updates, nodes average the parameters of the
+algorithm.baseline=false``. zpala/rl/learning/algorithm.py describes the methods. Between two updates, nodes average the parameters of the
 network.
 """
 
@@ -13,7 +13,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from zpala.rl import (
+from zpala import (
     ActorCritic,
     Algorithm,
     AlgorithmSettings,

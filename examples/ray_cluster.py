@@ -27,8 +27,8 @@ from ray.util.placement_group import PlacementGroup, placement_group, placement_
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 import zpala
-from zpala.exit_codes import ExitCode
-from zpala.tools.start import PARENT_VARIABLE
+from zpala.errors import ExitCode
+from zpala.system.child_process import PARENT_VARIABLE
 
 ZPALA = (sys.executable, "-m", "zpala")
 LOOK_S = 1.0  # interval at which the addresses of the bundles are checked

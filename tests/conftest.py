@@ -13,14 +13,15 @@ import pytest
 import torch
 from zmq.utils import garbage
 
-from tests.cluster.processes import Processes
+from tests.end_to_end.processes import Processes
+from zpala.system.threads import Supervisor
 
 PROGRESS_BAR = "tqdm_monitor"  # a thread that PyTorch's exporter starts once
 LEAVE_LIMIT_S = 5.0
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    items.sort(key=lambda item: not item.path.name.startswith("test_example"))  # slow files first: no worker is left alone with one
+    items.sort(key=lambda item: item.path.parent.name != "examples")  # slow files first: no worker is left alone with one
     if torch.cuda.is_available():
         return
     for item in items:
@@ -62,6 +63,11 @@ def _no_thread_left() -> Iterator[None]:
         thread.join(LEAVE_LIMIT_S)
     left = [thread.name for thread in new if thread.is_alive()]
     assert not left, f"threads left behind: {left}"
+
+
+@pytest.fixture
+def supervisor() -> Supervisor:
+    return Supervisor()
 
 
 @pytest.fixture

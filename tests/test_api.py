@@ -19,12 +19,12 @@ import torch
 from gymnasium.wrappers import NormalizeObservation
 
 import zpala
+from tests.results.test_evaluate import configure, parameters_of, save
 from tests.rl.connect_four import ConnectFour
-from tests.tools.test_evaluate import configure, parameters_of, save
-from zpala import user_objects
-from zpala.config import load_config
-from zpala.exit_codes import ExitCode
-from zpala.rl import A2C
+from zpala import A2C
+from zpala.config.loading import load_config
+from zpala.errors import ExitCode
+from zpala.system.user_code import objects as user_objects
 
 MATCH = """
 import gymnasium

@@ -1,7 +1,9 @@
 """Reinforcement learning on several machines: every node learns, and nodes average their models.
 
 ``zpala.train`` returns a ``Run``; ``evaluate``, ``plot``, ``video`` and ``load_policy`` use it. ``zpala.Gossip`` averages the model of
-your own training loop. ``zpala.Callback`` is the base class of your own code in a run. The command line is ``zpala.cli``.
+your own training loop. ``zpala.Callback`` and ``zpala.Algorithm`` are the base classes of your own code in a run.
+
+Import every public name from here: the modules below may move.
 """
 
 from __future__ import annotations
@@ -9,21 +11,60 @@ from __future__ import annotations
 import importlib
 import typing
 
+from zpala.version import __version__
+
 if typing.TYPE_CHECKING:
     from zpala.api import Run, TrainingFailed, evaluate, load_policy, plot, train, video
-    from zpala.averaging import Gossip, rank
+    from zpala.averaging.training_loop import Gossip, rank
     from zpala.callback import Callback
-    from zpala.config import ConfigError
+    from zpala.config.loading import ConfigError
+    from zpala.results.evaluate import Evaluation
+    from zpala.results.policy import Policy
+    from zpala.rl.algorithms.a2c import A2C, A2CSettings
+    from zpala.rl.algorithms.dqn import DQN, DQNSettings
+    from zpala.rl.algorithms.nstep_q import NStepQ, NStepQSettings
+    from zpala.rl.algorithms.ppo import PPO, PPOSettings
+    from zpala.rl.algorithms.sac import SAC, SACSettings
+    from zpala.rl.learning.algorithm import Algorithm, Statistics
+    from zpala.rl.learning.hyperparameters import AlgorithmSettings, Schedule
+    from zpala.rl.learning.optimizers import Optimizer, clip_gradient_norm
+    from zpala.rl.models.flat_parameters import FlatParameters
+    from zpala.rl.models.networks import ActionValues, ActorCritic, Network, TwinCritics
+    from zpala.rl.rollout import PerStep, Rollout
 
-__version__ = "0.1.0"
 
 __all__ = [
+    "A2C",
+    "DQN",
+    "PPO",
+    "SAC",
+    "A2CSettings",
+    "ActionValues",
+    "ActorCritic",
+    "Algorithm",
+    "AlgorithmSettings",
     "Callback",
     "ConfigError",
+    "DQNSettings",
+    "Evaluation",
+    "FlatParameters",
     "Gossip",
+    "NStepQ",
+    "NStepQSettings",
+    "Network",
+    "Optimizer",
+    "PPOSettings",
+    "PerStep",
+    "Policy",
+    "Rollout",
     "Run",
+    "SACSettings",
+    "Schedule",
+    "Statistics",
     "TrainingFailed",
+    "TwinCritics",
     "__version__",
+    "clip_gradient_norm",
     "evaluate",
     "load_policy",
     "plot",
@@ -32,13 +73,33 @@ __all__ = [
     "video",
 ]
 
+_NAMES_BY_MODULE = {
+    "zpala.api": ["Run", "TrainingFailed", "evaluate", "load_policy", "plot", "train", "video"],
+    "zpala.averaging.training_loop": ["Gossip", "rank"],
+    "zpala.callback": ["Callback"],
+    "zpala.config.loading": ["ConfigError"],
+    "zpala.results.evaluate": ["Evaluation"],
+    "zpala.results.policy": ["Policy"],
+    "zpala.rl.algorithms.a2c": ["A2C", "A2CSettings"],
+    "zpala.rl.algorithms.dqn": ["DQN", "DQNSettings"],
+    "zpala.rl.algorithms.nstep_q": ["NStepQ", "NStepQSettings"],
+    "zpala.rl.algorithms.ppo": ["PPO", "PPOSettings"],
+    "zpala.rl.algorithms.sac": ["SAC", "SACSettings"],
+    "zpala.rl.learning.algorithm": ["Algorithm", "Statistics"],
+    "zpala.rl.learning.hyperparameters": ["AlgorithmSettings", "Schedule"],
+    "zpala.rl.learning.optimizers": ["Optimizer", "clip_gradient_norm"],
+    "zpala.rl.models.flat_parameters": ["FlatParameters"],
+    "zpala.rl.models.networks": ["ActionValues", "ActorCritic", "Network", "TwinCritics"],
+    "zpala.rl.rollout": ["PerStep", "Rollout"],
+}
+_MODULE_BY_NAME = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names}
+
 
 def __getattr__(name: str) -> typing.Any:
-    """Imports PyTorch only when one of the functions is used, so that ``zpala --help`` is quick."""
-    if name in __all__:
-        module = {"Callback": "callback", "ConfigError": "config", "Gossip": "averaging", "rank": "averaging"}.get(name, "api")
-        return getattr(importlib.import_module(f"zpala.{module}"), name)
-    raise AttributeError(f"module 'zpala' has no attribute {name!r}")
+    """Imports a name when it is first used, so that ``zpala --help`` doesn't wait for PyTorch."""
+    if name not in _MODULE_BY_NAME:
+        raise AttributeError(f"module 'zpala' has no attribute {name!r}")
+    return getattr(importlib.import_module(_MODULE_BY_NAME[name]), name)
 
 
 def __dir__() -> list[str]:

@@ -8,8 +8,8 @@ from __future__ import annotations
 import sys
 from typing import NoReturn
 
-from zpala.cli import main
-from zpala.streams import end_process
+from zpala.cli.main import main
+from zpala.system.stdio import end_process
 
 
 def run() -> NoReturn:
@@ -24,7 +24,7 @@ def run() -> NoReturn:
 
 if __name__ == "__main__":
     if sys.argv[1:2] == ["fork-server"]:
-        from zpala.tools.fork_server import serve
+        from zpala.cluster.fork_server import serve
 
         sys.argv = serve(int(sys.argv[2]))
     run()

@@ -9,19 +9,20 @@ from pathlib import Path
 from typing import Any
 
 from zpala.callback import Callback
-from zpala.checkpoints import result_path
-from zpala.config import OPTION_FIELDS, OTHER_NAMES, TABLES, ConfigError, load_config
-from zpala.exit_codes import ExitCode, describe_status
-from zpala.metrics_log import read_rows
-from zpala.rl.algorithms.registry import ALGORITHMS
-from zpala.run_directory import default_run_directory, node_directories
-from zpala.tools.evaluate import Evaluation, evaluate_runs, trained
-from zpala.tools.launch import launch, nodes_before, run_to_resume
-from zpala.tools.plot import plot_runs
-from zpala.tools.policy import Policy
-from zpala.tools.video import film
-from zpala.user_files import stop_import
-from zpala.user_objects import name_of
+from zpala.cluster.launch import launch, nodes_before, run_to_resume
+from zpala.config.loading import OPTION_FIELDS, OTHER_NAMES, TABLES, ConfigError, load_config
+from zpala.errors import ExitCode, describe_status
+from zpala.results.evaluate import Evaluation, evaluate_runs
+from zpala.results.plot import plot_runs
+from zpala.results.policy import Policy
+from zpala.results.video import film
+from zpala.rl.registry import ALGORITHMS
+from zpala.runs.checkpoints import result_path
+from zpala.runs.directory import default_run_directory, node_directories
+from zpala.runs.metrics_log import read_rows
+from zpala.runs.trained_models import trained
+from zpala.system.user_code.files import stop_import
+from zpala.system.user_code.objects import name_of
 
 __all__ = ["Policy", "Run", "TrainingFailed", "evaluate", "load_policy", "plot", "train", "video"]
 
@@ -103,7 +104,7 @@ class Run(os.PathLike[str]):
 
 
 class TrainingFailed(RuntimeError):
-    """``train`` has failed; the nodes' logs have the error. ``run``: a ``Run``. ``status``: exit status, see zpala/exit_codes.py."""
+    """``train`` has failed; the nodes' logs have the error. ``run``: a ``Run``. ``status``: exit status, see zpala/errors.py."""
 
     def __init__(self, run: Path, status: int) -> None:
         super().__init__(f"{run}: {describe_status(status)}. The nodes' logs are {run}/nodes/*/log.txt.")

@@ -13,16 +13,7 @@ import xxhash
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from zpala.gossip.snapshots import (
-    BLOCK_ELEMENTS,
-    ROW_ELEMENTS,
-    Vector,
-    checksum,
-    delta_into,
-    refusal,
-    relative_distance,
-    square_norm,
-)
+from zpala.gossip.snapshots import BLOCK_ELEMENTS, ROW_ELEMENTS, Vector, checksum, delta_into, refusal, relative_distance, square_norm
 
 SIZES = [1, 16, ROW_ELEMENTS - 1, ROW_ELEMENTS, ROW_ELEMENTS + 16, BLOCK_ELEMENTS, 2 * BLOCK_ELEMENTS + 3 * ROW_ELEMENTS + 16]
 QUICK = settings(max_examples=100, deadline=None, derandomize=True, database=None)

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 from tests.sim.cluster import VirtualCluster
-from zpala.exit_codes import ExitCode
+from zpala.errors import ExitCode
 from zpala.gossip.events import RunRecord
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.settings import GossipSettings

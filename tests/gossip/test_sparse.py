@@ -7,7 +7,7 @@ import random
 from tests.sim.cluster import VirtualCluster, ring
 from zpala.gossip.heartbeats import FRESH_S
 from zpala.gossip.settings import GossipSettings
-from zpala.gossip.topology import load_topology
+from zpala.network.topology_files import load_topology
 
 SIZE = 8
 PERIOD_S = 0.4

@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 
 from tests.sim.cluster import VirtualCluster
+from zpala.averaging.connection import JOIN_MARGIN_S
 from zpala.gossip.messages import StateData
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.state_transfer import FRESH_S
-from zpala.node.connection import JOIN_MARGIN_S
 
 
 def running(size: int, late: int = 0, seed: int = 1, **options: Any) -> VirtualCluster:

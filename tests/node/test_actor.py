@@ -19,13 +19,14 @@ import torch
 from gymnasium import spaces
 from gymnasium.vector import AutoresetMode, SyncVectorEnv
 
-from tests.rl.test_observations import Cockpit, apart, by_hand
+from tests.rl.environments.test_observations import Cockpit, apart, by_hand
+from zpala.errors import NodeError
 from zpala.node.actor import Actor, ActorGroup, shards
-from zpala.node.errors import NodeError
-from zpala.node.worker import Supervisor, WorkerFailed
 from zpala.rl.environments.action_spaces import Discrete
-from zpala.rl.environments.environment import Environments, EnvironmentSpec, Episode, StepRow, VectorEnvironments, environment_spec
+from zpala.rl.environments.make import environment_spec
+from zpala.rl.environments.stepping import Environments, EnvironmentSpec, Episode, StepRow, VectorEnvironments
 from zpala.rl.rollout import Rollout
+from zpala.system.threads import Supervisor, WorkerFailed
 
 SPEC = EnvironmentSpec("counting", (1,), np.dtype(np.float32), Discrete(2), 1, False, "counting")
 
@@ -243,7 +244,7 @@ PAUSED = """
 import sys
 from tests.node.test_actor import SPEC, Counting
 from zpala.node.actor import Actor
-from zpala.node.worker import Supervisor
+from zpala.system.threads import Supervisor
 from zpala.rl.rollout import Rollout
 
 

@@ -12,9 +12,10 @@ import torch
 
 from tests.rl.rollouts import act_everywhere, fill_with_noise
 from zpala.callback import Callback
-from zpala.config import load_config
+from zpala.config.loading import load_config
+from zpala.errors import UsageError
 from zpala.gossip.hosts import parse_hosts
-from zpala.gossip.topology import load_topology
+from zpala.network.topology_files import load_topology
 from zpala.node.actor import stop_actors
 from zpala.node.build import (
     agreement,
@@ -25,12 +26,11 @@ from zpala.node.build import (
     specification,
     with_own_environments,
 )
-from zpala.node.errors import UsageError
-from zpala.node.worker import Supervisor
-from zpala.rl.acceleration.graphs import Graphs
-from zpala.rl.algorithms.registry import ALGORITHMS
+from zpala.rl.learning.cuda_graphs import Graphs
+from zpala.rl.registry import ALGORITHMS
 from zpala.rl.rollout import Rollout
-from zpala.user_objects import name_of
+from zpala.system.threads import Supervisor
+from zpala.system.user_code.objects import name_of
 
 HOSTS = "127.0.0.1:5670\n127.0.0.1:5671\n"
 
@@ -44,7 +44,7 @@ class Line(gymnasium.Env):
 def make(size=2, goal=1):
     return Line(size, goal)
 """
-MINE = "from zpala.rl import A2C\nclass Mine(A2C): ...\nclass Other(A2C): ...\n"
+MINE = "from zpala import A2C\nclass Mine(A2C): ...\nclass Other(A2C): ...\n"
 
 
 def agreed(name: str = "a2c", **settings: dict[str, object]) -> dict[str, str]:
@@ -112,7 +112,7 @@ def test_what_sets_the_objective_must_be_equal_and_what_only_sets_the_way_need_n
 def test_settings_of_an_algorithm_of_ones_own_must_be_equal(tmp_path: Path) -> None:
     path = tmp_path / "mine.py"
     path.write_text(
-        "from zpala.rl import A2C\n\nclass Mine(A2C):\n"
+        "from zpala import A2C\n\nclass Mine(A2C):\n"
         "    class Settings(A2C.Settings):\n        gamma: float = 0.9\n        rate: float = 1.0\n        epochs: int = 2\n"
     )
     assert agreed(f"{path}:Mine", algorithm={"rate": 0.5})["algorithm"] == "mine.py:Mine epochs=2 rate=0.5"  # PPO has epochs, too

@@ -10,13 +10,12 @@ from typing import Any
 import numpy as np
 import pytest
 
-from zpala.exit_codes import ExitCode
+from zpala.errors import ExitCode, UsageError
 from zpala.gossip.events import View
 from zpala.gossip.messages import UNDECIDED, Decision
 from zpala.node.callbacks import CallbackFailed, Callbacks, find_callback
-from zpala.node.ending import exit_code_of
-from zpala.node.errors import UsageError
-from zpala.rl.environments.environment import Episode
+from zpala.node.shutdown import exit_code_of
+from zpala.rl.environments.stepping import Episode
 
 CODE = """
 import numpy as np

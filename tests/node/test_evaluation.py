@@ -10,11 +10,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tests.cluster.processes import alive
-from zpala.checkpoints import CheckpointFolder, Content, best_checkpoint, checkpoint_paths, load_checkpoint
+from tests.end_to_end.processes import alive
+from zpala.config.sections import RunConfig
 from zpala.node import evaluation
 from zpala.node.evaluation import Evaluations
-from zpala.settings import RunConfig
+from zpala.runs.checkpoints import CheckpointFolder, Content, best_checkpoint, checkpoint_paths, load_checkpoint
 
 # In place of ``zpala eval``: the model's only parameter is its return; -1 fails, -2 hangs.
 PLAY = """

@@ -12,25 +12,24 @@ import numpy as np
 import pytest
 import torch
 
-from tests.node.recording import Call, Recorder
-from zpala.config import Config, load_config
+from tests.network.recording import Call, Recorder
+from zpala.averaging.connection import Connection
+from zpala.config.loading import Config, load_config
+from zpala.errors import Interrupted
 from zpala.gossip import state_transfer
 from zpala.gossip.hosts import HostList, parse_hosts
-from zpala.gossip.topology import load_topology
+from zpala.network.binding import claim_line, free_ports
+from zpala.network.topology_files import load_topology
 from zpala.node.actor import stop_actors
 from zpala.node.build import build_actor_groups, build_parts, specification
-from zpala.node.claim import claim_line
-from zpala.node.connection import Connection
-from zpala.node.errors import Interrupted
 from zpala.node.learner import _save_batch, train
-from zpala.node.report import Report
-from zpala.node.worker import Supervisor
+from zpala.node.metrics import Report
 from zpala.rl.rollout import Rollout
-from zpala.tools.launch import free_ports
+from zpala.system.threads import Supervisor
 
 LIMIT_S = 40.0
 SMALL: dict[str, object] = {
-    "algorithm.name": "tests.node.recording:Recorder",
+    "algorithm.name": "tests.network.recording:Recorder",
     "environment.id": "tests.rl.scripted:GuessEnv",
     "environment.num_envs": 2,
     "network.hidden_sizes": [8],

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import TypeVar
 
 from tests.rl.rollouts import spec
-from zpala.rl.algorithms.optimizers import OptimizerSettings, build_optimizer
-from zpala.rl.algorithms.q_learning import QLearning
-from zpala.rl.environments.environment import EnvironmentSpec
-from zpala.rl.networks.flat import FlatParameters
-from zpala.rl.networks.network import ActionValues, build_network
+from zpala.rl.environments.stepping import EnvironmentSpec
+from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
+from zpala.rl.learning.q_learning import QLearning
+from zpala.rl.models.flat_parameters import FlatParameters
+from zpala.rl.models.networks import ActionValues, build_network
 
 FOUR = spec(num_actions=4)
 

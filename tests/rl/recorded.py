@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from tests.rl.rollouts import spec
 from tests.rl.scripted import Game
-from zpala.rl.environments.environment import EnvironmentSpec, VectorEnvironments
+from zpala.rl.environments.stepping import EnvironmentSpec, VectorEnvironments
 
 
 class Told(NamedTuple):

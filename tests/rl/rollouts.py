@@ -8,13 +8,13 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from zpala.rl.algorithms.algorithm import Algorithm
-from zpala.rl.algorithms.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.environments.action_spaces import Discrete
-from zpala.rl.environments.environment import EnvironmentSpec
-from zpala.rl.networks.flat import FlatParameters
-from zpala.rl.networks.network import build_network
-from zpala.rl.networks.policies import Categorical, Evaluated
+from zpala.rl.environments.stepping import EnvironmentSpec
+from zpala.rl.learning.algorithm import Algorithm
+from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
+from zpala.rl.models.distributions import Categorical, Evaluated
+from zpala.rl.models.flat_parameters import FlatParameters
+from zpala.rl.models.networks import build_network
 from zpala.rl.rollout import Rollout
 
 

@@ -14,7 +14,7 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from zpala.rl.acceleration.graphs import CudaRecorder
+from zpala.rl.learning.cuda_graphs import CudaRecorder
 
 Result = TypeVar("Result")
 

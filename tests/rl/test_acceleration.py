@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 import torch
 
+from tests.rl.learning.test_cuda_graphs import CASES, CPU, agent_of, learn
 from tests.rl.tape import TapeRecorder
-from tests.rl.test_graphs import CASES, CPU, agent_of, learn
-from zpala.rl.acceleration import graphs
-from zpala.rl.networks.lstm import LSTM
+from zpala.rl.learning import cuda_graphs as graphs
+from zpala.rl.models.lstm import LSTM
 
 UPDATES = 6  # with graphs: some warm up and record
 GRAPHS = ["a2c images", "a2c squashed", "a2c lstm", "ppo", "ppo lstm", "nstep_q", "dqn", "sac"]

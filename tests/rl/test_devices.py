@@ -11,14 +11,14 @@ import pytest
 import torch
 
 from examples.custom_algorithm import Reinforce, ReinforceSettings
+from tests.rl.learning.test_cuda_graphs import BOX, CASES, GROUPS, STEPS, Case, agent_of, learn
 from tests.rl.pretended_cuda import CPU, CUDA, PretendedCuda, install
 from tests.rl.rollouts import spec
-from tests.rl.test_graphs import BOX, CASES, GROUPS, STEPS, Case, agent_of, learn
-from zpala.config import load_config
+from zpala.config.loading import load_config
 from zpala.node.build import build_parts
+from zpala.results.evaluate import load_agent, specification_here
 from zpala.rl.environments.action_spaces import Box
-from zpala.rl.environments.environment import EnvironmentSpec
-from zpala.tools.evaluate import load_agent, specification_here
+from zpala.rl.environments.stepping import EnvironmentSpec
 
 UPDATES = 3  # without an end of an episode in time, with some, and with reset steps
 

@@ -13,13 +13,13 @@ from tests.rl.rollouts import assert_views
 from tests.sim.cluster import VirtualCluster
 from tests.sim.learner import Learner
 from tests.sim.node import SimulatedNode
-from zpala.config import load_config
-from zpala.rl.algorithms.algorithm import Algorithm
-from zpala.rl.algorithms.optimizers import OptimizerSettings, build_optimizer
-from zpala.rl.algorithms.registry import ALGORITHMS, build_algorithm
-from zpala.rl.environments.environment import make_environments
-from zpala.rl.networks.flat import FlatParameters
-from zpala.rl.networks.network import build_network
+from zpala.config.loading import load_config
+from zpala.rl.environments.make import make_environments
+from zpala.rl.learning.algorithm import Algorithm
+from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
+from zpala.rl.models.flat_parameters import FlatParameters
+from zpala.rl.models.networks import build_network
+from zpala.rl.registry import ALGORITHMS, build_algorithm
 from zpala.rl.rollout import Rollout
 
 NODES, STEPS, ENVS, UPDATES = 3, 16, 8, 10

@@ -14,24 +14,20 @@ from gymnasium.vector import AsyncVectorEnv, AutoresetMode
 from numpy.typing import NDArray
 
 from tests.rl.connect_four import COLUMNS, ROWS, ConnectFour
+from tests.rl.models.test_inputs import PACKED
+from tests.rl.models.test_inputs import rows as rows_of_parts
 from tests.rl.rollouts import spec
-from tests.rl.test_inputs import PACKED
-from tests.rl.test_inputs import rows as rows_of_parts
-from zpala.rl.algorithms.algorithm import Algorithm
-from zpala.rl.algorithms.exploration import explored
-from zpala.rl.algorithms.optimizers import OptimizerSettings, build_optimizer
-from zpala.rl.algorithms.registry import ALGORITHMS, build_algorithm
 from zpala.rl.environments.action_spaces import MultiDiscrete
-from zpala.rl.environments.environment import (
-    EnvironmentFailed,
-    EnvironmentSpec,
-    UnsupportedEnvironment,
-    environment_spec,
-    make_environments,
-)
+from zpala.rl.environments.make import environment_spec, make_environments
+from zpala.rl.environments.names import UnsupportedEnvironment
 from zpala.rl.environments.observations import unpack
-from zpala.rl.networks.flat import FlatParameters
-from zpala.rl.networks.network import ILLEGAL, ActionValues, ActorCritic, build_network
+from zpala.rl.environments.stepping import EnvironmentFailed, EnvironmentSpec
+from zpala.rl.learning.algorithm import Algorithm
+from zpala.rl.learning.exploration import explored
+from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
+from zpala.rl.models.flat_parameters import FlatParameters
+from zpala.rl.models.networks import ILLEGAL, ActionValues, ActorCritic, build_network
+from zpala.rl.registry import ALGORITHMS, build_algorithm
 from zpala.rl.rollout import Rollout
 
 GAME = "tests.rl.connect_four:make"

@@ -5,7 +5,7 @@ import pytest
 import torch
 
 from zpala.rl.environments.action_spaces import Box, Discrete, MultiDiscrete
-from zpala.rl.environments.environment import EnvironmentSpec
+from zpala.rl.environments.stepping import EnvironmentSpec
 from zpala.rl.rollout import PerStep, Rollout
 
 

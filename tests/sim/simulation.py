@@ -20,7 +20,7 @@ from tests.sim.faults import FAULTS, LONGEST_PAUSE_S, NAMES, SKEWED_BOOT
 from tests.sim.node import SimulatedNode
 from zpala.gossip.protocol import BUFFERS_MIN, Protocol
 from zpala.gossip.settings import DRAIN_S, GossipSettings
-from zpala.gossip.topology import load_topology
+from zpala.network.topology_files import load_topology
 
 PERIOD_S = 1.5  # mean time of an update, so about one exchange per second and node; in one seed of eight it is a quarter of that
 FAULTS_UNTIL = 0.6  # of the run

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import numpy as np
 
-from zpala.checkpoints import CheckpointFolder, Content, load_checkpoint
+from zpala.runs.checkpoints import CheckpointFolder, Content, load_checkpoint
 
 FLOATS = 400_000
 

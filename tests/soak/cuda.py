@@ -32,11 +32,11 @@ from typing import Any
 
 import torch
 
-from tests.cluster.processes import Processes, column, spread
+from tests.end_to_end.processes import Processes, column, spread
+from tests.rl.learning.test_cuda_graphs import CASES, agent_of, learn
 from tests.rl.tape import TapeRecorder
-from tests.rl.test_graphs import CASES, agent_of, learn
 from tests.soak import cuda_timings
-from zpala.rl.acceleration.graphs import CudaRecorder, Graphs
+from zpala.rl.learning.cuda_graphs import CudaRecorder, Graphs
 
 LIMIT_S = 180.0  # after that no part is begun; pong takes five minutes, because ALE makes its environments one after the other
 TOLERANCE = 1e-3  # relative, of parameters after eight updates

@@ -14,13 +14,13 @@ import torch
 from ale_py.vector_env import AtariVectorEnv
 from gymnasium.vector import AutoresetMode
 
-from tests.bench.speeds import measure_nodes
+from examples.benchmarks.speeds import measure_nodes
 from tests.rl.tape import TapeRecorder
-from zpala.config import Config, load_config
+from zpala.config.loading import Config, load_config
 from zpala.node.build import Parts, build_parts
-from zpala.rl.acceleration.graphs import Graphs
 from zpala.rl.environments.action_spaces import Discrete
-from zpala.rl.environments.environment import EnvironmentSpec
+from zpala.rl.environments.stepping import EnvironmentSpec
+from zpala.rl.learning.cuda_graphs import Graphs
 from zpala.rl.rollout import Rollout
 
 PONG = EnvironmentSpec("Pong", (4, 84, 84), np.dtype("uint8"), Discrete(6), 4, True, "Pong")

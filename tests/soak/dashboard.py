@@ -21,7 +21,7 @@ from typing import Any
 
 from playwright.sync_api import Page, sync_playwright
 
-from tests.cluster.processes import Processes
+from tests.end_to_end.processes import Processes
 
 LIMIT_S = 6.0
 WIDTHS = (390, 1280)

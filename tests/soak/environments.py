@@ -17,8 +17,8 @@ import warnings
 from pathlib import Path
 
 import zpala
-from zpala.config import load_config, parse_argument, parse_assignment
-from zpala.tools.environment_check import examine
+from zpala.config.loading import load_config, parse_argument, parse_assignment
+from zpala.diagnostics.environment_check import examine
 
 # What pip installs, the module that it brings, --env, and the other options that are needed.
 ENVIRONMENTS = (

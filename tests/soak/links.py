@@ -26,11 +26,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from tests.cluster.processes import ZPALA, Process, Processes, vector
+from examples.benchmarks.new_rows import NewRows
+from tests.end_to_end.processes import ZPALA, Process, Processes, vector
 from tests.faults import namespaces
 from tests.faults.namespaces import Cable
-from tests.soak.new_rows import NewRows
-from zpala.exit_codes import ExitCode
+from zpala.errors import ExitCode
 from zpala.gossip.settings import GossipSettings
 
 PORT = 5670

@@ -35,12 +35,12 @@ from typing import Any
 
 import numpy as np
 
-from tests.cluster.processes import Process, Processes
-from tests.soak.new_rows import NewRows
-from tests.soak.slow_environments import CARTPOLE
-from zpala.checkpoints import load_checkpoint
-from zpala.exit_codes import ExitCode
-from zpala.metrics_log import read_rows
+from examples.benchmarks.new_rows import NewRows
+from examples.benchmarks.slow_environments import CARTPOLE
+from tests.end_to_end.processes import Process, Processes
+from zpala.errors import ExitCode
+from zpala.runs.checkpoints import load_checkpoint
+from zpala.runs.metrics_log import read_rows
 
 POLL_S = 0.2
 NOTICED_S = 5.5  # gossip.dead_s and a heartbeat

@@ -16,13 +16,13 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.cluster.processes import SMALL, ZPALA, Process, Processes, column
+from examples.benchmarks.slow_environments import CARTPOLE
+from tests.end_to_end.processes import SMALL, ZPALA, Process, Processes, column
 from tests.faults import namespaces
 from tests.faults.namespaces import Host, run
-from tests.soak.slow_environments import CARTPOLE
-from zpala.exit_codes import ExitCode
-from zpala.node.keys import secret_keys
-from zpala.tools.launch import free_ports
+from zpala.errors import ExitCode
+from zpala.network.binding import free_ports
+from zpala.network.keys import secret_keys
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "examples"
@@ -270,6 +270,6 @@ def test_the_image_gets_all_files_that_the_package_needs(tmp_path: Path) -> None
         subprocess.run(["cp", "-r", *files.split(), tmp_path / "src" / target], cwd=ROOT, check=True)
     install = ("-m", "pip", "install", "--no-deps", "--target", "site", "./src")
     subprocess.run([ZPALA[0], *install], cwd=tmp_path, timeout=300, check=True)
-    command = ("-P", "-c", "from zpala.gossip.topology import load_topology; print(load_topology('ring', 4).name)")
+    command = ("-P", "-c", "from zpala.network.topology_files import load_topology; print(load_topology('ring', 4).name)")
     done = subprocess.run([ZPALA[0], *command], cwd=tmp_path, env={**os.environ, "PYTHONPATH": "site"}, capture_output=True, text=True)
     assert "ring" in done.stdout, done.stderr

@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 
-from zpala.exit_codes import ExitCode
+from zpala.errors import ExitCode
 from zpala.gossip.codec import clip
 from zpala.gossip.events import Dial, Hangup, SendDown, SendUp
 from zpala.gossip.hosts import HostList, agreed_lines

@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from zpala.exit_codes import ExitCode
+from zpala.errors import ExitCode
 from zpala.gossip.events import Start
 from zpala.gossip.heartbeats import KnownProcesses
 from zpala.gossip.membership import ACTIVE, Member, NodeState, Phase

@@ -1,1 +1,1 @@
-"""Threads and sockets of one node; the only package that uses ZeroMQ. Importing it doesn't load PyTorch."""
+"""One actor-learner: its actors, its training loop, and everything that happens between two updates."""

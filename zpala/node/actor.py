@@ -16,13 +16,13 @@ from typing import Any
 
 import zmq
 
-from zpala.exit_codes import ExitCode
-from zpala.node import sockets
-from zpala.node.errors import Interrupted, NodeError
-from zpala.node.worker import LOOK_S, Supervisor, Worker, WorkerFailed
-from zpala.rl.environments.environment import Environments, Episode, UnsupportedEnvironment
-from zpala.rl.environments.learned import Learned
+from zpala.errors import ExitCode, Interrupted, NodeError
+from zpala.network import sockets
+from zpala.rl.environments.names import UnsupportedEnvironment
+from zpala.rl.environments.stepping import Environments, Episode
+from zpala.rl.environments.wrapper_state import Learned
 from zpala.rl.rollout import Rollout
+from zpala.system.threads import LOOK_S, Supervisor, Worker, WorkerFailed
 
 ACTOR = "actor"  # names of actors begin with it
 PATIENCE = 4.0  # the timeout of a call is at least this multiple of the longest call so far

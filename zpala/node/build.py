@@ -15,39 +15,32 @@ from typing import Any
 
 import torch
 
-from zpala.algorithm_settings import AlgorithmSettings, check_functions
-from zpala.config import Config
-from zpala.exit_codes import ExitCode
+from zpala.config.loading import Config
+from zpala.config.sections import NETWORK_NAMES, EnvironmentConfig, NodeConfig
+from zpala.errors import ExitCode, NodeError, UsageError
 from zpala.gossip.codec import shortened
 from zpala.gossip.hosts import HostList
 from zpala.gossip.schema import Schema
 from zpala.gossip.topology import Topology
 from zpala.node.actor import ACTOR, Actor, ActorGroup, shards
-from zpala.node.errors import NodeError, UsageError
-from zpala.node.memory import STOP_SHARE
-from zpala.node.worker import Supervisor, call_in_thread
-from zpala.rl.acceleration.graphs import CudaRecorder, Graphs
-from zpala.rl.algorithms.algorithm import Algorithm
-from zpala.rl.algorithms.combinations import refuse_combinations
-from zpala.rl.algorithms.optimizers import build_optimizer, optimizer_settings
-from zpala.rl.algorithms.registry import ALGORITHMS, AlgorithmError, build_algorithm, find_algorithm
-from zpala.rl.environments.environment import (
-    Environments,
-    EnvironmentSpec,
-    UnknownEnvironment,
-    UnsupportedEnvironment,
-    environment_spec,
-    make_environments,
-)
-from zpala.rl.environments.learned import Learned
-from zpala.rl.environments.names import resolve
-from zpala.rl.networks.flat import FlatParameters
-from zpala.rl.networks.network import Network, build_network
+from zpala.rl.compatibility import refuse_combinations
+from zpala.rl.environments.make import environment_spec, make_environments
+from zpala.rl.environments.names import UnknownEnvironment, UnsupportedEnvironment, resolve
+from zpala.rl.environments.stepping import Environments, EnvironmentSpec
+from zpala.rl.environments.wrapper_state import Learned
+from zpala.rl.learning.algorithm import Algorithm
+from zpala.rl.learning.cuda_graphs import CudaRecorder, Graphs
+from zpala.rl.learning.hyperparameters import AlgorithmSettings, check_functions
+from zpala.rl.learning.optimizers import build_optimizer, optimizer_settings
+from zpala.rl.models.flat_parameters import FlatParameters
+from zpala.rl.models.networks import Network, build_network
+from zpala.rl.registry import ALGORITHMS, AlgorithmError, build_algorithm, find_algorithm
 from zpala.rl.rollout import Rollout
 from zpala.rl.seeding import environment_seeds, seed_process, torch_seed
-from zpala.rl.user_modules import raised_at
-from zpala.settings import NETWORK_NAMES, EnvironmentConfig, NodeConfig
-from zpala.user_files import OBJECTS, file_digests, file_label
+from zpala.system.memory import STOP_SHARE
+from zpala.system.threads import Supervisor, call_in_thread
+from zpala.system.user_code.files import OBJECTS, file_digests, file_label
+from zpala.system.user_code.imports import raised_at
 
 network_lock = Lock()  # held while a network is built: PyTorch draws its weights from the generator of the process
 NODE_BYTES = 500_000_000  # memory of a node without its replay buffer: PyTorch, a network for images and a rollout

@@ -12,17 +12,16 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, ClassVar
 
+from zpala.averaging.connection import Connection
 from zpala.callback import Callback, FinishedEpisode
-from zpala.exit_codes import ExitCode
+from zpala.errors import ExitCode, Interrupted, NodeError, UsageError
 from zpala.gossip.messages import ARGUMENTS_MAX_BYTES
 from zpala.node.actor import ActorGroup
-from zpala.node.connection import Connection
-from zpala.node.errors import Interrupted, NodeError, UsageError
-from zpala.node.worker import WorkerFailed
-from zpala.rl.environments.learned import decoded, encoded
-from zpala.rl.environments.process_settings import own_settings_kept
-from zpala.rl.user_modules import NoSuchModule, import_attribute, parse_call, raised_at
-from zpala.user_files import file_label
+from zpala.rl.environments.wrapper_state import decoded, encoded
+from zpala.system.global_state import own_settings_kept
+from zpala.system.threads import WorkerFailed
+from zpala.system.user_code.files import file_label
+from zpala.system.user_code.imports import NoSuchModule, import_attribute, parse_call, raised_at
 
 _ADVICE = "Write a subclass of zpala.Callback"
 _METHODS = [name for name in vars(Callback) if name.startswith("on_")]

@@ -20,13 +20,13 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from zpala.checkpoints import EVALUATION, CheckpointFolder, Content, best_checkpoint, evaluated_return, load_checkpoint
-from zpala.config_source import toml_source, toml_value
-from zpala.console import PARENT_VARIABLE
-from zpala.metrics_log import format_return
-from zpala.node.report import Row
-from zpala.run_directory import RunDirectoryError
-from zpala.settings import RunConfig
+from zpala.config.sections import RunConfig
+from zpala.config.sources import toml_source, toml_value
+from zpala.node.metrics import Row
+from zpala.runs.checkpoints import EVALUATION, CheckpointFolder, Content, best_checkpoint, evaluated_return, load_checkpoint
+from zpala.runs.directory import RunDirectoryError
+from zpala.runs.metrics_log import format_return
+from zpala.system.child_process import PARENT_VARIABLE
 
 COMMAND = (sys.executable, "-P", "-m", "zpala", "eval")
 NICE = 5  # a quarter of a core that training uses, too; with less, only loading PyTorch would take minutes

@@ -12,16 +12,15 @@ from numpy.typing import NDArray
 from safetensors import SafetensorError
 from safetensors.numpy import save_file
 
-from zpala.algorithm_settings import value_at
-from zpala.config import Config
-from zpala.exit_codes import ExitCode
+from zpala.averaging.connection import Connection, Progress
+from zpala.config.loading import Config
+from zpala.errors import ExitCode, NodeError
 from zpala.gossip.step_factor import StepFactor
 from zpala.node.actor import ActorGroup
-from zpala.node.connection import Connection, Progress
-from zpala.node.errors import NodeError
-from zpala.node.report import Report, Row
-from zpala.rl.algorithms.algorithm import Algorithm
-from zpala.rl.algorithms.optimizers import optimizer_settings
+from zpala.node.metrics import Report, Row
+from zpala.rl.learning.algorithm import Algorithm
+from zpala.rl.learning.hyperparameters import value_at
+from zpala.rl.learning.optimizers import optimizer_settings
 from zpala.rl.rollout import Rollout
 
 SAMPLE = 16_384  # number of parameters whose movement is measured, evenly spread over the vector

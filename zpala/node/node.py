@@ -19,14 +19,15 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from zpala.checkpoints import Checkpoint, CheckpointFolder, Content, checkpoint_paths
-from zpala.config import Config
-from zpala.console import FORMAT_VARIABLE, Console
-from zpala.exit_codes import SAME_SIGNAL_S, ExitCode, signal_name
+from zpala.averaging.connection import JOIN_MARGIN_S, Connection, Progress
+from zpala.config.loading import Config
+from zpala.errors import ExitCode, Interrupted, NodeError
 from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.settings import DRAIN_S
-from zpala.gossip.topology import Topology, load_topology
-from zpala.metrics_log import MetricsLog
+from zpala.gossip.topology import Topology
+from zpala.network.binding import Claim, Machine, claim_line
+from zpala.network.keys import secret_keys
+from zpala.network.topology_files import load_topology
 from zpala.node.actor import STOP_LIMIT_S, ActorGroup, learned_by, stop_actors
 from zpala.node.build import (
     Parts,
@@ -41,25 +42,25 @@ from zpala.node.build import (
     with_own_environments,
 )
 from zpala.node.callbacks import CallbackFailed, Callbacks
-from zpala.node.claim import Claim, Machine, claim_line
-from zpala.node.connection import JOIN_MARGIN_S, Connection, Progress
-from zpala.node.continuation import earlier_runs_of, finished_run, run_to_continue
-from zpala.node.ending import Ending, exit_code_of, log_error
-from zpala.node.errors import Interrupted, NodeError
 from zpala.node.evaluation import Evaluations
-from zpala.node.initial import Weights, are_others
-from zpala.node.keys import secret_keys
+from zpala.node.init_from import Weights, are_others
 from zpala.node.learner import train
-from zpala.node.memory import MemoryLimit, available_bytes, free_bytes
-from zpala.node.monitoring import Monitor
-from zpala.node.process import prepare_process, share_of_cores
-from zpala.node.report import Report, Row, gossip_row
-from zpala.node.saver import Saver, content_of, find_checkpoint, restore
-from zpala.node.worker import Supervisor, WorkerFailed
-from zpala.rl.environments.environment import EnvironmentSpec
-from zpala.rl.environments.learned import Learned
+from zpala.node.logs import FORMAT_VARIABLE, Console
+from zpala.node.metrics import Report, Row, gossip_row
+from zpala.node.prometheus import Monitor
+from zpala.node.resume import earlier_runs_of, finished_run, run_to_continue
+from zpala.node.save_and_restore import Saver, content_of, find_checkpoint, restore
+from zpala.node.shutdown import Ending, exit_code_of, log_error
+from zpala.rl.environments.stepping import EnvironmentSpec
+from zpala.rl.environments.wrapper_state import Learned
 from zpala.rl.rollout import Rollout
-from zpala.run_directory import NodeDirectory, create_node_directory, default_run_directory, node_path
+from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, Content, checkpoint_paths
+from zpala.runs.directory import NodeDirectory, create_node_directory, default_run_directory, node_path
+from zpala.runs.metrics_log import MetricsLog
+from zpala.system.memory import MemoryLimit, available_bytes, free_bytes
+from zpala.system.signals import SAME_SIGNAL_S, signal_name
+from zpala.system.threads import Supervisor, WorkerFailed
+from zpala.system.tuning import prepare_process, share_of_cores
 
 _log = logging.getLogger(__name__)
 
@@ -75,7 +76,7 @@ def run_node(
     resume: str = "never",
     read_weights: Callable[[], Weights] | None = None,
 ) -> int:
-    """Runs one node to the end of the run, logs what happened, and returns the exit status (``zpala.exit_codes``).
+    """Runs one node to the end of the run, logs what happened, and returns the exit status (``zpala.errors``).
 
     Args:
         config: resolved settings.

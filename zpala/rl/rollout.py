@@ -26,7 +26,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from zpala.rl.environments.environment import EnvironmentSpec, StepRow
+from zpala.rl.environments.stepping import EnvironmentSpec, StepRow
 
 
 @dataclass(frozen=True, slots=True)

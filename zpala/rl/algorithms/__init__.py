@@ -1,1 +1,1 @@
-"""Learning algorithms, with returns, replay buffer and optimisers."""
+"""The learning algorithms, one file each."""

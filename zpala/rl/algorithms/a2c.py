@@ -15,13 +15,13 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from zpala.algorithm_settings import AlgorithmSettings, OptimizerName, Schedule, Weight, value_at
-from zpala.rl.algorithms.algorithm import Algorithm, Fixed, Statistics
-from zpala.rl.algorithms.optimizers import Optimizer, apply_step, backward_and_clip
-from zpala.rl.algorithms.returns import Batch, lambda_returns, truncated_values
-from zpala.rl.networks.flat import FlatParameters
-from zpala.rl.networks.network import ActorCritic, Network, Output
-from zpala.rl.networks.policies import Evaluated
+from zpala.rl.learning.algorithm import Algorithm, Fixed, Statistics
+from zpala.rl.learning.hyperparameters import AlgorithmSettings, OptimizerName, Schedule, Weight, value_at
+from zpala.rl.learning.optimizers import Optimizer, apply_step, backward_and_clip
+from zpala.rl.learning.returns import Batch, lambda_returns, truncated_values
+from zpala.rl.models.distributions import Evaluated
+from zpala.rl.models.flat_parameters import FlatParameters
+from zpala.rl.models.networks import ActorCritic, Network, Output
 from zpala.rl.rollout import PerStep, Rollout
 
 # Tensors that ``act`` can store in the rollout; an algorithm's ``per_step`` chooses.

@@ -11,12 +11,12 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from zpala.algorithm_settings import Schedule
-from zpala.rl.algorithms.algorithm import Fixed, Statistics
-from zpala.rl.algorithms.off_policy import OffPolicy, ReplaySettings
-from zpala.rl.algorithms.optimizers import backward_and_clip
-from zpala.rl.algorithms.q_learning import QLearning, QLearningSettings, q_loss
-from zpala.rl.algorithms.replay import Replay, Transitions
+from zpala.rl.learning.algorithm import Fixed, Statistics
+from zpala.rl.learning.hyperparameters import Schedule
+from zpala.rl.learning.off_policy import OffPolicy, ReplaySettings
+from zpala.rl.learning.optimizers import backward_and_clip
+from zpala.rl.learning.q_learning import QLearning, QLearningSettings, q_loss
+from zpala.rl.learning.replay_buffer import Replay, Transitions
 from zpala.rl.rollout import Rollout
 
 # Schaul et al. 2016, table 3, for priorities in proportion to the error. The exponent of the weights rises to 1 over the run.

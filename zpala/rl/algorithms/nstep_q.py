@@ -13,11 +13,11 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from zpala.algorithm_settings import OptimizerName, Schedule
-from zpala.rl.algorithms.algorithm import Fixed, Statistics
-from zpala.rl.algorithms.optimizers import backward_and_clip
-from zpala.rl.algorithms.q_learning import QLearning, QLearningSettings, q_loss
-from zpala.rl.algorithms.returns import Batch, n_step_returns, truncated_values
+from zpala.rl.learning.algorithm import Fixed, Statistics
+from zpala.rl.learning.hyperparameters import OptimizerName, Schedule
+from zpala.rl.learning.optimizers import backward_and_clip
+from zpala.rl.learning.q_learning import QLearning, QLearningSettings, q_loss
+from zpala.rl.learning.returns import Batch, n_step_returns, truncated_values
 from zpala.rl.rollout import Rollout
 
 

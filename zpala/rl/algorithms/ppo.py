@@ -19,13 +19,13 @@ from pydantic import Field
 from torch import Tensor
 from torch.nn import functional
 
-from zpala.algorithm_settings import Schedule, value_at
 from zpala.rl.algorithms.a2c import LOG_PROBABILITIES, VALUES, PolicyGradient, PolicyGradientSettings, explained_variance
-from zpala.rl.algorithms.algorithm import Fixed, Statistics
-from zpala.rl.algorithms.optimizers import apply_step, backward_and_clip
-from zpala.rl.algorithms.returns import Batch
-from zpala.rl.networks.network import Output
-from zpala.rl.networks.policies import Evaluated
+from zpala.rl.learning.algorithm import Fixed, Statistics
+from zpala.rl.learning.hyperparameters import Schedule, value_at
+from zpala.rl.learning.optimizers import apply_step, backward_and_clip
+from zpala.rl.learning.returns import Batch
+from zpala.rl.models.distributions import Evaluated
+from zpala.rl.models.networks import Output
 from zpala.rl.rollout import PerStep, Rollout
 
 KL_TOLERANCE = 1.5  # stable-baselines3, ppo.py: an update stops when the approximate KL exceeds this multiple of target_kl

@@ -13,14 +13,14 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from zpala.algorithm_settings import Schedule
-from zpala.rl.algorithms.algorithm import Fixed
-from zpala.rl.algorithms.off_policy import OffPolicy, ReplaySettings
-from zpala.rl.algorithms.optimizers import Optimizer, backward_and_clip
-from zpala.rl.algorithms.q_learning import TargetAlgorithm, TargetNetwork
-from zpala.rl.algorithms.replay import Replay, Transitions
-from zpala.rl.networks.flat import FlatParameters
-from zpala.rl.networks.network import Heads, Network, TwinCritics
+from zpala.rl.learning.algorithm import Fixed
+from zpala.rl.learning.hyperparameters import Schedule
+from zpala.rl.learning.off_policy import OffPolicy, ReplaySettings
+from zpala.rl.learning.optimizers import Optimizer, backward_and_clip
+from zpala.rl.learning.q_learning import TargetAlgorithm, TargetNetwork
+from zpala.rl.learning.replay_buffer import Replay, Transitions
+from zpala.rl.models.flat_parameters import FlatParameters
+from zpala.rl.models.networks import Heads, Network, TwinCritics
 from zpala.rl.rollout import Rollout
 
 

@@ -23,7 +23,7 @@ import ale_py  # registers the Atari ids
 import gymnasium
 from ale_py import roms
 
-from zpala.rl.user_modules import NoSuchModule, import_named
+from zpala.system.user_code.imports import NoSuchModule, import_named
 
 PACKAGE_EXAMPLE = "minigrid:MiniGrid-Empty-8x8-v0"
 OLD_GYM = "use --env examples/old_gym.py:make --env-arg id=PACKAGE:NAME"

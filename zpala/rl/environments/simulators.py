@@ -13,8 +13,8 @@ from gymnasium.wrappers import TimeLimit
 
 from zpala.rl.environments.atari import AtariSettings, atari_vector
 from zpala.rl.environments.names import OLD_GYM, AtariGame, Factory, UnsupportedEnvironment, resolve
-from zpala.rl.environments.process_settings import own_settings_kept
 from zpala.rl.environments.wrappers import wrap
+from zpala.system.global_state import own_settings_kept
 
 
 def vector_environment(

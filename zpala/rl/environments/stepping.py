@@ -29,10 +29,10 @@ from numpy.typing import NDArray
 
 from zpala.rl.environments.action_spaces import ActionSpace, Box, for_simulator
 from zpala.rl.environments.episode_metrics import WHOLE, last_info, metrics_of
-from zpala.rl.environments.learned import Learned, learned, load_learned
 from zpala.rl.environments.names import OLD_GYM, UnsupportedEnvironment
 from zpala.rl.environments.observations import ObservationPart, Packing, aligned, describe_array, is_image, unpack
-from zpala.rl.user_modules import raised_at
+from zpala.rl.environments.wrapper_state import Learned, learned, load_learned
+from zpala.system.user_code.imports import raised_at
 
 NOT_FINITE = "which is not a finite number"
 _VALUES = {"reset": ("observation", "info"), "step": ("observation", "reward", "terminated", "truncated", "info")}

@@ -25,13 +25,13 @@ from typing import Any
 import torch
 from numpy.typing import NDArray
 
-from zpala.rl.environments.learned import Learned
 from zpala.rl.environments.names import UnknownEnvironment, UnsupportedEnvironment
 from zpala.rl.environments.stepping import EnvironmentFailed, Environments, Episode, StepRow
+from zpala.rl.environments.wrapper_state import Learned
 from zpala.rl.seeding import seed_process
-from zpala.rl.user_modules import raised_at
-from zpala.user_files import script_hidden
-from zpala.user_objects import is_of_program
+from zpala.system.user_code.files import script_hidden
+from zpala.system.user_code.imports import raised_at
+from zpala.system.user_code.objects import is_of_program
 
 _ALIVE_S = 0.1  # between two signs of life of a worker that steps several environments
 _CLOSE_S = 2.0  # for all workers together
@@ -182,7 +182,7 @@ def _serve(connection: Connection, making: dict[str, Any], first: int, total: in
 
     ``inherited``: the node's ends of pipes, which a copy of the node has, too. While they are open, it would not notice the node's end.
     """
-    from zpala.rl.environments.environment import make_environments
+    from zpala.rl.environments.make import make_environments
     from zpala.rl.rollout import Rollout
 
     for number in (signal.SIGINT, signal.SIGTERM):  # sent to all processes of a run; the node decides when its environments end

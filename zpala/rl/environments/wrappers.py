@@ -12,11 +12,11 @@ from typing import Any
 import gymnasium
 import gymnasium.wrappers
 
-from zpala.config_source import closest
+from zpala.errors import closest
 from zpala.rl.environments.names import UnsupportedEnvironment
-from zpala.rl.environments.process_settings import own_settings_kept
 from zpala.rl.environments.stepping import InnerRewards
-from zpala.rl.user_modules import NoSuchModule, import_named, parse_call, raised_at
+from zpala.system.global_state import own_settings_kept
+from zpala.system.user_code.imports import NoSuchModule, import_named, parse_call, raised_at
 
 
 def parse_wrapper(text: str) -> tuple[str, list[Any], dict[str, Any]]:

@@ -1,0 +1,1 @@
+"""Measurements and comparisons, run by hand: ``python -m examples.benchmarks.NAME --help``."""

@@ -1,0 +1,240 @@
+"""Three nodes as threads of one process, over TCP on loopback, with real proxies and simple learners."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from queue import SimpleQueue
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+from zpala.averaging import connection
+from zpala.averaging.connection import ALONE_S, PUBLISH_SHARE, Connection, Progress
+from zpala.errors import Interrupted
+from zpala.gossip import events
+from zpala.gossip.hosts import HostList, parse_hosts
+from zpala.gossip.schema import Schema
+from zpala.gossip.settings import DRAIN_DISTANCE, GossipSettings
+from zpala.network.binding import claim_line, free_ports
+from zpala.network.topology_files import load_topology
+from zpala.system.threads import Supervisor
+
+NUMEL = 1024
+SCHEMA = Schema((("x", (NUMEL,), 0, NUMEL),), NUMEL)
+
+
+@dataclass
+class Node:
+    """A thread that joins the run and then does what ``learn`` says."""
+
+    rank: int
+    hosts: HostList
+    settings: GossipSettings
+    learn: Callable[[Node, Connection], None]
+    budget: int = 600
+    agreement: dict[str, str] = field(default_factory=dict)
+    start: float = 0.0
+    interrupt: threading.Event = field(default_factory=threading.Event)
+    vector: torch.Tensor = field(init=False)
+    drift: np.ndarray = field(init=False)
+    updates: int = 0
+
+    def __post_init__(self) -> None:
+        self.vector = torch.full((NUMEL,), float(self.start))
+        self.drift = np.zeros(NUMEL, dtype=np.float64)
+
+    def run(self) -> Connection:
+        torch.set_flush_denormal(True)
+        claim = claim_line(self.hosts, name=self.hosts.hosts[self.rank].name)
+        made = Connection(
+            Supervisor(),
+            claim=claim,
+            hosts=self.hosts,
+            topology=load_topology("full", len(self.hosts)),
+            agreement={"seed": "1", **self.agreement},
+            schema=SCHEMA,
+            settings=self.settings,
+            vectors={"parameters": self.vector},
+            budget=self.budget,
+            interrupted=self.interrupt.is_set,
+        )
+        try:
+            with made as port:
+                port.join(30.0)
+                self.learn(self, port)
+        finally:
+            claim.close()
+        return port
+
+    def step(self, port: Connection, size: float) -> int:
+        """One update: a drift of ``size`` in a direction of this node's own, kept in a ledger."""
+        staleness = port.boundary(Progress(updates=self.updates, env_steps=self.updates))
+        drift = np.random.default_rng([self.rank, self.updates]).normal(0, size, NUMEL).astype(np.float32)
+        self.vector.add_(torch.from_numpy(drift))
+        self.drift += drift
+        self.updates += 1
+        port.updated()
+        return staleness
+
+
+def until_the_budget(size: float) -> Callable[[Node, Connection], None]:
+    """Updates until the cluster's budget is spent, then drains."""
+
+    def learn(node: Node, port: Connection) -> None:
+        while not port.view.finish_reason and port.view.other_env_steps + node.updates < node.budget:
+            node.step(port, size)
+        port.drain("budget", Progress(updates=node.updates, env_steps=node.updates), 15.0)
+
+    return learn
+
+
+def host_list(count: int) -> HostList:
+    return parse_hosts("".join(f"n{i} 127.0.0.1:{port}\n" for i, port in enumerate(free_ports(count))), "hosts.txt")
+
+
+@pytest.fixture
+def pool() -> Iterator[ThreadPoolExecutor]:
+    with ThreadPoolExecutor(8, thread_name_prefix="node") as executor:
+        yield executor
+
+
+def test_three_nodes_average_while_they_learn(pool: ThreadPoolExecutor) -> None:
+    """All start from node 0's vector; in the end all have the same, and its mean is node 0's start plus everybody's drift / 3."""
+    hosts = host_list(3)
+    settings = GossipSettings(max_staleness=8)
+    nodes = [Node(i, hosts, settings, until_the_budget(1e-3), start=1.0 + i) for i in range(3)]
+    ports = list(pool.map(Node.run, nodes))
+    assert all(node.updates > 0 for node in nodes)
+    assert all(port.drained is not None and port.deltas_applied > 0 for port in ports)
+    assert all(port.view.unconfirmed == 0 and port.gate.forced == 0 for port in ports)
+    expected = 1.0 + sum(node.drift for node in nodes) / 3
+    mean = sum(node.vector.double().numpy() for node in nodes) / 3
+    assert np.abs(mean - expected).max() < 1e-5
+    assert max(float(np.linalg.norm(node.vector.numpy() - mean) / np.linalg.norm(mean)) for node in nodes) < 2 * DRAIN_DISTANCE
+
+
+def test_a_long_update_averages_within(pool: ThreadPoolExecutor) -> None:
+    """Two nodes in their first update average several times, whatever a signal asks for; then both have the mean of start and drift."""
+    wanted = 5
+
+    def learn(node: Node, port: Connection) -> None:
+        deadline = time.monotonic() + 30.0
+        port.boundary(Progress())
+        node.interrupt.set()
+        while port.deltas_applied < wanted and time.monotonic() < deadline:
+            drift = np.random.default_rng([node.rank, node.updates]).normal(0, 1e-3, NUMEL).astype(np.float32)
+            node.vector.add_(torch.from_numpy(drift))
+            node.drift += drift
+            node.updates += 1
+            port.average(Progress())
+            time.sleep(1e-3)
+        node.interrupt.clear()
+        port.updated()
+        port.drain("target", Progress(updates=1), 15.0)
+
+    hosts = host_list(2)
+    nodes = [Node(i, hosts, GossipSettings(), learn, budget=10**9, start=1.0 + i) for i in range(2)]
+    ports = list(pool.map(Node.run, nodes))
+    assert all(port.deltas_applied >= wanted for port in ports)
+    expected = 1.0 + sum(node.drift for node in nodes) / 2
+    mean = sum(node.vector.double().numpy() for node in nodes) / 2
+    assert np.abs(mean - expected).max() < 1e-5
+
+
+def test_no_learner_runs_further_than_its_staleness_bound(pool: ThreadPoolExecutor) -> None:
+    hosts = host_list(3)
+    bound, wanted = 3, 200
+    seen: list[list[int]] = [[], [], []]
+
+    def learn(node: Node, port: Connection) -> None:
+        while not port.view.finish_reason and len(seen[node.rank]) < wanted:
+            staleness = node.step(port, 1e-4)
+            if port.view.eligible and not port.view.finish_reason:  # somebody could hold the gate when this update was let through
+                seen[node.rank].append(staleness)
+        port.drain("target", Progress(updates=node.updates, env_steps=node.updates), 15.0)
+
+    nodes = [Node(i, hosts, GossipSettings(max_staleness=bound), learn, budget=10**9, start=1.0) for i in range(3)]
+    ports = list(pool.map(Node.run, nodes))
+    assert max(len(s) for s in seen) == wanted
+    assert sum(port.gate.waits for port in ports) > 0  # toy learners are faster than any exchange: they do meet the gate
+    assert sum(port.gate.forced for port in ports) == 0
+    assert max(max(s) for s in seen if s) < bound
+
+
+def test_a_wait_at_the_barrier_can_be_interrupted(pool: ThreadPoolExecutor) -> None:
+    node = Node(0, host_list(2), GossipSettings(), until_the_budget(0.0))
+    future = pool.submit(node.run)
+    node.interrupt.set()
+    assert isinstance(future.exception(20), Interrupted)
+
+
+class PlayedProxy:
+    """Takes every snapshot and lends its buffer again. Copies take ``COPY_S`` of the clock."""
+
+    def __init__(self, *arguments: object, **options: object) -> None:
+        self.events: SimpleQueue[events.ToLearnerEvent] = SimpleQueue()
+        self.published: list[int] = []
+        for buffer in range(2):
+            self.events.put(events.SnapshotLent(buffer=buffer))
+
+    def call(self, method: Callable[..., object], published: events.Published, buffer: int) -> None:
+        self.published.append(published.version)
+        self.events.put(events.SnapshotLent(buffer=buffer))
+
+
+COPY_S = 0.001
+
+
+class Publisher:
+    """A connection on a clock of the test's own."""
+
+    def __init__(self) -> None:
+        self.now = 100.0
+        hosts = host_list(1)
+        claim = claim_line(hosts)
+        self.port = Connection(
+            Supervisor(),
+            claim=claim,
+            hosts=hosts,
+            topology=load_topology("full", 1),
+            agreement={},
+            schema=SCHEMA,
+            settings=GossipSettings(),
+            vectors={"parameters": torch.zeros(NUMEL)},
+            budget=1,
+            clock=self._clock,
+        )
+        claim.close()
+
+    def _clock(self) -> float:
+        """It is asked twice around a copy."""
+        self.now += COPY_S
+        return self.now
+
+    def update(self, seconds: float) -> list[int]:
+        """One update that ends so much later; the versions that are published after it."""
+        self.now += seconds
+        self.port.updated()
+        proxy: Any = self.port.proxy
+        before = len(proxy.published)
+        self.port.boundary(Progress(updates=self.port.version))
+        return list(proxy.published[before:])
+
+
+def test_copies_take_a_small_share_of_the_time_and_a_node_alone_publishes_rarely(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection, "Proxy", PlayedProxy)
+    publisher = Publisher()
+    assert publisher.update(0.001) == [1]
+    published = [version for _ in range(100) for version in publisher.update(ALONE_S / 5)]
+    assert 15 <= len(published) <= 25
+    publisher.port.view = events.View(live=1)
+    least = COPY_S / PUBLISH_SHARE
+    publisher.update(2 * least)
+    assert publisher.update(0.5 * least) == []
+    assert publisher.update(1.1 * least) == [publisher.port.version]

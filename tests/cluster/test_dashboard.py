@@ -1,0 +1,173 @@
+"""``zpala dashboard`` and a node's HTTP port, while real nodes train, are stopped and killed."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import socket
+import threading
+import time
+from contextlib import ExitStack
+from dataclasses import replace
+from http.client import HTTPConnection
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+
+from tests.end_to_end.processes import Processes
+from zpala.cluster import dashboard
+from zpala.cluster.dashboard import WatchedRun
+from zpala.cluster.status import node_state
+from zpala.gossip.hosts import parse_hosts
+from zpala.gossip.messages import Condition, Status
+from zpala.network.binding import free_ports
+from zpala.network.status_client import Answer
+from zpala.node import prometheus as monitoring
+from zpala.results.curves import RunCurves, curve
+
+
+def ask(port: int, path: str, method: str = "GET", **headers: str) -> tuple[int, str, Any]:
+    """Status, text and headers of the answer."""
+    connection = HTTPConnection("127.0.0.1", port, timeout=10)
+    try:
+        connection.request(method, path, headers=headers)
+        response = connection.getresponse()
+        return response.status, response.read().decode(), response.headers
+    finally:
+        connection.close()
+
+
+def wait_for_states(port: int, expected: dict[str, str]) -> None:
+    deadline = time.monotonic() + 20
+    found: dict[str, str] = {}
+    while found != expected:
+        assert time.monotonic() < deadline, found
+        found = {node["name"]: node["state"] for node in json.loads(ask(port, "/state.json")[1])[0]["nodes"]}
+
+
+@pytest.mark.cluster
+def test_a_run_is_shown_and_cannot_be_changed(processes: Processes) -> None:
+    hosts, metrics = processes.hosts(3), free_ports(1)[0]
+    settings = ("--total-env-steps", 10**9, "--set", f"node.metrics_port={metrics}")
+    nodes = [processes.node(hosts, "--name", f"n{i}", *settings[: 4 if i == 0 else 2]) for i in range(3)]
+    for node in nodes:
+        node.wait_for("averaged with 2/2 peers")
+    port = int(processes("dashboard", "run", "--port", 0).wait_for(r"http://127.0.0.1:(\d+)").group(1))
+    wait_for_states(port, {"n0": "running", "n1": "running", "n2": "running"})
+    nodes[1].send(signal.SIGSTOP)
+    nodes[2].send(signal.SIGKILL)
+    wait_for_states(port, {"n0": "running", "n1": "stopped", "n2": "killed"})
+
+    lines = json.loads(ask(port, "/lines.json")[1])["lines"]
+    assert [rank["node"] for rank in lines] == ["n0", "n1", "n2", ""]
+    assert all(max(value or 0 for value in rank["sps"]) > 0 for rank in lines)
+    status, text, headers = ask(port, "/")
+    assert (status, "page.js" in text) == (200, True)
+    assert headers["Content-Security-Policy"].startswith("default-src 'none'")
+    assert ask(port, "/state.json", Host="rebound.example")[0] == 400
+    assert [ask(port, path, "POST")[0] for path in ("/", "/state.json")] == [405, 405]
+
+    assert [ask(metrics, path)[0] for path in ("/healthz", "/readyz", "/other")] == [200, 200, 404]
+    samples = dict(rank.split() for rank in ask(metrics, "/metrics")[1].splitlines() if not rank.startswith("#"))
+    assert float(samples["zpala_env_steps"]) > 0, "no counter: it falls when a killed node resumes"
+    assert samples['zpala_phase{phase="running"}'] == "1"
+
+
+HOST = parse_hosts("n0 127.0.0.1:5670", "hosts.txt")[0]
+RUNNING = Answer(HOST, Status(node="n0", rank=0, nonce=b"", agreement={}, condition=Condition(phase="running"), peers=()))
+SILENT, CLOSED = Answer(HOST, problem="no answer"), Answer(HOST, problem="port closed")
+
+
+@pytest.mark.parametrize(
+    ("answer", "facts", "expected"),
+    [
+        (RUNNING, {"hears": ["dead", "unknown"]}, "separated"),
+        (RUNNING, {"hears": ["dead", "suspect"]}, "running"),
+        (CLOSED, {"record": {"exit_code": 10}}, "finished"),
+        (CLOSED, {"record": {"exit_code": 7}}, "failed"),
+        (CLOSED, {"record": {"exit_code": 75}}, "interrupted"),
+        (CLOSED, {"record": {"alive": False}}, "killed"),
+        (CLOSED, {"record": {"alive": False, "host": "another machine"}}, "unreachable"),
+        (CLOSED, {"record": {"alive": True}}, "starting"),
+        (CLOSED, {"record": {"alive": True}, "before": "running"}, "ending"),
+        (CLOSED, {"before": "running", "seen": ["left"]}, "ended"),
+        (CLOSED, {"before": "running", "seen": ["suspect"]}, "killed"),
+        (CLOSED, {"before": "running"}, "gone"),
+        (CLOSED, {}, "not started"),
+        (SILENT, {}, "starting"),
+        (SILENT, {"trained_s": 1.0}, "stopped"),
+    ],
+)
+def test_the_state_of_a_node(answer: Answer, facts: dict[str, Any], expected: str) -> None:
+    known: dict[str, Any] = {"record": {}, "before": "", "trained_s": 0.0, "seen": [], "hears": [], **facts}
+    assert node_state(answer, **known)[0] == expected
+
+
+def test_a_return_is_that_of_zpala_status(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "hosts.txt").write_text("n0 127.0.0.1:5670", encoding="utf-8")
+    (tmp_path / "config.toml").touch()
+    (tmp_path / "nodes" / "n0").mkdir(parents=True)
+    row = {"time_s": 1.0, "env_steps": 100, "cluster_env_steps": 300, "charts/episodic_return": 20.0}
+    (tmp_path / "nodes" / "n0" / "metrics.jsonl").write_text(json.dumps(row), encoding="utf-8")
+    run = WatchedRun(tmp_path / "hosts.txt", None, tmp_path)
+    run._read()
+    returns = []
+    for condition in (Condition(phase="running"), Condition(phase="running", return_mean=25.0, return_count=50)):
+        answer = replace(RUNNING, status=Status(node="n0", rank=0, nonce=b"", agreement={}, condition=condition, peers=()))
+        monkeypatch.setattr(dashboard, "look", lambda *_, answer=answer: [answer])
+        run._ask()
+        returns += [node["return"] for node in cast(Any, run.state["nodes"])]
+    assert returns == [20.0, 25.0]
+    assert run.state["env_steps"] == 300, "with those of nodes that have left the run"
+
+
+def test_new_rows_are_read_although_the_clock_of_another_machine_is_ahead(tmp_path: Path) -> None:
+    (tmp_path / "hosts.txt").write_text("n0 127.0.0.1:5670\nn1 127.0.0.1:5671", encoding="utf-8")
+    (tmp_path / "config.toml").touch()
+    files = [tmp_path / "nodes" / name / "metrics.jsonl" for name in ("n0", "n1")]
+    for file in files:
+        file.parent.mkdir(parents=True)
+        file.write_text('{"time_s": 1, "env_steps": 100}\n', encoding="utf-8")
+    os.utime(files[1], (1e10, 1e10))
+    run = WatchedRun(tmp_path / "hosts.txt", None, tmp_path)
+    run._read()
+    with files[0].open("a", encoding="utf-8") as appended:
+        appended.write('{"time_s": 2, "env_steps": 200}\n')
+    run._read()
+    assert [curve.env_steps[-1] for curve in run.curves.curves] == [200, 100]
+
+
+def test_silent_connections_take_few_threads_of_a_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(monitoring, "CONNECTIONS_MAX", 1)
+    listener = socket.create_server(("127.0.0.1", 0))
+    server = monitoring._Server(listener, monitoring.Monitor(None, ""))
+    with ExitStack() as stack:
+        stack.callback(server.server_close)
+        stack.callback(server.shutdown)
+        threading.Thread(target=server.serve_forever).start()
+        _, second = (stack.enter_context(socket.create_connection(listener.getsockname())) for _ in range(2))
+        second.settimeout(monitoring.REQUEST_S / 2)
+        assert second.recv(1) == b"", "it should be closed at once"
+
+
+def test_a_node_that_hangs_is_not_healthy(monkeypatch: pytest.MonkeyPatch) -> None:
+    now = 1.0
+    monkeypatch.setattr(time, "monotonic", lambda: now)
+    monitor = monitoring.Monitor(None, "127.0.0.1")
+    assert [monitor.answer(path)[0] for path in ("/healthz", "/readyz")] == [200, 503]
+    monitor.updated()
+    now += monitoring.HANGS_S + 1
+    assert [monitor.answer(path)[0] for path in ("/healthz", "/readyz")] == [503, 200]
+
+
+def test_a_chart_shows_the_chosen_metric_of_the_environment() -> None:
+    rows = [{"time_s": t, "env_steps": t, "env/is_success": t / 10, "env/energy": 3.0} for t in (1.0, 2.0)]
+    runs = [RunCurves("", "", (curve("n0", rows), curve("n1", rows[:1])))]
+    for metric, last in ((None, 0.2), ("env/energy", 3.0), ("env/unknown", 0.2)):
+        found = cast(Any, dashboard.chart_lines(runs, over_time=False, metric=metric))
+        assert found["metrics"] == ["env/is_success", "env/energy"]
+        assert [line["metric"][-1] for line in found["lines"]] == [last, None, last]
+    without = dashboard.chart_lines([RunCurves("", "", (curve("n0", [{"time_s": 1.0, "env_steps": 1}]),))], over_time=False)
+    assert without["metrics"] == []

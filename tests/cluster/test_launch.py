@@ -1,0 +1,220 @@
+"""``zpala launch`` with fake nodes: output, shutdown and exit status."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import re
+import select
+import signal
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from zpala.cluster import launch as launching
+from zpala.cluster.launch import launch, run_to_resume
+from zpala.config.loading import Config, ConfigError, load_config
+from zpala.errors import ExitCode
+from zpala.network.binding import free_ports
+from zpala.runs.directory import RunDirectoryError, lock
+
+FAKE = Path(__file__).parent / "fake_node.py"
+pytestmark = pytest.mark.cluster
+
+
+def configure(tmp_path: Path, **plan: int | str) -> Config:
+    (tmp_path / "plan.json").write_text(json.dumps(plan))
+    if {"interrupt", "hangup"} & set(plan.values()):
+        os.mkfifo(tmp_path / "ready")
+    return load_config(None, {"run.directory": str(tmp_path / "run"), "run.total_env_steps": 2000, "run.target_return": 98}, {})
+
+
+def start(config: Config, *, verbose: bool = False) -> tuple[int, str]:
+    output = io.StringIO()
+    status = launch(config, nodes=2, verbose=verbose, command=(sys.executable, str(FAKE)), output=output)
+    return status, output.getvalue()
+
+
+def test_nodes_that_finish(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("ZPALA_LR", "0.1")  # part of the configuration already: the children must not read it again
+    status, text = start(configure(tmp_path, n0=0, n1=0))
+    assert status == 0
+    assert "is here" not in text, "INFO lines are for the log files"
+    (line,) = [line for line in text.splitlines() if "SPS 500" in line]
+    for part in ("env_steps 1,000 (50 %)", "return 98.5", "peers 1/1"):
+        assert part in line
+    assert "finished: target return 98 reached after" in text
+    assert f"zpala eval {tmp_path / 'run'}" in text
+    assert (tmp_path / "run/hosts.txt").read_text().splitlines()[1].startswith("n0 127.0.0.1:")
+    assert load_config(tmp_path / "run/config.toml", {}, {}).run.total_env_steps == 2000
+
+
+def test_verbose_shows_the_log_lines_of_the_nodes(tmp_path: Path) -> None:
+    _, text = start(configure(tmp_path, n0=0, n1=0), verbose=True)
+    assert "] n0 is here" in text
+
+
+def test_the_status_is_that_of_the_child_that_failed(tmp_path: Path) -> None:
+    status, text = start(configure(tmp_path, n0=0, n1=7))
+    assert status == 7
+    assert "[n1] what went wrong" in text
+    assert f"[n1] ended with exit status 7: {ExitCode.ACTORS.meaning}" in text
+    assert "failed: n1 ended with exit status 7 after" in text
+
+
+def test_nodes_that_are_stopped_over_the_network_have_not_failed(tmp_path: Path) -> None:
+    status, text = start(configure(tmp_path, n0="stopped", n1="stopped"))
+    assert status == ExitCode.STOPPED
+    assert "stopped by SIGTERM after" in text
+    assert "exit status" not in text
+
+
+def test_a_child_that_ends_early_with_status_0_has_failed(tmp_path: Path) -> None:
+    status, text = start(configure(tmp_path, n0=0, n1="exit"))
+    assert status == ExitCode.UNEXPECTED
+    assert 0 <= text.find("[n1] no licence\n") < text.find("[n1] ended before the run was finished"), text  # n0's row may come between
+
+
+def test_a_child_that_cannot_start_ends_the_others(tmp_path: Path) -> None:
+    status, text = start(configure(tmp_path, n0="wait", n1=3))
+    assert status == 3
+    assert "[n0] ended with exit status 143" in text
+
+
+def test_ctrl_c_reaches_every_child_and_ends_all(tmp_path: Path) -> None:
+    status, text = start(configure(tmp_path, n0="interrupt", n1="obey"))
+    assert status == ExitCode.INTERRUPTED
+    assert "stopped by Ctrl-C after" in text
+    assert text.count("interrupted") == 2, "once per node in the table"
+
+
+def test_a_resumed_node_shows_what_it_had_reached(tmp_path: Path) -> None:
+    assert launching._counts_before(tmp_path, "n0") == {}
+    (tmp_path / "nodes/n0").mkdir(parents=True)
+    (tmp_path / "nodes/n0/metrics.jsonl").write_text('{"env_steps": 5}\n{"env_steps": 700, "charts/SPS": 9.0}\n{"env_st')
+    assert launching._counts_before(tmp_path, "n0") == {"env_steps": 700}
+
+
+def test_a_run_is_resumed_with_as_many_nodes_as_it_had_last(tmp_path: Path) -> None:
+    for name in ("n0", "n1", "n2"):
+        (tmp_path / "nodes" / name).mkdir(parents=True)
+    (tmp_path / "hosts.txt").write_text("n0 127.0.0.1:5670\nn1 127.0.0.1:5671\n")
+    assert launching.nodes_before(tmp_path) == 2
+
+
+def test_a_run_of_several_machines_is_not_resumed_here(tmp_path: Path) -> None:
+    (tmp_path / "nodes/n0").mkdir(parents=True)  # as in a Slurm job
+    (tmp_path / "config.toml").write_text("")
+    (tmp_path / "hosts.txt").write_text("n0 10.0.0.11:5670\n")
+    with pytest.raises(ConfigError, match="zpala node of n0"):
+        run_to_resume(tmp_path, {})
+
+
+def test_a_child_that_does_not_leave_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(launching, "STOP_LIMIT_S", 0.5)
+    status, text = start(configure(tmp_path, n0="interrupt", n1="deaf"))
+    assert status == ExitCode.INTERRUPTED
+    assert "[n1] still running 0.5 s after the signal: killed" in text
+    assert "exit status" not in text, "it blames something else"
+
+
+def test_the_handlers_of_signals_are_put_back(tmp_path: Path) -> None:
+    before = signal.getsignal(signal.SIGINT), signal.getsignal(signal.SIGTERM)
+    start(configure(tmp_path, n0=0, n1=0))
+    assert (signal.getsignal(signal.SIGINT), signal.getsignal(signal.SIGTERM)) == before
+
+
+def test_nohup_is_respected(tmp_path: Path) -> None:
+    before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    try:
+        status, _ = start(configure(tmp_path, n0="hangup", n1=0))
+    finally:
+        signal.signal(signal.SIGHUP, before)
+    assert status == 0
+
+
+def test_without_nohup_a_closed_terminal_ends_all(tmp_path: Path) -> None:
+    status, text = start(configure(tmp_path, n0="hangup", n1="obey"))
+    assert status == ExitCode.HANGUP
+    assert "stopped by SIGHUP after" in text
+    assert "exit 143" in text
+
+
+def test_a_reader_that_has_gone_ends_nothing(tmp_path: Path) -> None:
+    reading, writing = os.pipe()
+    os.close(reading)
+    with os.fdopen(writing, "w") as output:
+        assert launch(configure(tmp_path, n0=0, n1=0), nodes=2, command=(sys.executable, str(FAKE)), output=output) == 0
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the kernel ties a child's life to its parent's on Linux only")
+def test_children_end_when_launch_is_killed(tmp_path: Path) -> None:
+    configure(tmp_path, n0="wait", n1="wait")
+    code = (
+        "import sys; from zpala.config.loading import load_config; from zpala.cluster.launch import launch\n"
+        f"launch(load_config(None, {{'run.directory': {str(tmp_path / 'run')!r}}}, {{}}), nodes=2, command=(sys.executable, {str(FAKE)!r}))"
+    )
+    process = subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True, env={**os.environ, "PYTHONUNBUFFERED": "1"})
+    assert process.stdout is not None
+    waiting: set[str] = set()
+    for line in process.stdout:
+        if line.startswith("[") and "waits" in line:
+            waiting.update(re.findall(r"n\d", line))
+        if len(waiting) == 2:
+            break
+    descriptors = [os.pidfd_open(int((tmp_path / f"run/n{index}.pid").read_text())) for index in range(2)]
+    process.kill()
+    process.wait(10)
+    process.stdout.close()
+    for descriptor in descriptors:
+        ended, _, _ = select.select([descriptor], [], [], 10)
+        os.close(descriptor)
+        assert ended, "a node outlives the launch that started it"
+
+
+def test_a_run_directory_in_use_is_rejected_before_anything_starts(tmp_path: Path) -> None:
+    config = configure(tmp_path, n0=0, n1=0)
+    start(config)
+    with pytest.raises(RunDirectoryError, match="another run"):
+        start(config)
+    (tmp_path / "run/nodes/n1").mkdir(parents=True)
+    with pytest.raises(RunDirectoryError, match="n1"):
+        start(config)
+
+
+def test_settings_that_the_nodes_reject_are_not_kept_for_the_next_resume(tmp_path: Path) -> None:
+    config = configure(tmp_path, n0=0, n1=0)
+    start(config)
+    files = tmp_path / "run/config.toml", tmp_path / "run/hosts.txt"  # the second has the number of nodes
+    before = [file.read_text() for file in files]
+    for name in ("n0", "n1"):
+        (tmp_path / "run/nodes" / name).mkdir(parents=True)
+    (tmp_path / "plan.json").write_text('{"n0": 2, "n1": 2}')
+    other = load_config(tmp_path / "run/config.toml", {"algorithm.name": "ppo"}, {})
+    assert launch(other, nodes=2, resume=True, command=(sys.executable, str(FAKE)), output=io.StringIO()) == ExitCode.USAGE
+    assert [file.read_text() for file in files] == before
+
+
+def test_a_running_run_is_not_resumed(tmp_path: Path) -> None:
+    config = configure(tmp_path, n0=0, n1=0)
+    start(config)
+    (tmp_path / "run/nodes/n1").mkdir(parents=True)
+    hosts = (tmp_path / "run/hosts.txt").read_text()
+    descriptor = lock(tmp_path / "run/nodes/n1")
+    with pytest.raises(RunDirectoryError, match="still running"):
+        launch(config, nodes=2, resume=True, command=(sys.executable, str(FAKE)), output=io.StringIO())
+    os.close(descriptor)
+    assert (tmp_path / "run/hosts.txt").read_text() == hosts, "its nodes read this file"
+
+
+def test_ports_are_free_different_and_not_those_of_outgoing_connections() -> None:
+    ports = free_ports(20)
+    assert len(set(ports)) == 20
+    for port in ports:
+        assert port in launching.PORTS
+        with socket.socket() as probe:
+            probe.bind(("127.0.0.1", port))

@@ -1,0 +1,201 @@
+"""The display of ``zpala launch``."""
+
+from __future__ import annotations
+
+import io
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from zpala.cluster.launch_display import Display
+from zpala.config.loading import Config, load_config
+from zpala.errors import ExitCode
+
+
+class Terminal(io.StringIO):
+    def isatty(self) -> bool:
+        return True
+
+
+def row(env_steps: int, averaged: int, live: int, gate: float = 0.0, **more: object) -> dict[str, object]:
+    return {
+        "env_steps": env_steps,
+        "charts/SPS": 10.0,
+        "gossip/averaged": averaged,
+        "gossip/live": live,
+        "gossip/gate_wait_fraction": gate,
+        **more,
+    }
+
+
+def display(output: io.StringIO, config: Config | None = None, *, verbose: bool = False) -> Display:
+    config = config or load_config(None, {"run.total_env_steps": 1000}, {})
+    return Display(config, Path("runs/x"), ["n0", "n1", "n2"], output, verbose=verbose)
+
+
+def test_the_line_has_the_sums_and_the_worst() -> None:
+    with display(io.StringIO()) as shown:
+        shown.states["n0"].take_row(row(100, 2, 2, 0.01))
+        shown.states["n1"].take_row(row(50, 1, 2, 0.2))
+        shown.states["n2"].take_row(row(50, 1, 1))
+        assert "return -" in shown.line()
+        shown.states["n0"].take_row({"charts/cluster_return": 21.0, "charts/cluster_SPS": 10.0})
+        shown.states["n1"].take_row({"charts/cluster_return": 20.0})
+        line = shown.line()
+        shown.states["n1"].exit_code = 137
+        without_n1 = shown.line()
+    for part in ("env_steps 200 (20 %)", "SPS 30", "return 20.5", "peers 1/2", "0:01:20 left"):
+        assert part in line
+    assert "time waiting" not in line
+    for part in ("env_steps 200 (20 %)", "SPS 20", "return 21.0", "peers 1/1"):
+        assert part in without_n1, "a killed node only keeps its env_steps"
+
+
+def test_verbose_shows_every_column_within_80_characters(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TERM", "dumb")
+    monkeypatch.setenv("COLUMNS", "80")
+    output = Terminal()
+    with display(output, verbose=True) as shown:
+        shown.states["n0"].take_row(row(1_000_000, 2, 2, 0.2, **{"gossip/exchanges": 300, "gossip/consensus_distance": 1e-5}))
+        assert "time waiting 20.0 %" in shown.line()
+        shown.log(shown.states["n0"], "INFO", "n0: n1 is there")
+        shown.summarise(0)
+    text = output.getvalue()
+    assert "[n0] n1 is there" in text
+    assert "node env_steps    SPS return peers exchanges" in text
+    assert "…" not in text
+
+
+def test_a_line_comes_when_every_living_node_has_sent_a_new_row() -> None:
+    output = io.StringIO()
+    with display(output) as shown:
+        shown.states["n2"].exit_code = 1
+        for step, name in enumerate(["n0", "n1", "n1", "n0", "n0", "n0"]):
+            shown.states[name].take_row(row(step, 1, 1))
+            shown.row_came(shown.states[name])
+    # n0 n1 | n1 n0 | n0 n0: the last one overtakes the silent n1
+    assert output.getvalue().count("SPS") == 3
+
+
+def test_the_same_lines_of_several_nodes_are_printed_once_with_their_names() -> None:
+    output = io.StringIO()
+    with display(output) as shown:
+        for name in ("n0", "n1"):
+            shown.log(shown.states[name], "INFO", "not shown")
+            shown.log(shown.states[name], "WARNING", f"{name}: leaving\nthe run")
+            shown.note(name, "twice")
+            shown.note(name, "twice")
+        shown.note("n2", "alone [not markup]")
+    lines = output.getvalue().splitlines()[2:]
+    assert lines == ["[n0, n1] leaving", "[n0, n1] the run", "[n0, n1] twice", "[n0, n1] twice", "[n2] alone [not markup]"]
+
+
+def test_without_a_terminal_there_are_no_escape_codes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("FORCE_COLOR", raising=False)
+    output = io.StringIO()
+    with display(output, load_config(None, {"run.log_interval_s": 0.01}, {})) as shown:
+        shown.log(shown.states["n0"], "INFO", "built")
+        time.sleep(0.02)
+        shown.refresh()
+        shown.note("n0", "a note")
+        shown.summarise(0)
+    text = output.getvalue()
+    assert "\x1b" not in text
+    assert "connecting: 1 of 3 nodes ready\n" in text
+    assert "[n0] a note\n" in text
+    assert "zpala eval runs/x\n" in text
+
+
+def test_a_dumb_terminal_gets_lines_and_no_colour_is_obeyed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TERM", "dumb")
+    monkeypatch.setenv("NO_COLOR", "1")
+    output = Terminal()
+    with display(output) as shown:
+        for name in shown.states:
+            shown.states[name].take_row(row(5, 1, 1))
+            shown.row_came(shown.states[name])
+        shown.states["n1"].exit_code = 3
+        shown.summarise(3)
+    assert "env_steps 15 " in output.getvalue()
+    assert "\x1b[3" not in output.getvalue()
+    assert "failed: n1 ended with exit status 3 after" in output.getvalue()
+    assert "no checkpoint yet, start again: " in output.getvalue()
+    assert "zpala launch runs/x --resume -n 3\n" in output.getvalue()
+    shown.states["n0"].exit_code = ExitCode.FINISHED
+    shown.summarise(3)
+    assert output.getvalue().endswith("zpala eval runs/x\n"), "the others have finished the run"
+
+
+def test_a_missed_target_offers_a_larger_budget() -> None:
+    output = io.StringIO()
+    with display(output, load_config(None, {"run.total_env_steps": 1000, "run.target_return": 475}, {})) as shown:
+        shown.states["n0"].take_row({"charts/cluster_SPS": 10.0})
+        assert "at most 0:01:40 left" in shown.line(), "the target may end the run earlier"
+        shown.summarise(ExitCode.TARGET_MISSED)
+    assert "finished: budget spent, target return 475 not reached, after" in output.getvalue()
+    assert "zpala launch runs/x --resume --total-env-steps 2000\n" in output.getvalue()
+
+
+def test_a_terminal_gets_one_live_view(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TERM", "xterm-256color")
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.delenv("NO_COLOR", raising=False)
+    output = Terminal()
+    with display(output) as shown:
+        shown.refresh()
+        for value in (10.0, 30.0, 50.0):
+            for state in shown.states.values():
+                state.take_row(row(100, 2, 2, **{"charts/cluster_return": value}))
+                shown.row_came(state)
+        shown.refresh()
+        shown.note("n0", "a note")
+        shown.summarise(0)
+    text = output.getvalue()
+    assert "connecting: 0 of 3 nodes ready (0:00:00)" in text
+    assert "30 % of 1,000 env_steps" in text
+    assert "▁▅█" in text
+    assert "2/2 peers" in text
+    assert "a note" in text
+    assert "\x1b[" in text
+
+
+def test_a_low_terminal_counts_the_nodes_that_it_has_no_lines_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TERM", "xterm-256color")
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setenv("LINES", "8")
+    output = Terminal()
+    with display(output) as shown:
+        shown.states["n0"].take_row(row(100, 2, 2))
+        shown.refresh()
+    assert "2 more" in output.getvalue()
+
+
+def test_without_gossip_no_peers_are_counted() -> None:
+    output = io.StringIO()
+    with display(output, load_config(None, {"gossip.enabled": False}, {})) as shown:
+        shown.states["n0"].take_row(row(1, 0, 0))
+        assert "peers" not in shown.line()
+    assert "no gossip" in output.getvalue()
+
+
+def test_the_next_command_can_be_typed_as_it_is(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also after ``make demo``, which installs zpala outside the shell's PATH."""
+    script = tmp_path / ".venv/bin/zpala"
+    script.parent.mkdir(parents=True)
+    script.write_text("")
+    script.chmod(0o755)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "executable", str(script.with_name("python")))
+
+    def next_command() -> str:
+        output = io.StringIO()
+        with display(output) as shown:
+            shown.summarise(0)
+        return output.getvalue().splitlines()[-1]
+
+    monkeypatch.setenv("PATH", "")
+    assert next_command() == "next: .venv/bin/zpala eval runs/x"
+    monkeypatch.setenv("PATH", str(script.parent))
+    assert next_command() == "next: zpala eval runs/x"

@@ -1,0 +1,47 @@
+"""``zpala stop`` with nodes that it can't stop. ``cluster/test_endings.py`` has the others."""
+
+from __future__ import annotations
+
+import socket
+from pathlib import Path
+
+import pytest
+from torch import nn
+
+import zpala
+from tests.cluster.test_status import training
+from zpala.cluster import stop as tool
+from zpala.network.binding import free_ports
+from zpala.runs.directory import create_node_directory
+
+pytestmark = pytest.mark.timeout(60)
+
+
+def test_every_node_that_does_not_stop_has_its_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tool, "START_S", 1.0)
+    ports = free_ports(3)
+    hosts = tmp_path / "hosts.txt"
+    hosts.write_text("".join(f"n{i} 127.0.0.1:{port}\n" for i, port in enumerate(ports)), encoding="utf-8")
+    with (
+        training(lambda: zpala.Gossip(nn.Linear(2, 2), peers=hosts, name="n0", wait_for=1)),
+        socket.create_server(("127.0.0.1", ports[1])),  # as a node that hangs
+    ):
+        for index in range(3):  # of the processes before zpala launch --resume
+            create_node_directory(tmp_path, f"n{index}", config_toml="", hosts_text=hosts.read_text(), command=[]).finish(75)
+        assert tool.stop(tmp_path, None)[0].text.startswith("refused")
+        results = tool.stop(hosts, None)
+    assert [result.ended for result in results] == [False, False, True]
+    refused, silent, closed = tool.as_text(results).splitlines()
+    assert refused == "n0: refused: it is part of another program; end that on its machine"
+    assert silent.startswith("n1: no answer: ")
+    assert closed == f"n2: not running: no program listens on 127.0.0.1:{ports[2]}"
+
+
+def test_the_nodes_of_a_run_directory_that_ended_before(tmp_path: Path) -> None:
+    hosts = "".join(f"n{i} 127.0.0.1:{port}\n" for i, port in enumerate(free_ports(3)))
+    for index, status in enumerate((0, 75, 7)):
+        create_node_directory(tmp_path, f"n{index}", config_toml="", hosts_text=hosts, command=[]).finish(status)
+    results = tool.stop(tmp_path, None)
+    assert all(result.ended for result in results)
+    assert [result.text for result in results[:2]] == ["finished already", "stopped already"]
+    assert results[2].text.startswith("failed: environment")

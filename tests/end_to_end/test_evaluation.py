@@ -1,0 +1,82 @@
+"""Real nodes that evaluate their model while they train."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections.abc import Callable
+
+import pytest
+
+from tests.end_to_end.processes import LIMIT_S, Processes, alive
+from zpala.errors import ExitCode
+from zpala.runs.checkpoints import load_checkpoint
+from zpala.runs.metrics_log import read_rows
+
+pytestmark = pytest.mark.cluster
+
+# Steps take time, so that two cores are enough for the nodes and an evaluation.
+ENVIRONMENT = """
+import os, time
+import gymnasium, numpy as np
+
+class Slow(gymnasium.Env):
+    observation_space = gymnasium.spaces.Box(-1.0, 1.0, (2,), np.float32)
+    action_space = gymnasium.spaces.Discrete(2)
+
+    def __init__(self, reward, hangs):
+        self._reward, self._hangs = reward, hangs
+
+    def reset(self, *, seed=None, options=None):
+        self._steps = 0
+        return np.zeros(2, np.float32), {}
+
+    def step(self, action):
+        if self._hangs:
+            with open("hanging", "w") as file:
+                file.write(str(os.getpid()))
+        time.sleep(60.0 if self._hangs else 0.002)
+        self._steps += 1
+        return np.zeros(2, np.float32), self._reward, self._steps == 10, False, {}
+
+def make(reward=1.0, hangs=False):
+    return Slow(reward, hangs)
+"""
+LONG = ("--env", "slow.py:make", "--total-env-steps", "50_000_000", "--eval-every", "200")
+
+
+def wait(condition: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + LIMIT_S
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
+
+
+@pytest.mark.timeout(150)  # on busy cores, an evaluation waits for the nodes
+def test_an_evaluation_without_a_better_return_ends_the_run_for_all(processes: Processes) -> None:
+    """In evaluations, the environment has another reward. A node that is gone had evaluated a better model."""
+    (processes.folder / "slow.py").write_text(ENVIRONMENT)
+    before = processes.folder / "run/nodes/gone/checkpoints/best"
+    before.mkdir(parents=True)
+    (before / "evaluation.json").write_text('{"scores": [{"mean": 5.5}]}')
+    hosts = processes.hosts(2)
+    nodes = [processes.node(hosts, "--name", name, *LONG, "--eval-arg", "reward=0.5", "--eval-patience", 1) for name in ("n1", "n0")]
+    assert [node.end(60.0) for node in nodes] == [ExitCode.FINISHED] * 2
+    assert "mean return 5.00 of 10 episodes, the best is 5.50" in nodes[1].text
+    for name, evaluated in (("n0", [5.0]), ("n1", [])):
+        directory = processes.folder / "run/nodes" / name
+        assert load_checkpoint(directory).state["finish_reason"] == "patience"
+        assert [row["eval/return"] for row in read_rows(directory / "metrics.jsonl") if "eval/return" in row] == evaluated
+
+
+def test_a_killed_node_leaves_no_evaluation(processes: Processes) -> None:
+    (processes.folder / "slow.py").write_text(ENVIRONMENT)
+    node = processes.node(processes.hosts(1), *LONG, "--eval-arg", "hangs=true")
+    hanging = processes.folder / "hanging"
+    wait(lambda: hanging.exists() and bool(hanging.read_text()))
+    evaluation = int(hanging.read_text())
+    assert evaluation not in (node.pid, os.getpid())
+    assert alive(evaluation)
+    node.send(signal.SIGKILL)
+    wait(lambda: not alive(evaluation))

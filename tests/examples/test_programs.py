@@ -1,0 +1,236 @@
+"""The programs and the hosts file of examples/ work, with small budgets."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from gymnasium import spaces
+from imageio_ffmpeg import count_frames_and_secs
+
+from examples.benchmarks.allreduce import Task, run
+from tests.end_to_end.processes import SMALL, ZPALA, Processes, column, spread
+from zpala.config.sections import EnvironmentConfig
+from zpala.diagnostics.environment_check import examine
+from zpala.gossip.hosts import parse_hosts
+from zpala.network.binding import free_ports, is_own_address
+from zpala.results.evaluate import evaluate_runs
+from zpala.runs.metrics_log import read_rows
+
+ROOT = Path(__file__).resolve().parents[2]
+EXAMPLES = ROOT / "examples"
+
+pytestmark = pytest.mark.cluster
+
+
+def command_in(file: str, program: str) -> list[str]:
+    """The words after ``program`` in the first line of ``file`` that shows how to use it."""
+    found = re.search(rf"^#? {{2,}}(?:cd examples && )?{re.escape(program)} (.*)$", (EXAMPLES / file).read_text(), re.MULTILINE)
+    assert found is not None
+    return shlex.split(found[1])
+
+
+@pytest.mark.soak
+def test_the_hosts_file_gives_four_nodes_to_four_times_the_same_command(processes: Processes) -> None:
+    text = (EXAMPLES / "hosts.localhost.txt").read_text()
+    hosts = parse_hosts(text, "hosts.localhost.txt")
+    assert len(hosts) == 4
+    assert all(is_own_address(host.address) for host in hosts)
+
+    ports = free_ports(4)  # those of the file may be in use on this machine
+    for host, port in zip(hosts, ports, strict=True):
+        text = text.replace(f":{host.port}\n", f":{port}\n")
+    peers = processes.folder / "hosts.txt"
+    peers.write_text(text)
+    node, option, file, run_file = command_in("hosts.localhost.txt", "zpala")
+    assert (node, option, file) == ("node", "--peers", "examples/hosts.localhost.txt")
+    command = (node, option, peers, ROOT / run_file, *SMALL[2:], "--total-env-steps", "30_000", "--run-dir", processes.folder / "run")
+    nodes = [processes(*command) for _ in range(4)]
+    assert [process.end(50.0) for process in nodes] == [0, 0, 0, 0], "\n".join(process.text for process in nodes)
+    assert {process.wait_for(r"127.0.0.1:(\d+): line \d ").group(1) for process in nodes} == set(map(str, ports))
+    for process in nodes:
+        process.wait_for("averaged with 3/3 peers")
+    assert spread(sorted((processes.folder / "run/nodes").iterdir())) <= 0.01
+
+
+@pytest.mark.soak
+def test_average_consensus_finds_the_mean(processes: Processes) -> None:
+    usage = command_in("average_consensus.py", "python examples/average_consensus.py")
+    assert usage == ["--nodes", "8"]
+    done = processes("examples/average_consensus.py", "--nodes", "3", "--port", free_ports(1)[0], cwd=ROOT, command=ZPALA[:1])
+    assert done.end(50.0) == 0, done.text
+    found = re.findall(r"distance from the mean (\S+) at the start, (\S+) at the end", done.text)
+    assert len(found) == 3
+    assert all(float(before) > 0.1 and float(after) < 1e-5 for before, after in found)
+
+
+@pytest.mark.timeout(120)
+def test_a_script_trains_and_shows_the_agent(processes: Processes) -> None:
+    usage = command_in("train_and_show.py", "python examples/train_and_show.py")
+    done = processes(EXAMPLES / "train_and_show.py", *usage, "--target-return", "60", command=ZPALA[:1])
+    assert done.end(110.0) == 0, done.text
+    run = done.wait_for(r"film: (.*)/agent\.mp4")[1]
+    assert (processes.folder / run / "curves.png").read_bytes().startswith(b"\x89PNG")
+    assert count_frames_and_secs(processes.folder / run / "agent.mp4")[0] > 7, "the pole needs so many steps to fall"
+
+
+@pytest.mark.parametrize(
+    "task",
+    [
+        pytest.param(
+            Task("gossip_supervised.py", ("--epochs", "4"), r"step (?P<steps>\d+) .*accuracy (?P<value>\S+)%  peers 1 ", goal=80.0),
+            marks=pytest.mark.soak,
+        ),
+        pytest.param(
+            Task("gossip_ppo.py", ("--env-steps", "8192"), r"env_steps (?P<steps>\d+)  return (?P<value>\S+)  peers 1 ", goal=40.0),
+            marks=pytest.mark.soak,
+        ),
+        pytest.param(
+            Task("gossip_trainer.py", ("--steps", "60"), r"step (?P<steps>\d+)  loss (?P<value>\S+)  peers 1 ", 3.2, "loss"),
+            marks=[pytest.mark.soak, pytest.mark.timeout(180)],
+        ),
+        pytest.param(
+            Task("gossip_lightning.py", ("--epochs", "4"), r"step (?P<steps>\d+)  accuracy (?P<value>\S+)%  peers 1 ", goal=80.0),
+            marks=[pytest.mark.soak, pytest.mark.timeout(180)],
+        ),
+        Task(
+            "gossip_sb3.py",
+            ("--env-steps", "10240"),
+            r"(?s).*peers +\| 1 .*ep_rew_mean +\| (?P<value>\S+) .*total_timesteps +\| (?P<steps>\S+)",
+            goal=40.0,
+        ),
+    ],
+    ids=lambda task: task.program,
+)
+def test_a_training_loop_of_ones_own_learns_with_a_peer(task: Task) -> None:
+    if task.program == "gossip_sb3.py":
+        pytest.importorskip("stable_baselines3")
+    assert command_in(task.program, f"python examples/{task.program}") == ["--peers", "hosts.txt"]
+    for outcome in run(task, "zpala", "none", 2, 50.0):
+        assert not outcome.error
+        assert outcome.learned_at(task), outcome.points
+        assert outcome.exchanges > 0
+
+
+def test_an_environment_of_ones_own_is_learned(processes: Processes) -> None:
+    command = command_in("custom_env.py", "zpala")
+    assert "custom_env:make" in command
+    small = ("--total-env-steps", "20_000", "--set", "run.log_interval_s=0.5", "--run-dir", processes.folder / "run")
+    done = processes(*command, *small, cwd=EXAMPLES)
+    assert done.end(50.0) == 0, done.text
+    done.wait_for("2 nodes learn custom_env:make")
+    for name in ("n0", "n1"):
+        last = list(read_rows(processes.folder / "run/nodes" / name / "metrics.jsonl"))[-1]
+        assert last["charts/episodic_return"] > 0.7, "a random walk gets 0.5"
+
+
+@pytest.mark.timeout(90)  # games are played after the run, too
+def test_an_algorithm_of_ones_own_learns_and_is_evaluated_from_anywhere(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
+    command = command_in("custom_algorithm.py", "zpala")
+    assert "examples/custom_algorithm.py:Reinforce" in command
+    run = processes.folder / "run"
+    small = ("--total-env-steps", "40_000", "--set", "algorithm.baseline=true", "--set", "run.log_interval_s=0.5", "--run-dir", run)
+    done = processes(*command, *small, cwd=ROOT)
+    assert done.end(55.0) == 0, done.text
+    done.wait_for(r"2 nodes learn CartPole-v1 \(custom_algorithm.py:Reinforce,")
+    for name in ("n0", "n1"):
+        assert column(run / "nodes" / name, "charts/episodic_return")[-1] > 44.0, "a random policy gets 22"
+        assert column(run / "nodes" / name, "gossip/deltas_applied")[-1] > 0
+    monkeypatch.chdir(processes.folder)
+    assert evaluate_runs([run], episodes=8).scores[-1].mean > 44.0
+
+
+@pytest.mark.timeout(90)
+def test_a_network_of_ones_own_learns_resumes_and_is_evaluated_from_anywhere(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
+    command = command_in("custom_network.py", "zpala")
+    assert "examples/custom_network.py:Residual" in command
+    run = processes.folder / "run"
+    small = ("--total-env-steps", "20_000", "--set", "run.log_interval_s=0.5")
+    done = processes(*command, *small, "--run-dir", run, cwd=ROOT)
+    assert done.end(40.0) == 0, done.text
+    done = processes("launch", "--resume", run, "--total-env-steps", "40_000", cwd=processes.folder)
+    assert done.end(40.0) == 0, done.text
+    for name in ("n0", "n1"):
+        assert column(run / "nodes" / name, "gossip/deltas_applied")[-1] > 0
+        assert "custom_network.py:Residual(blocks=3) 64" in (run / "nodes" / name / "log.txt").read_text()
+    monkeypatch.chdir(processes.folder)
+    assert evaluate_runs([run], episodes=8).scores[-1].mean > 44.0, "a random policy gets 22"
+
+
+def test_pettingzoos_games_have_action_masks() -> None:
+    pytest.importorskip("pettingzoo")
+    game = EnvironmentConfig(id=f"{EXAMPLES}/board_game.py:make", args={"game": "tictactoe_v3"}, num_envs=2)
+    found = examine(game, steps=200)
+    assert (found.errors, found.observation) == ([], "float32[3,3,2], action mask 9")
+    assert (found.reward_min, found.reward_max) == (-1.0, 1.0)
+
+
+@pytest.mark.parametrize("steps_api", [4, 5])
+def test_environments_of_the_older_gym_are_converted(steps_api: int) -> None:
+    old = EnvironmentConfig(id=f"{EXAMPLES}/old_gym.py:make", args={"id": f"{__name__}:OldGym", "values": steps_api}, num_envs=2)
+    found = examine(old, steps=40)
+    assert (found.errors, found.episodes, found.length_max) == ([], 4, 10)
+
+
+class OldGym:
+    """Has ``gym``'s interface of 4 or 5 values."""
+
+    observation_space, action_space = spaces.Box(0, 10, (1,)), spaces.Discrete(2)
+
+    def __init__(self, values: int) -> None:
+        self.values = values
+        self.reset: Callable[..., Any] = self.restarted
+        if values == 5:
+            self.reset = lambda seed=None: (self.restarted(), {})
+        else:
+            self.seed = lambda seed: [seed]
+
+    def restarted(self) -> list[float]:
+        self.time = 0
+        return [0.0]
+
+    def step(self, action: int) -> tuple[Any, ...]:
+        self.time += 1
+        ends = (self.time == 10,) if self.values == 4 else (False, self.time == 10)
+        return [self.time], 1.0, *ends, {}
+
+
+def test_every_example_is_run_by_a_test() -> None:
+    files = ("test_examples.py", "test_example_runs.py", "cluster/test_research.py", "soak/test_schedulers.py")
+    tests = "".join((ROOT / "tests" / name).read_text() for name in files)
+    for path in EXAMPLES.iterdir():
+        if path.is_file() and path.suffix != ".md":
+            assert path.name in tests or f'"{path.stem}"' in tests
+
+
+SRUN = """#!/bin/sh
+# Two tasks on one machine, as ``srun --label --ntasks-per-node=2`` starts them.
+shift
+export SLURM_STEP_NODELIST=localhost SLURM_STEP_TASKS_PER_NODE=2 SLURMD_NODENAME=localhost
+SLURM_LOCALID=0 "$@" & first=$!
+SLURM_LOCALID=1 "$@" & second=$!
+wait $first && wait $second
+"""
+
+
+@pytest.mark.soak
+def test_a_slurm_job_trains_with_a_node_per_task(processes: Processes) -> None:
+    """Stands in for Slurm's own commands; soak/test_schedulers.py has a real Slurm."""
+    tools = processes.folder / "tools"
+    tools.mkdir()
+    for name, text in {"srun": SRUN, "scontrol": "#!/bin/sh\necho localhost\n"}.items():
+        (tools / name).write_text(text, encoding="utf-8")
+        (tools / name).chmod(0o755)
+    path = f"{tools}:{Path(ZPALA[0]).parent}:{os.environ['PATH']}"
+    job = str(free_ports(1)[0])
+    small = ("--total-env-steps", "4000", "--set", "run.log_interval_s=0.5")
+    done = processes(EXAMPLES / "slurm.sbatch", *small, command=("bash",), PATH=path, SLURM_JOB_ID=job)
+    assert done.end(50.0) == 0, done.text
+    for name in ("n0", "n1"):
+        assert column(processes.folder / f"runs/slurm-{job}/nodes" / name, "env_steps")[-1] > 0
+        done.wait_for(rf"\[{name}\] ended \(budget\)")

@@ -1,0 +1,85 @@
+"""Fixtures for tests with real sockets: free ports, and a timeout for every wait."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any
+
+import pytest
+import zmq
+
+from zpala.network import sockets
+from zpala.network.sockets import Context, Socket
+
+if TYPE_CHECKING:
+    from tests.network.pair import Pair
+
+LIMIT_S = 10.0
+
+
+def terminate(context: Context) -> None:
+    """Terminates a context in a helper thread; a socket that was left open is a failed test, not a hang."""
+    helper = threading.Thread(target=context.term, name="terminate", daemon=True)
+    helper.start()
+    helper.join(LIMIT_S)
+    assert not helper.is_alive(), "open sockets remain in the test"
+
+
+@pytest.fixture
+def context() -> Iterator[Context]:
+    made: Context = zmq.Context()
+    yield made
+    terminate(made)
+
+
+@pytest.fixture
+def open_socket(context: Context) -> Iterator[Callable[[int], Socket]]:
+    """A factory of plain sockets that are closed after the test."""
+    made: list[Socket] = []
+
+    def factory(kind: int) -> Socket:
+        one = context.socket(kind)
+        one.setsockopt(zmq.LINGER, 0)
+        made.append(one)
+        return one
+
+    yield factory
+    for one in made:
+        one.close()
+
+
+def serve(context: Context, listener: socket.socket | None = None) -> tuple[Socket, int]:
+    """A node's ROUTER, and its port."""
+    listener = listener or sockets.listening_socket("127.0.0.1", 0)
+    port = listener.getsockname()[1]
+    return sockets.router_socket(context, listener), port
+
+
+def poll(one: Socket, limit_s: float = LIMIT_S) -> None:
+    """Waits until ``one`` has something to read: a message that is missing is an assertion, not a hang."""
+    assert one.poll(round(limit_s * 1000)), f"no message within {limit_s:g} s"
+
+
+def receive(one: Socket, limit_s: float = LIMIT_S) -> list[bytes]:
+    poll(one, limit_s)
+    return one.recv_multipart(zmq.DONTWAIT)
+
+
+@pytest.fixture
+def make_pair() -> Iterator[Callable[..., Pair]]:
+    """Makes pairs of nodes that are stopped after the test; none of their threads may have failed."""
+    from tests.network.pair import Pair  # which needs this module
+
+    made: list[Pair] = []
+
+    def factory(*arguments: Any, **options: Any) -> Pair:
+        made.append(Pair(*arguments, **options))
+        return made[-1]
+
+    yield factory
+    for pair in made:
+        pair.stop()
+    for pair in made:
+        assert not pair.supervisor.failures

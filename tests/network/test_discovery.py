@@ -1,0 +1,111 @@
+"""``--peers`` without a file: the addresses of a DNS name, and the tasks of a Slurm job."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+
+import zpala
+from zpala.config.loading import ConfigError
+from zpala.errors import NetworkError
+from zpala.gossip.hosts import parse_hosts
+from zpala.network import discovery as peers_module
+from zpala.network import dns as resolver
+from zpala.network.discovery import hosts_at_start, hosts_text, own_name, read_hosts
+
+
+def test_a_name_stands_for_its_addresses() -> None:
+    text, hosts = read_hosts(Path("dns:localhost:5670"))
+    assert [(host.address, host.port) for host in hosts] == [("127.0.0.1", 5670)]
+    assert parse_hosts(text, "hosts.txt").agreed(1) == hosts.agreed(1)
+
+
+def test_an_address_stands_for_itself() -> None:
+    assert [host.host_port for host in read_hosts(Path("dns:127.0.0.9:80"))[1]] == ["127.0.0.9:80"]
+    assert [host.host_port for host in read_hosts(Path("dns:::1:80"))[1]] == ["[::1]:80"]
+
+
+def test_the_order_is_numerical_on_all_machines() -> None:
+    addresses = ["10.0.0.10", "10.0.0.9", "9.255.0.1", "10.0.0.9"]
+    expected = "9.255.0.1:7\n10.0.0.9:7\n10.0.0.10:7\n"
+    assert hosts_text(set(addresses), 7) == hosts_text(sorted(set(addresses)), 7) == expected
+    assert len(parse_hosts(expected, "x")) == 3
+
+
+def test_a_machine_with_both_families_is_one_node() -> None:
+    assert hosts_text({"fd00::2", "10.0.0.1", "fd00::1"}, 7) == "10.0.0.1:7\n"
+    assert hosts_text({"fd00::10", "fd00::9"}, 7) == "[fd00::9]:7\n[fd00::10]:7\n"
+
+
+@pytest.mark.parametrize(
+    ("peers", "message"),
+    [
+        ("dns:localhost", "write dns:NAME:PORT"),
+        ("dns::5670", "write dns:NAME:PORT"),
+        ("dns:localhost:0", "a port from 1 to 65535"),
+        ("dns:localhost:65536", "a port from 1 to 65535"),
+        ("dns:localhost:http", "a port from 1 to 65535"),
+        ("dns:no-such-host.invalid:5670", "no-such-host.invalid has no address"),
+        ("dns:" + "x" * 80 + ".invalid:5670", "has no address"),
+    ],
+)
+def test_what_is_no_name_of_nodes(peers: str, message: str) -> None:
+    with pytest.raises(ConfigError, match=message) as raised:
+        read_hosts(Path(peers))
+    assert peers in str(raised.value)
+
+
+def test_a_node_waits_until_the_name_has_the_addresses_of_all(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+    """A name server publishes the nodes one after the other, and may know old ones at first."""
+    answers: list[tuple[str, ...]] = [(), ("10.0.0.2",), ("10.0.0.2",), ("10.0.0.2", "10.0.0.1", "10.0.0.9"), ("10.0.0.2", "10.0.0.1")]
+    monkeypatch.setattr(resolver, "look_up_all", lambda names: {names[0]: answers.pop(0)})
+    monkeypatch.setattr(peers_module, "LOOK_S", 0.0)
+    text, hosts = hosts_at_start(Path("dns:nodes:7"), 2, 60.0)
+    assert text == "10.0.0.1:7\n10.0.0.2:7\n"
+    assert len(hosts) == 2
+    assert [message.partition(": ")[2] for message in caplog.messages] == [
+        "nodes has 0 addresses instead of 2",
+        "nodes has 1 address instead of 2",
+        "nodes has 3 addresses instead of 2",
+    ]
+    answers = [("10.0.0.1",)]
+    with pytest.raises(NetworkError, match=r"dns:nodes:7: nodes has 1 address instead of 2 after 0 s\. Start all nodes"):
+        hosts_at_start(Path("dns:nodes:7"), 2, 0.0)
+
+
+def test_a_name_needs_the_number_of_nodes() -> None:
+    with pytest.raises(ConfigError, match="Give the number of nodes: --wait-for N"):
+        hosts_at_start(Path("dns:localhost:7"), "all", 0.0)
+    with pytest.raises(ConfigError, match="Give the number of nodes: wait_for=N"):
+        zpala.Gossip(torch.nn.Linear(1, 1), peers="dns:localhost:7")
+
+
+def test_every_task_of_a_slurm_step_is_a_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Values as Slurm 22.05 sets them for ``srun -N3 -n5``; ``scontrol`` expands the list of machines."""
+    scontrol = tmp_path / "scontrol"
+    scontrol.write_text('#!/bin/sh\n[ "$*" = "show hostnames m[0-2]" ] && printf "m0\\nm1\\nm2\\n"\n', encoding="utf-8")
+    scontrol.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    task = {
+        "SLURM_JOB_ID": "7",
+        "SLURM_STEP_NODELIST": "m[0-2]",
+        "SLURM_STEP_TASKS_PER_NODE": "3,1(x2)",
+        "SLURMD_NODENAME": "m0",
+        "SLURM_LOCALID": "2",
+    }
+    _, hosts = read_hosts(Path("slurm:5670"), task)
+    assert [(host.name, host.host_port) for host in hosts] == [
+        ("n0", "m0:5670"),  # no machine: a preempted job resumes on others, and finds its checkpoints by these names
+        ("n1", "m0:5671"),
+        ("n2", "m0:5672"),
+        ("n3", "m1:5670"),
+        ("n4", "m2:5670"),
+    ]
+    assert own_name(Path("slurm:5670"), task) == "m0:5672"
+    assert own_name(Path("slurm:"), task) == read_hosts(Path("slurm:"), task)[1][2].host_port
+    ports = [{host.port for host in read_hosts(Path("slurm:"), {**task, "SLURM_JOB_ID": job})[1]} for job in ("7", "8")]
+    assert not ports[0] & ports[1], "two jobs on one machine"
+    with pytest.raises(ConfigError, match="Start it with srun"):
+        read_hosts(Path("slurm:"), {})

@@ -1,0 +1,100 @@
+"""Rows of metrics against numbers worked out by hand."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from zpala.node.metrics import Report
+from zpala.rl.environments.stepping import Episode
+from zpala.rl.learning.algorithm import Statistics
+
+STATISTICS = Statistics(True, {"policy_loss": 0.5, "entropy": 1.5, "of_mine": 7.0})
+
+
+def test_speed_counts_the_interval_and_not_the_wait_before_the_start() -> None:
+    report = Report(frame_skip=4, interval_s=10.0, now=100.0)
+    report.start(130.0)
+    assert not report.due(131.3)
+    assert report.due(131.4), "the first rows come soon"
+    first = report.row(140.0, env_steps=800, updates=10)
+    assert (first["charts/SPS"], first["frames"], first["time_s"]) == (80.0, 3200, 10.0)
+    second = report.row(145.0, env_steps=1800, updates=20)
+    assert (second["charts/SPS"], second["time_s"]) == (200.0, 15.0)
+    assert report.elapsed_s(150.0) == 20.0
+    report.row(200.0, env_steps=2000, updates=30)
+    assert [report.due(now) for now in (209.9, 210.0)] == [False, True]
+
+
+def test_returns_are_of_the_last_hundred_episodes() -> None:
+    report = Report(1, 1.0, 0.0)
+    assert "charts/episodic_return" not in report.row(1.0, env_steps=1, updates=1)
+    report.episodes([Episode(0, 1000.0, 5)] * 3)
+    report.episodes(Episode(0, float(i), 10) for i in range(100))
+    row = report.row(2.0, env_steps=2, updates=2)
+    assert row["charts/episodic_return"] == pytest.approx(49.5)
+    assert row["charts/episodic_length"] == 10.0
+    assert row["charts/episodic_return_count"] == 100
+
+
+def test_metrics_of_the_environment_are_means_of_the_episodes_that_have_them() -> None:
+    report = Report(1, 1.0, 0.0)
+    report.episodes([Episode(0, 0.0, 1, {"env/old": 1.0})])
+    report.episodes(
+        Episode(0, 0.0, 1, {"env/is_success": float(number % 4 == 0)} if number % 2 else {"env/energy": 1e-7}) for number in range(99)
+    )
+    report.episodes([Episode(0, 0.0, 1, {"env/is_success": 1.0})])
+    row = report.row(1.0, env_steps=1, updates=1)
+    assert {name: value for name, value in row.items() if name.startswith("env/")} == {"env/energy": 1e-7, "env/is_success": 0.02}
+    resumed = Report(1, 1.0, 0.0)
+    resumed.load_state(json.loads(json.dumps(report.state(1.0))), 1, 1)
+    assert resumed.row(2.0, env_steps=1, updates=1)["env/is_success"] == 0.02
+
+
+def test_metrics_of_targets_are_of_the_same_episodes_as_the_return() -> None:
+    report = Report(1, 1.0, 0.0, targets=["env/is_success", "env/other"])
+    report.episodes(Episode(0, 0.0, 1, {"env/is_success": float(number >= 90)} if number % 2 else {}) for number in range(100))
+    assert report.newest_metrics(20) == ((0.5, 10), (0.0, 0))
+    assert report.newest_metrics(100) == ((0.1, 50), (0.0, 0))
+
+
+def test_a_target_that_no_episode_has_is_one_warning(caplog: pytest.LogCaptureFixture) -> None:
+    report = Report(1, 1.0, 0.0, targets=["env/success", "env/energy"])
+    report.episodes([Episode(0, 0.0, 1, {"env/is_success": 1.0, "env/energy": 1.0})] * 99)
+    report.row(1.0, env_steps=1, updates=1)
+    assert not caplog.records, "it may come"
+    report.episodes([Episode(0, 0.0, 1)])
+    report.row(2.0, env_steps=2, updates=2)
+    report.check_targets()
+    (record,) = caplog.records
+    assert record.getMessage().startswith("the target env/success can't be reached: none of the last 100 episodes had it")
+    assert record.getMessage().endswith("env/is_success, env/energy")
+
+
+def test_losses_and_staleness_of_the_interval() -> None:
+    report = Report(1, 1.0, 0.0)
+    for staleness in (0, 3, 6):
+        report.updated(STATISTICS, 1e-3, staleness)
+    row = report.row(1.0, env_steps=1, updates=3)
+    assert (row["losses/policy_loss"], row["losses/entropy"], row["charts/learning_rate"]) == (0.5, 1.5, 1e-3)
+    assert {name for name in row if name.startswith("losses/")} == {"losses/policy_loss", "losses/entropy", "losses/of_mine"}
+    assert (row["gossip/staleness_mean"], row["gossip/staleness_max"]) == (3.0, 6)
+    assert "gossip/staleness_mean" not in report.row(2.0, env_steps=1, updates=3)
+
+
+def test_stages_are_milliseconds_per_update() -> None:
+    report = Report(1, 1.0, 0.0)
+    with report.timed("learn"):
+        pass
+    row = report.row(1.0, env_steps=1, updates=2)
+    assert 0.0 <= row["time/learn_ms"] < 100.0  # type: ignore[operator]
+    assert row["system/rss_mb"] > 10.0  # type: ignore[operator]
+
+
+def test_the_newest_episodes_are_this_nodes_share_of_the_clusters() -> None:
+    report = Report(1, 1.0, 0.0)
+    assert report.newest(25) == (0.0, 0)
+    report.episodes(Episode(0, float(number), 1) for number in range(200))
+    assert report.newest(25) == (sum(range(175, 200)) / 25, 25)
+    assert report.newest() == (sum(range(100, 200)) / 100, 100)

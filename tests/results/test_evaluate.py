@@ -1,0 +1,347 @@
+"""``zpala eval``: counting of episodes, the average, distances, and checkpoints that don't match."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import gymnasium
+import numpy as np
+import pytest
+import xxhash
+from gymnasium.wrappers import NormalizeReward
+from numpy.typing import NDArray
+
+from zpala.config.loading import Config, ConfigError, load_config
+from zpala.errors import UsageError
+from zpala.results import evaluate
+from zpala.results.evaluate import MEAN, evaluate_runs, play, relative_distance
+from zpala.rl.environments.make import environment_spec
+from zpala.rl.models.networks import build_network
+from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, Content
+from zpala.runs.directory import RunDirectoryError, create_node_directory
+from zpala.runs.trained_models import mean_parameters
+
+LENGTHS = "tests.results.test_evaluate:Lengths"
+
+
+class Lengths(gymnasium.Env[NDArray[np.float32], np.int64]):
+    """Games end after 1 or 10 steps by turns, beginning as the seed says; the reward is 1 per step. The action is counted by nobody."""
+
+    observation_space = gymnasium.spaces.Box(-1.0, 1.0, (2,), np.float32)
+    action_space = gymnasium.spaces.Discrete(2)
+
+    def __init__(self, endless: bool = False) -> None:
+        self._endless = endless
+        self._game = 0
+        self._step = 0
+
+    def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[NDArray[np.float32], dict[str, Any]]:
+        self._game = self._game + 1 if seed is None else seed % 2
+        self._step = 0
+        return np.zeros(2, np.float32), {}
+
+    def step(self, action: np.int64) -> tuple[NDArray[np.float32], float, bool, bool, dict[str, Any]]:
+        self._step += 1
+        ended = not self._endless and self._step == (1 if self._game % 2 else 10)
+        return np.zeros(2, np.float32), 1.0, ended, False, {"is_short": self._step == 1, "at": self._step}
+
+
+def scaled(env: type = Lengths) -> gymnasium.Env[Any, Any]:
+    return NormalizeReward(env())
+
+
+def configure(environment: str = "CartPole-v1", **args: object) -> Config:
+    overrides: dict[str, object] = {"environment.id": environment, "network.hidden_sizes": [8], "environment.args": args}
+    return load_config(None, overrides, {})
+
+
+def parameters_of(config: Config, seed: int) -> dict[str, NDArray[np.float32]]:
+    spec = environment_spec(config.environment.id, config.environment.args, config.environment.atari_settings())
+    network = build_network(spec, "auto", config.network.hidden_sizes, "tanh", False, seed)
+    return {name: parameter.detach().numpy().copy() for name, parameter in network.named_parameters()}
+
+
+def save(run: Path, node: str, config: Config, parameters: Mapping[str, NDArray[np.float32]], *learned: object, **state: object) -> None:
+    directory = create_node_directory(run, node, config_toml=config.to_toml(), hosts_text="", command=[])
+    CheckpointFolder(directory.checkpoints_path, node, 1.0).write(
+        Content(parameters, {}, {"env_steps": 1, **state}, learned=learned), final=True
+    )
+
+
+@pytest.fixture
+def run(tmp_path: Path) -> Path:
+    """Two nodes that learnt nothing."""
+    config = configure()
+    for index in range(2):
+        save(tmp_path / "run", f"n{index}", config, parameters_of(config, index))
+    return tmp_path / "run"
+
+
+def test_every_node_and_the_mean_play(run: Path) -> None:
+    evaluation = evaluate_runs([run], episodes=5)
+    assert [score.node for score in evaluation.scores] == ["n0", "n1", MEAN]
+    assert all(score.episodes == 5 for score in evaluation.scores)
+    assert all(1 <= score.minimum <= score.median <= score.maximum <= 500 for score in evaluation.scores)
+    assert all(score.mean == pytest.approx(score.length) for score in evaluation.scores)  # CartPole rewards 1 per step
+    models = [parameters_of(configure(), seed) for seed in (0, 1)]
+    flat = [np.concatenate([array.ravel() for array in model.values()]).astype(np.float64) for model in models]
+    middle = (flat[0] + flat[1]) / 2
+    assert evaluation.scores[0].distance == pytest.approx(np.linalg.norm(flat[0] - middle) / np.linalg.norm(middle), rel=1e-4)
+    assert evaluation.max_distance == pytest.approx(max(np.linalg.norm(f - middle) for f in flat) / np.linalg.norm(middle), rel=1e-4)
+    assert evaluation.scores[2].distance == 0
+
+
+def test_a_node_that_was_killed_costs_only_its_own_games(run: Path) -> None:
+    config = configure()
+    killed = create_node_directory(run, "gpu1:5670", config_toml=config.to_toml(), hosts_text="", command=[])
+    evaluation = evaluate_runs([run], episodes=1)
+    assert [score.node for score in evaluation.scores] == ["n0", "n1", MEAN]
+    (reason,) = evaluation.missing
+    assert str(killed.path) in reason
+    assert f"missing: {reason}" in evaluation.table()
+    assert [score.node for score in evaluate_runs([run], episodes=1, node="n1").scores] == ["n1"]
+    assert evaluate.trained(run)[1].keys() == parameters_of(config, 0).keys(), "load_policy, video and export use the others, too"
+    with pytest.raises(RunDirectoryError, match="no such checkpoint"):
+        evaluate.trained(run / "nodes/n0/checkpoints/000001")
+    with pytest.raises(RunDirectoryError, match=r"gpu1_5670.*no checkpoint yet"):
+        evaluate_runs([run], episodes=1, node="gpu1:5670")
+
+
+def test_a_run_a_node_and_a_checkpoint_can_be_named_in_many_ways(run: Path, tmp_path: Path) -> None:
+    moved = shutil.copytree(run / "nodes/n1/checkpoints/final", tmp_path / "best")
+    state = json.loads((moved / "state.json").read_text()) | {"config": configure().to_toml()}
+    (moved / "state.json").write_text(json.dumps(state))
+    manifest = json.loads((moved / "manifest.json").read_text())
+    manifest["files"]["state.json"] = xxhash.xxh3_128_hexdigest((moved / "state.json").read_bytes())
+    (moved / "manifest.json").write_text(json.dumps(manifest))
+    ways: dict[tuple[str, ...], list[str | Path]] = {
+        ("n0", "n1", MEAN): ["", "nodes", "config.toml"],
+        ("n1",): ["nodes/n1", "nodes/n1/checkpoints", "nodes/n1/checkpoints/final", "nodes/n1/checkpoints/final/model.safetensors", moved],
+    }
+    for nodes, names in ways.items():
+        for name in names:
+            assert tuple(score.node for score in evaluate_runs([run / name], episodes=1).scores) == nodes
+            model = evaluate.trained(run / name)[1]
+            expected = parameters_of(configure(), 1)["policy.weight"]
+            assert np.array_equal(model["policy.weight"], expected) == (nodes == ("n1",))
+    for name, words in (("nodes/n7", "there is no such node. The run has n0, n1"), ("nodes/n1", "there is no node 'n0'. Its nodes are n1")):
+        with pytest.raises(ConfigError, match=words):
+            evaluate_runs([run / name], episodes=1, node="n0")
+
+
+def test_weights_of_an_earlier_zpala_can_be_read(run: Path) -> None:
+    """A new run has settings of its own."""
+    for file in run.glob("nodes/*/config.toml"):
+        file.write_text(file.read_text().replace("[gossip]", "[gossip]\nformer = 1"))
+    with pytest.raises(ConfigError, match="former"):
+        evaluate.trained(run)
+    assert evaluate.weights(run).parameters.keys() == parameters_of(configure(), 0).keys()
+    with pytest.raises(UsageError, match=r"run.init_from = .*there is no such run on this machine"):
+        evaluate.weights(run / "absent")
+
+
+def test_a_node_that_was_killed_long_before_the_others_ended_is_not_in_the_average(tmp_path: Path) -> None:
+    """Progress decides, by the cluster's env_steps. The clocks of the machines differ by hours."""
+    config = configure()
+    for name, minutes, clock in (("n0", 60, 0.0), ("n1", 55, 1e5), ("n2", 40, 2e5)):  # 100 env_steps a minute
+        state = {"cluster_env_steps": 100 * minutes, "report": {"time_s": 60.0 * minutes}, "saved_at": clock}
+        save(tmp_path, name, config, parameters_of(config, 0), **state)
+    evaluation = evaluate_runs([tmp_path], episodes=1)
+    assert [score.node for score in evaluation.scores] == ["n0", "n1", MEAN]
+    (reason,) = evaluation.missing
+    assert "2,000 env_steps of the cluster older" in reason
+    assert [score.node for score in evaluate_runs([tmp_path], episodes=1, node="n2").scores] == ["n2"]
+
+
+def test_a_node_that_was_killed_before_the_others_finished_is_not_in_the_average(run: Path) -> None:
+    config = configure()
+    save(run, "n2", config, parameters_of(config, 2), finish_reason="budget", cluster_env_steps=100)
+    evaluation = evaluate_runs([run], episodes=1)
+    assert [score.node for score in evaluation.scores] == ["n2"]
+    assert "saved before the run was finished" in evaluation.missing[0]
+    save(run, "n3", config, parameters_of(config, 2), finish_reason="running", cluster_env_steps=101)
+    assert [score.node for score in evaluate_runs([run], episodes=1).scores] == ["n2", "n3", MEAN], "n3 trains the finished run further"
+
+
+def test_a_node_without_which_the_run_was_resumed_is_not_in_the_average(run: Path) -> None:
+    (run / "hosts.txt").write_text("n1 127.0.0.1:5670\n", encoding="utf-8")
+    evaluation = evaluate_runs([run], episodes=1)
+    assert [score.node for score in evaluation.scores] == ["n1"]
+    assert "n0: the run's hosts.txt no longer has this node" in evaluation.missing[0]
+    assert [score.node for score in evaluate_runs([run], episodes=1, node="n0").scores] == ["n0"]
+
+
+def test_runs_given_twice_count_once_and_different_runs_are_refused(run: Path) -> None:
+    (run.parent / "latest").symlink_to(run)
+    assert len(evaluate_runs([run, run.parent / "latest"], episodes=1).scores) == 3
+    save(run.parent / "other", "n0", configure(), parameters_of(configure(), 2))
+    with pytest.raises(RunDirectoryError, match="different runs"):
+        evaluate_runs([run, run.parent / "other"], episodes=1)
+
+
+def test_a_network_with_or_without_a_critic_of_its_own_plays(tmp_path: Path) -> None:
+    parameters: dict[str, NDArray[np.float32]] = {}
+    for separate in (False, True):
+        overrides: dict[str, object] = {"network.separate_critic": separate, "network.name": "mlp"}
+        config = load_config(None, overrides, {})
+        spec = environment_spec(config.environment.id)
+        network = build_network(spec, "mlp", config.network.hidden_sizes, "tanh", False, 1, separate_critic=separate)
+        parameters = {name: parameter.detach().numpy().copy() for name, parameter in network.named_parameters()}
+        assert any(name.startswith("critic.") for name in parameters) is separate
+        save(tmp_path / f"run{separate}", "n0", config, parameters)
+        (score,) = evaluate_runs([tmp_path / f"run{separate}"], episodes=2, node="n0").scores
+        assert score.episodes == 2
+    save(tmp_path / "other", "n0", load_config(None, {"network.separate_critic": False}, {}), parameters)
+    with pytest.raises(RunDirectoryError, match="does not fit"):
+        evaluate_runs([tmp_path / "other"], episodes=1)
+
+
+def test_the_same_seed_gives_the_same_games_and_another_one_others(run: Path) -> None:
+    first, again, other = (evaluate_runs([run], episodes=6, node="n0", seed=seed) for seed in (1, 1, 2))
+    assert first == again
+    assert first != other
+
+
+def test_one_node_alone(run: Path) -> None:
+    evaluation = evaluate_runs([run], episodes=2, node="n1")
+    assert [score.node for score in evaluation.scores] == ["n1"]
+    with pytest.raises(ConfigError, match="n0, n1"):
+        evaluate_runs([run], episodes=2, node="n7")
+
+
+def test_nodes_with_run_directories_of_their_own(tmp_path: Path) -> None:
+    config = configure()
+    for index in range(2):
+        save(tmp_path / f"run{index}", f"n{index}", config, parameters_of(config, 3))
+    evaluation = evaluate_runs([tmp_path / "run0", tmp_path / "run1"], episodes=1)
+    assert [score.node for score in evaluation.scores] == ["n0", "n1", MEAN]
+    assert evaluation.max_distance < 1e-6
+
+
+def test_short_games_are_not_counted_more_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(evaluate, "ENVIRONMENTS_MAX", 3)
+    config = configure(LENGTHS)
+    games = play(config, parameters_of(config, 0), episodes=12)
+    per_environment = [[game.length for game in games if game.environment == index] for index in range(3)]
+    assert [len(lengths) for lengths in per_environment] == [4, 4, 4]
+    assert all(sorted(lengths) == [1, 1, 10, 10] for lengths in per_environment)
+
+
+def test_the_games_are_as_many_as_asked_for() -> None:
+    config = configure(LENGTHS)
+    assert [len(play(config, parameters_of(config, 0), episodes=count)) for count in (1, 16, 17)] == [1, 16, 17]
+
+
+def test_an_emulator_that_works_once_in_a_process_is_evaluated() -> None:
+    config = configure("tests.diagnostics.broken_environments:OnlyOne")
+    assert len(play(config, parameters_of(config, 0), episodes=3)) == 3
+
+
+def test_an_environment_that_this_machine_lacks_is_named() -> None:
+    config = configure("tests.diagnostics.broken_environments:for_older_setuptools")
+    with pytest.raises(ConfigError, match=r"can't be created with no arguments: .*pkg_resources"):
+        play(config, {}, episodes=1)
+
+
+def test_a_game_without_an_end_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(evaluate, "STEPS_MAX", 50)
+    config = configure(LENGTHS, endless=True)
+    with pytest.raises(ConfigError, match="did not end within 50"):
+        play(config, parameters_of(config, 0), episodes=1)
+
+
+def test_wrappers_keep_the_statistics_of_training(tmp_path: Path) -> None:
+    """Rewards are divided by the deviations that the nodes' environments had learned, 2 and 4; the average uses both."""
+    config = configure("tests.results.test_evaluate:scaled")
+    for index, var in enumerate((4.0, 16.0)):
+        learned = {"NormalizeReward.return_rms": [{"mean": 0.0, "var": var, "count": 100.0}]}
+        save(tmp_path / "run", f"n{index}", config, parameters_of(config, 0), learned)
+    scores = evaluate_runs([tmp_path / "run"], episodes=4).scores
+    assert [score.length / score.mean for score in scores[:2]] == pytest.approx([2.0, 4.0])
+    assert 2.0 < scores[2].length / scores[2].mean < 4.0
+
+
+def test_greedy_actions_follow_the_logits() -> None:
+    config = configure()
+    parameters = parameters_of(config, 0)
+    parameters["policy.weight"][...] = 0
+    parameters["policy.bias"][...] = (0.0, 1.0)
+    games = play(config, parameters, episodes=8)
+    assert all(8 <= game.length <= 11 for game in games), "always right: the pole falls at once"
+    sampled = play(config, parameters, episodes=8, stochastic=True)
+    assert max(game.length for game in sampled) > 11
+
+
+def test_the_documents(run: Path) -> None:
+    evaluation = evaluate_runs([run], episodes=1)
+    document = json.loads(evaluation.json())
+    assert (document["environment"], document["greedy"], len(document["scores"])) == ("CartPole-v1", True, 3)
+    assert document["max_distance"] == evaluation.max_distance
+    table = evaluation.table()
+    for word in ("CartPole-v1, greedy actions", "n0", "n1", MEAN, "distance from average"):
+        assert word in table
+
+
+def test_metrics_of_the_environment_are_beside_the_return(tmp_path: Path) -> None:
+    config = configure(LENGTHS)
+    save(tmp_path, "n0", config, parameters_of(config, 0))
+    evaluation = evaluate_runs([tmp_path], episodes=32)
+    assert json.loads(evaluation.json())["scores"][0]["metrics"] == {"env/is_short": 0.5, "env/at": 5.5}
+    _, heads, _, values = evaluation.table().splitlines()
+    assert "env/is_short" in heads
+    assert values.split()[-2:] == ["0.5", "5.5"]
+
+
+def test_nodes_of_different_networks_have_no_mean(run: Path) -> None:
+    config = load_config(None, {"network.hidden_sizes": [9]}, {})
+    save(run, "n2", config, parameters_of(config, 0))
+    with pytest.raises(RunDirectoryError, match=r"n2.*differs"):
+        evaluate_runs([run], episodes=1)
+
+
+def test_a_checkpoint_that_does_not_fit_its_configuration(tmp_path: Path) -> None:
+    config = configure()
+    save(tmp_path / "run", "n0", load_config(None, {"network.hidden_sizes": [9]}, {}), parameters_of(config, 0))
+    with pytest.raises(RunDirectoryError, match="does not fit"):
+        evaluate_runs([tmp_path / "run"], episodes=1)
+
+
+def test_the_error_for_a_missing_algorithm_file_names_it(tmp_path: Path) -> None:
+    path = tmp_path / "mine.py"
+    path.write_text("from zpala import A2C\nclass Mine(A2C): ...\n")
+    config = load_config(None, {"network.hidden_sizes": [8], "algorithm.name": f"{path}:Mine"}, {})
+    save(tmp_path / "run", "n0", config, parameters_of(config, 0))
+    assert evaluate_runs([tmp_path / "run"], episodes=1).scores[0].episodes == 1
+    path.unlink()
+    with pytest.raises(ConfigError, match=rf"algorithm.name: {path}:Mine: file '{path}' not found"):
+        evaluate_runs([tmp_path / "run"], episodes=1)
+
+
+def test_the_mean_and_the_distance_by_hand(tmp_path: Path) -> None:
+    arrays = [np.array([1.0, 2.0], np.float32), np.array([3.0, 6.0], np.float32)]
+    checkpoints = [Checkpoint({"w": array}, {}, {}, node=f"n{index}", path=tmp_path) for index, array in enumerate(arrays)]
+    mean = mean_parameters(checkpoints)
+    np.testing.assert_array_equal(mean["w"], [2.0, 4.0])
+    assert relative_distance({"w": arrays[0]}, mean) == pytest.approx(np.sqrt(5) / np.sqrt(20))
+    assert relative_distance(mean, mean) == 0
+
+
+def test_the_best_model_is_found_on_any_node_and_plays_elsewhere(tmp_path: Path) -> None:
+    """Its environment has other arguments than in training: CartPole's reward is -1 at the end of an episode."""
+    config, run = configure(), tmp_path / "run"
+    for index in range(3):
+        save(run, f"n{index}", config, parameters_of(config, index))
+    folder = CheckpointFolder(run / "nodes/n1/checkpoints", "n1", 1.0)
+    model = folder.write_model(Content(parameters_of(config, 7), {}, {"env_steps": 1}))
+    (model / "evaluation.json").write_text(json.dumps({"scores": [{"mean": 3.0}]}))
+    folder.keep_as_best(model)
+    evaluation = evaluate_runs([run], episodes=2, checkpoint="best", overrides={"environment.args.sutton_barto_reward": True})
+    assert [(score.node, score.mean) for score in evaluation.scores] == [("n1", -1.0)]
+    np.testing.assert_equal(evaluate.trained(run, checkpoint="best")[1], parameters_of(config, 7))
+    assert len(evaluate_runs([run], episodes=1, checkpoint="final").scores) == 4
+    with pytest.raises(ConfigError, match=r"no checkpoint 'worst'\. It has best, final"):
+        evaluate_runs([run], episodes=1, checkpoint="worst")

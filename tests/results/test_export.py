@@ -1,0 +1,137 @@
+"""``zpala export``: the file gives the results of PyTorch, for every kind of observation, action and network."""
+
+from __future__ import annotations
+
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import gymnasium
+import numpy as np
+import pytest
+from gymnasium import spaces
+from numpy.typing import NDArray
+
+from tests.results.test_evaluate import save
+from zpala.config.loading import Config, ConfigError, load_config
+from zpala.results.evaluate import load_agent
+from zpala.results.export import export
+from zpala.rl.environments.action_spaces import sizes
+from zpala.rl.environments.make import environment_spec
+from zpala.rl.learning.algorithm import Algorithm
+from zpala.rl.models.networks import build_network
+from zpala.rl.registry import find_algorithm
+from zpala.runs.checkpoints import CheckpointFolder, Content, load_checkpoint
+
+onnxruntime = pytest.importorskip("onnxruntime")
+pytestmark = pytest.mark.skipif(find_spec("onnxscript") is None, reason="needs the extra onnx")  # to import it takes seconds
+
+OBSERVATIONS: dict[str, spaces.Space[Any]] = {
+    "vector": spaces.Box(-np.inf, np.inf, (3,), np.float64),
+    "image": spaces.Box(0, 9, (12, 10, 3), np.int32),
+    "multi_discrete": spaces.MultiDiscrete([3, 2], start=[1, 0]),
+    "dict": spaces.Dict({"camera": spaces.Box(0, 255, (12, 12, 1), np.uint8), "speed": spaces.Box(-1, 1, (2,), np.float32)}),
+}
+ACTIONS: dict[str, spaces.Space[Any]] = {
+    "discrete": spaces.Discrete(4, start=3),
+    "multi_discrete": spaces.MultiDiscrete([3, 2]),
+    "box": spaces.Box(np.array([[-0.01, 0.0]], np.float32), np.array([[0.01, 100.0]], np.float32)),
+}
+
+
+class Random(gymnasium.Env[Any, Any]):
+    """Random observations in episodes of seven steps. Works once in a process, as some emulators."""
+
+    open = False
+
+    def __init__(self, observation: str, action: str, masked: bool = False) -> None:
+        assert not Random.open
+        Random.open = True
+        self.observation_space, self.action_space = OBSERVATIONS[observation], ACTIONS[action]
+        self._masked, self._steps = masked, 0
+
+    def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[Any, dict[str, Any]]:
+        if seed is not None:
+            self.observation_space.seed(seed)
+            self.action_space.seed(seed)
+        self._steps = 0
+        return self.observation_space.sample(), self._info()
+
+    def step(self, action: Any) -> tuple[Any, float, bool, bool, dict[str, Any]]:
+        assert self.action_space.contains(action)
+        self._steps += 1
+        return self.observation_space.sample(), 0.0, self._steps == 7, False, self._info()
+
+    def close(self) -> None:
+        Random.open = False
+
+    def _info(self) -> dict[str, Any]:
+        # At some steps the mask of a choice forbids all its actions.
+        masks = tuple(np.arange(n) == self._steps % (n + 1) for n in sizes(self.action_space)) if self._masked else ()
+        return {"action_mask": masks} if masks else {}
+
+
+def untrained(folder: Path, observation: str = "vector", action: str = "discrete", masked: bool = False, **settings: object) -> Path:
+    """A run directory with the first weights of a network, which vary with the observation."""
+    overrides: dict[str, object] = {"environment.id": "tests.results.test_export:Random"}
+    overrides["environment.args"] = {"observation": observation, "action": action, "masked": masked}
+    config = load_config(None, {**overrides, **{name.replace("__", "."): value for name, value in settings.items()}}, {})
+    save(folder / "run", "n0", config, parameters_of(config))
+    return folder / "run"
+
+
+def parameters_of(config: Config) -> dict[str, NDArray[np.float32]]:
+    spec = environment_spec(config.environment.id, **config.environment.options())
+    heads = find_algorithm(config.algorithm.name).HEADS
+    network = build_network(spec, channels_last=False, seed=1, heads=heads, **config.network.values())
+    found = {name: parameter.detach().numpy().copy() for name, parameter in network.named_parameters()}
+    found["policy.weight" if "policy.weight" in found else "advantage.weight"] *= 100.0
+    if "inputs.normalizer.weight" in found:
+        found["inputs.normalizer.weight"][:] = found["inputs.normalizer.squares"][:] = 0.5
+    return found
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"observation": "dict", "action": "multi_discrete", "masked": True, "network__lstm_size": 128},
+        pytest.param({"observation": "image"}, marks=pytest.mark.soak),
+        pytest.param({"observation": "multi_discrete", "action": "multi_discrete"}, marks=pytest.mark.soak),
+        pytest.param({"observation": "dict", "action": "box"}, marks=pytest.mark.soak),
+        pytest.param({"algorithm__name": "sac", "action": "box"}, marks=pytest.mark.soak),
+    ],
+    ids=lambda settings: "-".join(map(str, settings.values())),
+)
+def test_the_file_gives_the_results_of_pytorch(settings: dict[str, Any], tmp_path: Path) -> None:
+    text = export(untrained(tmp_path, **settings), tmp_path / "policy.onnx")  # it raises if not
+    assert float(text.rpartition(" ")[2]) <= 1e-4
+    session = onnxruntime.InferenceSession(tmp_path / "policy.onnx")
+    assert {each.shape[0] for each in (*session.get_inputs(), *session.get_outputs())} == {"batch"}
+
+
+def test_a_script_uses_the_file_and_a_wrong_one_is_not_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    settings: dict[str, Any] = {"algorithm__name": "dqn", "network__dueling": True, "network__normalize_observations": True}
+    run = untrained(tmp_path, environment__wrappers=["NormalizeReward"], **settings)
+    file = tmp_path / "new" / "policy.onnx"
+
+    newer = {name: -values for name, values in load_checkpoint(run / "nodes/n0").model.items()}
+
+    def load_while_training(config: Config, *others: Any) -> Algorithm:
+        CheckpointFolder(run / "nodes/n0/checkpoints", "n0", 1.0).write(Content(newer, {}, {"env_steps": 2}), final=True)
+        return load_agent(config, *others)
+
+    monkeypatch.setattr("zpala.results.export.load_agent", load_while_training)
+    text = export(run / "nodes/n0/checkpoints/final", file)
+    assert "policy for tests.results.test_export:Random in NormalizeReward\n" in text
+    monkeypatch.undo()
+    session = onnxruntime.InferenceSession(file)
+    actions = session.run(["action"], {"observation": np.random.default_rng(1).normal(size=(50, 3))})[0]
+    assert actions.shape == (50,)
+    assert set(actions) <= {3, 4, 5, 6}
+    assert len(set(actions)) > 1
+
+    older = file.read_bytes()
+    monkeypatch.setattr("zpala.results.export._write", lambda graph, example, path: path.write_bytes(older))
+    with pytest.raises(ConfigError, match="not written, because its results differ"):
+        export(untrained(tmp_path / "other", network__activation="relu", **settings), file)
+    assert [path.name for path in file.parent.iterdir()] == [file.name]

@@ -1,0 +1,289 @@
+"""``zpala plot``: points, means and speeds against numbers computed by hand; reproducible pictures and CSV."""
+
+from __future__ import annotations
+
+import csv
+import json
+import math
+import re
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from zpala.cli import main as cli
+from zpala.config.loading import ConfigError, load_config
+from zpala.results.curves import COLUMNS, POINTS_MAX, csv_text, curve, iqm_curve, mean_curve, read_runs, speed, title
+from zpala.results.plot import draw, plot_runs
+from zpala.runs.directory import RunDirectoryError, create_node_directory
+
+PNG = b"\x89PNG\r\n\x1a\n"
+
+
+def rows_of(speeds: Sequence[float], interval_s: float = 10.0) -> list[dict[str, Any]]:
+    """One row per entry: that many env_steps/s for one interval. No game ends in the first interval."""
+    rows: list[dict[str, Any]] = []
+    env_steps = 0.0
+    for index, sps in enumerate(speeds, start=1):
+        env_steps += sps * interval_s
+        row = {"time_s": index * interval_s, "env_steps": int(env_steps), "cluster_env_steps": 2 * int(env_steps), "phase": "running"}
+        if index > 1:
+            row |= {
+                "charts/episodic_return": -20.0 + index,
+                "charts/episodic_return_count": min(index, 100),
+                "charts/cluster_return": -19.5,
+            }
+        rows.append(row)
+    return rows
+
+
+def make_run(run: Path, nodes: Mapping[str, Sequence[Mapping[str, Any]]], **overrides: object) -> Path:
+    config = load_config(None, {key.replace("__", "."): value for key, value in overrides.items()}, {})
+    for name, rows in nodes.items():
+        directory = create_node_directory(run, name, config_toml=config.to_toml(), hosts_text="", command=[])
+        (directory.path / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    return run
+
+
+@pytest.fixture
+def run(tmp_path: Path) -> Path:
+    return make_run(tmp_path / "pair", {"n0": rows_of([100] * 6), "n1": rows_of([200] * 5)}, run__seed=3, environment__num_envs=8)
+
+
+def test_a_node_as_fast_at_the_end_as_at_the_beginning() -> None:
+    found = speed(rows_of([500] * 40), window=100_000)
+    assert found is not None
+    assert (found.overall, found.first, found.last, found.window) == pytest.approx((500, 500, 500, 100_000))
+    assert found.lasting == pytest.approx(1)
+
+
+def test_speeds_at_both_ends_are_interpolated_between_rows() -> None:
+    # 10 s at 100, 10 s at 400, 10 s at 50 env_steps/s: 1000, 5000, 5500 env_steps.
+    found = speed(rows_of([100, 400, 50]), window=2000)
+    assert found is not None
+    assert found.first == pytest.approx(2000 / (10 + 1000 / 400))
+    assert found.last == pytest.approx(2000 / (10 + 1500 / 400))
+    assert found.overall == pytest.approx(5500 / 30)
+
+
+def test_a_short_run_is_cut_into_halves() -> None:
+    found = speed(rows_of([100, 300]), window=100_000)
+    assert found is not None
+    assert found.window == 2000
+    assert found.lasting == pytest.approx((2000 / (20 / 3)) / (2000 / (10 + 10 / 3)))
+
+
+def test_what_follows_the_last_update_is_no_training() -> None:
+    rows = rows_of([100] * 10)
+    drained = [*rows, {**rows[-1], "time_s": 150.0}, {**rows[-1], "time_s": 190.0, "phase": "finished"}]
+    assert speed(drained) == speed(rows)
+    assert math.isnan(curve("n0", drained).sps[-1])
+
+
+@pytest.mark.parametrize("rows", [[], rows_of([100])])
+def test_too_few_rows_have_no_speed(rows: list[dict[str, Any]]) -> None:
+    assert speed(rows) is None
+
+
+def test_points_are_thinned_and_keep_both_ends() -> None:
+    rows = rows_of([100 + index % 7 for index in range(3000)])
+    thinned = curve("n0", rows)
+    assert len(thinned.time_s) == POINTS_MAX
+    assert (thinned.time_s[0], thinned.time_s[-1]) == (10, 30_000)
+    assert thinned.env_steps[-1] == rows[-1]["env_steps"]
+    elapsed_s = np.diff(thinned.time_s, prepend=0.0)
+    assert (thinned.sps * elapsed_s).sum() == pytest.approx(rows[-1]["env_steps"])  # no env_step is lost between the kept points
+    assert len(curve("n0", rows[:10]).time_s) == 10
+
+
+def test_the_mean_is_of_the_nodes_that_have_a_value() -> None:
+    x = np.array([0.0, 10.0])
+    grid, mean = mean_curve([(x, np.array([0.0, 10.0])), (x + 5, np.array([20.0, 20.0])), (x, np.array([np.nan, np.nan]))])
+    expected = [grid_x if grid_x < 5 else (grid_x + 20) / 2 if grid_x <= 10 else 20 for grid_x in grid]
+    np.testing.assert_allclose(mean, expected)
+    assert (grid[0], grid[-1]) == (0, 15)
+    assert len(mean_curve([])[0]) == 0
+
+
+def test_the_interquartile_mean_and_its_interval() -> None:
+    x = np.array([0.0, 10.0])
+    values = (9.0, 1.0, 2.0, 3.0, 4.0, -90.0, 5.0, 80.0)
+    grid, mean, low, high = iqm_curve([(x + shift, np.full(2, value)) for shift, value in enumerate(values)])
+    assert (grid[0], grid[-1]) == (7, 10), "all runs have a value there"
+    np.testing.assert_allclose(mean, (2 + 3 + 4 + 5) / 4)
+    assert ((low > -90) & (low < mean) & (mean < high) & (high < 80)).all()
+    _, mean, low, high = iqm_curve([(x, np.zeros(2)), (x, np.ones(2))])  # half of the resamples have the same run twice
+    assert (mean[0], low[0], high[0]) == (0.5, 0.0, 1.0)
+    assert len(iqm_curve([(x, x), (x + 11, x)])[0]) == 0
+
+
+def test_seeds_are_one_line(tmp_path: Path) -> None:
+    runs = [
+        make_run(tmp_path / f"{gamma}-{seed}", {"n0": rows_of([100] * (6 + seed))}, run__seed=seed, algorithm__gamma=gamma)
+        for gamma in (0.1, 0.2)
+        for seed in (1, 2, 3)
+    ]
+    (tmp_path / "latest").symlink_to(runs[-1])
+    text = plot_runs([*runs, tmp_path / "latest"], out=tmp_path / "curves.png", over="env_steps_per_node")
+    line = "gamma 0.1: return of 3 runs after 7,000 env_steps per node: interquartile mean -19.5, 95 % interval -19.5 to -19.5"
+    assert text.splitlines()[-4:-2] == [line, line.replace("0.1", "0.2")]
+    assert [run.label for run in read_runs([tmp_path / "curves.csv"])] == ["gamma 0.1"] * 3 + ["gamma 0.2"] * 3
+    assert "after 1.2 minutes of training" in plot_runs(runs, out=tmp_path / "minutes.svg", over="minutes")
+    assert "<!-- 0.2 -->" in (tmp_path / "minutes.svg").read_text()
+
+
+def test_directories_of_several_machines_are_one_run(tmp_path: Path) -> None:
+    runs = [make_run(tmp_path / name, {name: rows_of([1] * 3)}, environment__id=f"/home/{name}/mine.py:make") for name in ("a", "b")]
+    for run, late in zip(runs, ("", "b 10.0.0.12:5670  # new\n"), strict=True):
+        (run / "hosts.txt").write_text("a 10.0.0.11:5670\n" + late)
+    (found,) = read_runs(runs)
+    assert (found.label, [curve.node for curve in found.curves]) == ("2 nodes", ["a", "b"])
+    assert title([found]).startswith("mine.py:make, A2C")
+
+
+def test_the_picture_and_its_points(run: Path, tmp_path: Path) -> None:
+    out = tmp_path / "results" / "curves.png"
+    text = plot_runs([run], out=out, sps=True)
+    assert out.read_bytes().startswith(PNG)
+    assert str(out) in text
+    with out.with_suffix(".csv").open(newline="") as file:
+        points = list(csv.DictReader(file))
+    assert [point["node"] for point in points] == ["n0"] * 6 + ["n1"] * 5
+    assert (points[0]["label"], points[0]["run"]) == ("2 nodes", "pair")
+    assert [points[1][key] for key in ("return", "return_count", "cluster_return")] == ["-18.000", "2", "-19.500"]
+    assert points[0]["return"] == points[0]["cluster_return"] == ""
+    assert (points[5]["time_s"], points[5]["env_steps"], points[5]["cluster_env_steps"]) == ("60.0", "6000", "12000")
+    assert {point["sps"] for point in points} == {"100.0", "200.0"}
+
+
+def test_a_metric_instead_of_the_return(tmp_path: Path) -> None:
+    rows = [{**row, "env/is_success": index / 10, "env/energy": 2.0, "phase_/": "text"} for index, row in enumerate(rows_of([100] * 6))]
+    run = make_run(tmp_path / "run", {"n0": rows, "n1": rows_of([100] * 6)})
+    text = plot_runs([run], out=tmp_path / "success.svg", metric="env/is_success")
+    assert "env/is_success" in text
+    assert text.splitlines()[2].split()[-5] == "0.5"
+    assert (tmp_path / "success.svg").read_bytes() != draw(read_runs([run]), ".svg")
+    with (tmp_path / "success.csv").open(newline="") as file:
+        points = list(csv.DictReader(file))
+    assert [(point["env/is_success"], point["env/energy"]) for point in (points[5], points[6])] == [("0.5", "2"), ("", "")]
+    assert plot_runs([tmp_path / "success.csv"], out=None, metric="env/energy").splitlines()[2].split()[-5] == "2"
+    for metric, advice in (("is_success", "mean env/is_success?"), ("speed", "have env/is_success, env/energy, charts/episodic_return")):
+        with pytest.raises(ConfigError, match=rf"--metric {metric}: .*{re.escape(advice)}"):
+            plot_runs([run], out=None, metric=metric)
+
+
+def test_points_stand_for_their_runs_in_a_later_picture(run: Path, tmp_path: Path) -> None:
+    rows = rows_of([100] * 6)
+    drained = make_run(tmp_path / "alone", {"n0": [*rows, {**rows[-1], "time_s": 90.0, "phase": "finished"}]})
+    plot_runs([run, drained], out=tmp_path / "first.png", labels=["two", "one"])
+    read = read_runs([tmp_path / "first.csv"])
+    assert [one.label for one in read] == ["two", "one"]
+    assert csv_text(read) == (tmp_path / "first.csv").read_text()
+    for saved, original in zip(read, read_runs([run, drained]), strict=True):
+        assert [one.speed for one in saved.curves] == [one.speed for one in original.curves]
+    plot_runs([tmp_path / "first.csv", run], out=tmp_path / "second.png", labels=["a", "b", "c"])
+    assert [one.label for one in read_runs([tmp_path / "second.csv"])] == ["a", "b", "c"]
+    assert title(read) == ""
+    assert title([*read, *read_runs([run])]) == title(read_runs([run]))
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("a,b\n1,2\n", "line 1: the columns are not"),
+        ("", "line 1: the columns are not"),
+        (",".join(COLUMNS) + "\n", "no points"),
+        (",".join(COLUMNS) + "\nl,r,n0,1.0,x,5,,,1.0\n", "line 2: time_s and env_steps have to be numbers"),
+        (",".join(COLUMNS) + "\nl,r,n0,,100,5,,,1.0\n", "line 2: time_s and env_steps have to be numbers"),
+        (",".join(COLUMNS) + "\nl,r,n0,1.0\n", "line 2: time_s and env_steps have to be numbers"),
+        ("\xff", "cannot be read"),
+    ],
+)
+def test_points_that_zpala_did_not_write(text: str, message: str, tmp_path: Path) -> None:
+    path = tmp_path / "points.csv"
+    path.write_bytes(text.encode("latin-1"))
+    with pytest.raises(RunDirectoryError, match=message) as raised:
+        read_runs([path])
+    assert str(path) in str(raised.value)
+
+
+def test_missing_points(tmp_path: Path) -> None:
+    with pytest.raises(RunDirectoryError, match=r"nothing\.csv: cannot be read"):
+        read_runs([tmp_path / "nothing.csv"])
+
+
+@pytest.mark.parametrize("suffix", [".png", ".svg"])
+def test_the_same_run_gives_the_same_bytes(run: Path, tmp_path: Path, suffix: str) -> None:
+    written = []
+    for name in ("a", "b"):
+        plot_runs([run], out=tmp_path / f"{name}{suffix}", sps=True)
+        written.append([(tmp_path / f"{name}{each}").read_bytes() for each in (suffix, ".csv")])
+    assert written[0] == written[1]
+
+
+def test_the_table_says_whether_speed_lasted(tmp_path: Path) -> None:
+    slowing = make_run(tmp_path / "slow", {"n0": rows_of([1000] * 100 + [900] * 200)})
+    text = plot_runs([slowing], out=None, labels=["control"])
+    (line,) = [line for line in text.splitlines() if "n0" in line]
+    assert line.split() == ["control", "n0", "2,800,000", "50.0", "280.0", "100", "933", "1,000", "900", "0.900"]
+    assert "first and the last 100,000 env_steps" in text
+
+
+def test_a_title_says_what_the_runs_share(tmp_path: Path) -> None:
+    runs = [make_run(tmp_path / str(seed), {"n0": rows_of([1] * 3)}, run__seed=seed, algorithm__num_steps=5) for seed in (1, 2)]
+    assert title(read_runs(runs[:1])) == "CartPole-v1, A2C, 5 steps per update, seed 1"
+    assert title(read_runs(runs)) == "CartPole-v1, A2C, 5 steps per update"
+
+
+def test_runs_with_the_same_name_get_different_labels(tmp_path: Path) -> None:
+    runs = [make_run(tmp_path / folder / "run", {"n0": rows_of([1] * 3)}) for folder in ("a", "b")]
+    assert [run.name for run in read_runs(runs)] == [str(run) for run in runs]
+
+
+def test_steps_that_a_resumed_node_made_again_are_drawn_once(tmp_path: Path) -> None:
+    rows = rows_of([100] * 8)
+    killed_after_6_resumed_from_3 = [*rows[:6], *rows[3:]]
+    (found,) = read_runs([make_run(tmp_path / "run", {"n0": killed_after_6_resumed_from_3})])
+    assert found.curves[0].env_steps.tolist() == [row["env_steps"] for row in rows]
+
+
+def test_a_node_without_a_step_is_left_out(run: Path) -> None:
+    (run / "nodes" / "n2").mkdir()
+    with (run / "nodes/n1/metrics.jsonl").open("a") as file:
+        file.write('{"time_s": 60.0, "env_st')  # cut by a crash
+    assert [curve.node for curve in read_runs([run])[0].curves] == ["n0", "n1"]
+
+
+def test_what_cannot_be_drawn(run: Path, tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"2 label\(s\) for 1 line\(s\): 2 nodes"):
+        plot_runs([run], out=None, labels=["a", "b"])
+    with pytest.raises(ConfigError, match=r"\.png"):
+        plot_runs([run], out=tmp_path / "curves.pdf")
+    with pytest.raises(RunDirectoryError, match="is not a run directory"):
+        plot_runs([tmp_path / "absent"], out=None)
+    with pytest.raises(RunDirectoryError, match="has logged a step"):
+        plot_runs([make_run(tmp_path / "young", {"n0": []})], out=None)
+    assert not (tmp_path / "curves.pdf").exists()
+
+
+def test_without_matplotlib_the_table_still_comes(run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "matplotlib", None)
+    assert "n0" in plot_runs([run], out=None)
+    with pytest.raises(ConfigError, match=r"\[plot\]"):
+        plot_runs([run], out=tmp_path / "curves.png")
+    assert not list(tmp_path.glob("curves.*"))
+
+
+def test_the_command(run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    other = make_run(tmp_path / "ppo", {"n0": rows_of([100] * 6)}, algorithm__name="ppo")
+    options = ["--label", "first", "--label", "second", "--over", "minutes", "--sps"]
+    arguments = ["plot", str(run), str(other), "--out", str(tmp_path / "c.svg"), *options]
+    monkeypatch.setattr(sys, "argv", ["zpala", *arguments])
+    with pytest.raises(SystemExit) as ended:
+        cli.main()
+    assert not ended.value.code
+    assert (tmp_path / "c.csv").read_text().count("second") == 6
+    assert "first" in capsys.readouterr().out

@@ -1,0 +1,200 @@
+"""Requirements for all shipped learning algorithms."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+import torch
+
+from tests.rl.rollouts import assert_views
+from zpala.config.loading import Config, load_config
+from zpala.rl.environments.make import make_environments
+from zpala.rl.environments.stepping import Environments
+from zpala.rl.learning.algorithm import Algorithm
+from zpala.rl.learning.hyperparameters import AlgorithmSettings
+from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
+from zpala.rl.models.flat_parameters import FlatParameters
+from zpala.rl.models.networks import build_network
+from zpala.rl.registry import ALGORITHMS, build_algorithm
+from zpala.rl.rollout import Rollout
+
+NAMES = sorted(ALGORITHMS)
+
+# Q-learning explores for ever unless told otherwise, and a replay that is larger than a test's few steps teaches nothing.
+OVERRIDES: dict[str, dict[str, object]] = {
+    "nstep_q": {"algorithm.final_epsilons": [0.01], "algorithm.target_update_steps": 10},
+    "dqn": {
+        "algorithm.epsilon": [1.0, 0.01, 0.1],
+        "algorithm.learning_starts": 0,
+        "algorithm.train_frequency": 8.0,
+        "algorithm.batch_size": 128,
+        "algorithm.target_update_steps": 25,
+    },
+    "sac": {
+        "algorithm.learning_starts": 0,
+        "algorithm.train_frequency": 8.0,
+        "algorithm.batch_size": 128,
+        "algorithm.target_update_weight": 0.05,
+        "algorithm.capacity": 10_000,
+    },
+    "ppo": {"algorithm.epochs": 4},
+}
+GUESS, VECTOR = "tests.rl.scripted:GuessEnv", "tests.rl.scripted:make_vector"
+CONTINUOUS = {GUESS: "tests.rl.scripted:make_continuous_guess", VECTOR: "tests.rl.scripted:make_continuous_vector"}
+
+
+def environments_for(name: str, game: str, count: int) -> Environments:
+    """Some algorithms need continuous actions."""
+    return make_environments(CONTINUOUS[game] if name == "sac" else game, count, seeds=list(range(count)))
+
+
+def build(name: str, environments: Environments, normalize: bool = False, /, **overrides: object) -> Algorithm:
+    values: dict[str, object] = {"algorithm.name": name, **OVERRIDES.get(name, {}), **overrides}
+    config: Config = load_config(None, values, {})
+    network = build_network(
+        environments.spec, "auto", (32,), "tanh", False, 1, heads=ALGORITHMS[name].HEADS, normalize_observations=normalize
+    )
+    flat = FlatParameters(network)
+    optimizer = build_optimizer(OptimizerSettings(name="adam"), flat.numel)
+    return build_algorithm(config.algorithm, network, flat, optimizer, seed=5)
+
+
+def learn(agent: Algorithm, environments: Environments, updates: int, steps: int = 8, lr: float = 3e-3) -> list[float]:
+    """Returns of the games of so many updates."""
+    count = environments.num_envs
+    rollout = Rollout(environments.spec, steps, count, extra=agent.per_step())
+    environments.reset(rollout.observation(0, 0, count))
+    returns = []
+    for update in range(updates):
+        agent.begin(rollout, update / updates)
+        for t in range(steps):
+            for start, stop in ((0, count // 2), (count // 2, count)):
+                rollout.set_actions(t, start, stop, agent.act(rollout, t, start, stop))
+            returns += [game.return_ for game in environments.step(rollout.action(t, 0, count), rollout.row(t, 0, count))]
+        assert agent.update(rollout, lr, update / updates).finite
+        assert_views(agent.network, agent.flat)
+        rollout.carry()
+    return returns
+
+
+def test_the_help_names_all_algorithms() -> None:
+    assert f"{', '.join(ALGORITHMS)}, or your own" in str(AlgorithmSettings.model_fields["name"].description)
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_a_guessing_game_is_solved_in_seconds(name: str) -> None:
+    """Random play gets 8/3 of 8 points."""
+    environments = environments_for(name, GUESS, 8)
+    agent = build(name, environments, **{"algorithm.gamma": 0.5})
+    returns = learn(agent, environments, 150)
+    assert np.mean(returns[:16]) < 4.5
+    assert np.mean(returns[-64:]) > 7.5
+    observations = torch.eye(3)
+    assert agent.choose(observations, torch.ones(3, dtype=torch.bool), None).flatten().int().tolist() == [0, 1, 2]
+
+
+@pytest.mark.parametrize("name", ["a2c", "ppo"])
+def test_the_weight_of_the_entropy_follows_the_progress(name: str) -> None:
+    """It begins with 0, so the first update is that without entropy."""
+
+    def learnt(weight: object, updates: int) -> torch.Tensor:
+        environments = environments_for(name, GUESS, 4)
+        agent = build(name, environments, **{"algorithm.entropy_coefficient": weight})
+        learn(agent, environments, updates)
+        return agent.flat.parameters
+
+    assert torch.equal(learnt([0.0, 0.8], 1), learnt(0.0, 1))
+    assert not torch.equal(learnt([0.0, 0.8], 2), learnt(0.0, 2))
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_a_loss_that_is_not_finite_is_reported_and_not_applied(name: str) -> None:
+    environments = environments_for(name, GUESS, 4)
+    agent = build(name, environments)
+    rollout = Rollout(environments.spec, 4, 4, extra=agent.per_step())
+    environments.reset(rollout.observation(0, 0, 4))
+    agent.begin(rollout, 0.0)
+    for t in range(4):
+        rollout.set_actions(t, 0, 4, agent.act(rollout, t, 0, 4))
+        environments.step(rollout.action(t, 0, 4), rollout.row(t, 0, 4))
+    rollout.rewards[2, 1] = float("nan")
+    before = agent.flat.parameters.clone()
+    assert not agent.update(rollout, 1e-3, 0.0).finite
+    assert torch.equal(agent.flat.parameters, before)
+    assert agent.optimizer.steps == 0
+
+
+@pytest.mark.parametrize("name", [name for name in NAMES if name not in ("dqn", "sac")])
+def test_a_rollout_of_reset_steps_alone_changes_nothing(name: str) -> None:
+    """Though the optimiser's momentum would move on with a gradient of 0. (dqn and sac learn from their replay whatever has come.)"""
+    environments = environments_for(name, VECTOR, 4)
+    agent = build(name, environments)
+    rollout = Rollout(environments.spec, 9, 4, extra=agent.per_step())
+    environments.reset(rollout.observation(0, 0, 4))
+    found = []
+    for valid in (True, False):
+        agent.begin(rollout, 0.0)
+        for t in range(9):
+            rollout.set_actions(t, 0, 4, agent.act(rollout, t, 0, 4))
+            environments.step(rollout.action(t, 0, 4), rollout.row(t, 0, 4))
+        rollout.valid.logical_and_(torch.tensor(valid))
+        before = agent.flat.parameters.clone()
+        statistics = agent.update(rollout, 1e-2, 0.0)
+        assert statistics.finite
+        assert torch.equal(agent.flat.parameters, before) is not valid
+        found.append((agent.optimizer.steps, list(statistics.named)))
+        rollout.carry()
+    assert found[0] == found[1]
+    environments.close()
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_reset_steps_teach_nothing(name: str) -> None:
+    """A vector environment that resets in a step of its own: whatever stands in those steps, the parameters become the same."""
+    parameters = []
+    for garbage in (0.0, 1e6):
+        environments = environments_for(name, VECTOR, 4)
+        agent = build(name, environments)
+        rollout = Rollout(environments.spec, 9, 4, extra=agent.per_step())
+        environments.reset(rollout.observation(0, 0, 4))
+        for _ in range(2):
+            agent.begin(rollout, 0.0)
+            for t in range(9):
+                rollout.set_actions(t, 0, 4, agent.act(rollout, t, 0, 4))
+                environments.step(rollout.action(t, 0, 4), rollout.row(t, 0, 4))
+            assert (~rollout.valid).sum() >= 8
+            rollout.rewards[~rollout.valid] = garbage
+            assert agent.update(rollout, 1e-2, 0.0).finite
+            rollout.carry()
+        parameters.append(agent.flat.parameters.clone())
+    assert torch.equal(parameters[0], parameters[1])
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_a_resumed_algorithm_continues_exactly(name: str) -> None:
+    """With running statistics of observations, and a replay buffer in the checkpoint."""
+    options: dict[str, object] = {"algorithm.keep_replay": True} if name in ("dqn", "sac") else {}
+    environments = environments_for(name, GUESS, 4)
+    first, second = (build(name, environments, True, **options) for _ in range(2))
+    learn(first, environments, 3)
+    first.restarted()
+    second.flat.parameters.copy_(first.flat.parameters)
+    second.optimizer.steps = first.optimizer.steps
+    for slot, vector in first.optimizer.state.items():
+        second.optimizer.state[slot].copy_(vector)
+    second.load_local_state({state: tensor.clone() for state, tensor in first.local_state().items()})
+    second.load_replay_state({state: tensor.clone() for state, tensor in first.replay_state().items()})
+    for agent in (first, second):
+        learn(agent, environments_for(name, GUESS, 4), 3)
+    assert torch.equal(first.flat.parameters, second.flat.parameters)
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_a_checkpoint_of_a_gpu_can_be_loaded_on_a_cpu(name: str) -> None:
+    """The state of a CUDA generator has 16 bytes, that of the CPU's has 5056."""
+    agent = build(name, environments_for(name, GUESS, 4))
+    before = {state: tensor.clone() for state, tensor in agent.local_state().items()}
+    streams = {state: torch.zeros(16, dtype=torch.uint8) for state, tensor in before.items() if tensor.dtype is torch.uint8}
+    assert streams
+    agent.load_local_state({**before, **streams})
+    assert all(torch.equal(tensor, before[state]) for state, tensor in agent.local_state().items())

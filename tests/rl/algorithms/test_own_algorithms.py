@@ -1,0 +1,230 @@
+"""The user's own algorithms: finding them, filling their settings, and errors."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from tests.rl.rollouts import agent_of, noisy_rollout
+from zpala.config.loading import ConfigError, load_config
+from zpala.rl.algorithms.ppo import PPO, PPOSettings
+from zpala.rl.registry import ALGORITHMS, AlgorithmError, find_algorithm
+
+GOOD = """
+from __future__ import annotations
+from pydantic import Field
+from zpala.rl.algorithms.ppo import PPO
+
+class Mine(PPO):
+    class Settings(PPO.Settings):
+        lr: float = 0.25
+        rate: float = Field(0.5, description="Mine.")
+        sizes: tuple[int, ...] = ()
+        kind: str = "plain"
+
+class Other(PPO):
+    pass
+
+number = 3
+class NoAlgorithm:
+    pass
+"""
+ABSTRACT = """
+from zpala.rl.learning.algorithm import Algorithm
+class Mine(Algorithm):
+    def act(self, rollout, t, start, stop):
+        ...
+"""
+NO_SETTINGS = ABSTRACT + "    def update(self, *a): ...\n    def choose(self, *a): ...\n    class Settings: ...\n"
+NEEDS = """
+from pydantic import model_validator
+from zpala import Algorithm, AlgorithmSettings
+
+class Mine(Algorithm):
+    class Settings(AlgorithmSettings):
+        num_steps: int = 7
+        lr: float = 0.1
+        depth: int
+
+        @model_validator(mode="after")
+        def check(self):
+            if self.depth < 1:
+                raise ValueError("depth must be at least 1")
+            return self
+
+    act = update = choose = None
+"""
+
+
+@pytest.fixture(autouse=True)
+def forget(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """What a test imports is gone after it."""
+    before = set(sys.modules)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    yield
+    for name in set(sys.modules) - before:
+        del sys.modules[name]
+
+
+def write(folder: Path, text: str, name: str = "mine.py") -> Path:
+    path = folder / name
+    path.write_text(text)
+    return path
+
+
+def error_of(name: str) -> str:
+    with pytest.raises(AlgorithmError) as caught:
+        find_algorithm(name)
+    text = str(caught.value)
+    assert "\n" not in text
+    return text
+
+
+def test_a_class_of_a_file_and_of_a_module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    path = write(tmp_path, GOOD)
+    found = find_algorithm(f"{path}:Mine")
+    assert issubclass(found, PPO)
+    assert found.__name__ == "Mine"
+    assert find_algorithm(f"{path}:Mine") is found, "imported once"
+    monkeypatch.chdir(tmp_path)
+    assert find_algorithm("mine.py:Mine") is found
+    of_module = find_algorithm("mine:Mine")
+    assert of_module.__module__ == "mine"
+    assert of_module is not found
+
+
+def test_names_that_zpala_brings_along_mean_what_they_did() -> None:
+    assert {name: find_algorithm(name) for name in ALGORITHMS} == ALGORITHMS
+
+
+def test_an_unknown_name_is_answered_with_the_list_and_the_closest() -> None:
+    text = error_of("nstep_")
+    assert "Did you mean 'nstep_q'?" in text
+    for name in ALGORITHMS:
+        assert name in text
+    assert "Did you mean" not in error_of("quixotic")
+
+
+@pytest.mark.parametrize(
+    ("text", "name", "words"),
+    [
+        (None, "absent.py:Mine", ("absent.py", "not found")),
+        (None, "absent_module:Mine", ("module 'absent_module' not found", "PYTHONPATH", "path/to/absent_module.py:Mine")),
+        (GOOD, "mine.py:Mien", ("has no class 'Mien'", "its algorithms are Mine, Other")),
+        ("x = 1\n", "mine.py:Mine", ("has no class 'Mine'", "it has no subclass")),
+        (GOOD, "mine.py:NoAlgorithm", ("not a subclass of Algorithm", "class NoAlgorithm(Algorithm)")),
+        (GOOD, "mine.py:number", ("a int, not a class",)),
+        (ABSTRACT, "mine.py:Mine", ("does not define choose, update", "zpala/rl/learning/algorithm.py")),
+        (NO_SETTINGS, "mine.py:Mine", ("Mine.Settings", "subclass of AlgorithmSettings")),
+        ("import os\n\nraise OSError('the arm is gone')\n", "mine.py:Mine", ("OSError: the arm is gone", "mine.py:3)")),
+        ("import no_such_package\n", "mine.py:Mine", ("No module named 'no_such_package'", "mine.py:1)")),
+        ("import no_such_package\n", "mine:Mine", ("No module named 'no_such_package'", "mine.py:1)")),
+        ("def f(:\n", "mine.py:Mine", ("SyntaxError", "mine.py:1)")),
+        ("from zpala import PerStep, Rollout\n\nRollout(None, 0, 0)\n", "mine.py:Mine", ("ValueError", "mine.py:3)")),
+        ("raise SystemExit(3)\n", "mine.py:Mine", ("SystemExit: 3", "mine.py:1)")),
+        ("import json\njson.loads('{')\n", "mine.py:Mine", ("JSONDecodeError", "mine.py:2)")),
+    ],
+)
+def test_each_mistake_is_named(
+    text: str | None, name: str, words: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    if text is not None:
+        write(tmp_path, text)
+    said = error_of(name)
+    assert name in said
+    for word in words:
+        assert word in said
+
+
+def test_a_corrected_file_is_imported_again(tmp_path: Path) -> None:
+    path = write(tmp_path, "raise OSError\n")
+    assert "OSError" in error_of(f"{path}:Mine")
+    write(tmp_path, GOOD)
+    assert find_algorithm(f"{path}:Mine").__name__ == "Mine"
+
+
+# ---- settings
+
+
+def fill(folder: Path, text: str, **values: object) -> Any:
+    """The settings in a run of the algorithm ``Mine`` of ``text``."""
+    name = f"{write(folder, text)}:Mine"
+    return load_config(None, {"algorithm.name": name, **{f"algorithm.{field}": value for field, value in values.items()}}, {}).algorithm
+
+
+def test_a_subclass_inherits_settings_and_may_change_and_add_some(tmp_path: Path) -> None:
+    settings = fill(tmp_path, GOOD, rate=1, sizes=[3, 4], epochs=2)
+    assert (settings.rate, settings.sizes, settings.kind, settings.lr) == (1.0, (3, 4), "plain", 0.25)
+    inherited = PPOSettings(epochs=2).model_dump(exclude={"name", "lr"})
+    assert settings.model_dump(include=set(inherited)) == inherited
+    assert fill(tmp_path, GOOD, lr=[0.1, 0]).lr == (0.1, 0.0), "only the default has changed, not the type"
+    with pytest.raises(ConfigError, match=r"algorithm\.lr = -1 is not allowed: the start must exceed 0.*\(Learning rate"):
+        fill(tmp_path, GOOD, lr=-1)
+
+
+@pytest.mark.parametrize(
+    ("values", "words"),
+    [
+        ({}, "algorithm.depth has no default: set it, or give it a default in Settings"),
+        ({"depht": 3}, "--set algorithm.depht: unknown field 'depht' in [algorithm] of mine.py:Mine. Did you mean depth?"),
+        ({"epochs": 3, "depth": 2}, "unknown field 'epochs' in [algorithm] of mine.py:Mine. It is a setting of ppo."),
+        ({"depth": "deep"}, "--set algorithm.depth: algorithm.depth = 'deep' is not allowed: expected a whole number"),
+        ({"depth": 1.5}, "algorithm.depth = 1.5 is not allowed: expected a whole number"),
+        ({"depth": True}, "algorithm.depth = True is not allowed: expected a whole number"),
+        ({"depth": 0}, "--set algorithm.depth: [algorithm] depth must be at least 1"),
+    ],
+)
+def test_settings_that_are_unknown_missing_or_wrong_are_rejected(values: dict[str, object], words: str, tmp_path: Path) -> None:
+    assert fill(tmp_path, NEEDS, depth=2).num_steps == 7
+    with pytest.raises(ConfigError) as caught:
+        fill(tmp_path, NEEDS, **values)
+    assert words in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("hint", "given", "value"),
+    [
+        ("Path", "weights/a.pt", Path("weights/a.pt")),
+        ("tuple[int, ...] | None", [3, 4], (3, 4)),
+        ("Color", "red", "red"),
+        ("float", 1, 1.0),
+    ],
+)
+def test_settings_may_be_of_any_type_and_survive_the_run_file(hint: str, given: object, value: object, tmp_path: Path) -> None:
+    text = f"""
+from enum import Enum
+from pathlib import Path
+from zpala import A2C
+
+class Color(Enum):
+    RED = "red"
+
+class Mine(A2C):
+    class Settings(A2C.Settings):
+        setting: {hint}
+"""
+    settings = fill(tmp_path, text, setting=given)
+    assert getattr(settings.setting, "value", settings.setting) == value
+    run_file = tmp_path / "config.toml"
+    run_file.write_text(load_config(None, {"algorithm.name": settings.name, "algorithm.setting": given}, {}).to_toml())
+    assert load_config(run_file, {}, {}).algorithm == settings
+
+
+def test_a_type_that_cannot_be_written_is_reported(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"algorithm\.name: .* for <class 'torch\.device'>"):
+        fill(tmp_path, NEEDS.replace("depth: int", "depth: torch.device").replace("from pydantic", "import torch\nfrom pydantic"))
+
+
+def test_the_example_resumes_with_its_random_numbers() -> None:
+    kind = find_algorithm(f"{Path(__file__).parents[3]}/examples/custom_algorithm.py:Reinforce")
+    agent = agent_of(kind, kind.Settings.model_validate({"gamma": 0.9}))
+    state = {name: tensor.clone() for name, tensor in agent.local_state().items()}
+    actions = noisy_rollout(agent, 5, 20).actions
+    agent.load_local_state(state)
+    assert torch.equal(noisy_rollout(agent, 5, 20).actions, actions)

@@ -1,0 +1,125 @@
+"""Long learning tests: all kinds of actions and observations, a recurrent network, and known values."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+from tests.rl.environments.test_spaces import KINDS, agent_for, learn
+from tests.rl.q_agents import q_agent, small_network
+from tests.rl.rollouts import spec
+from zpala.rl.algorithms.a2c import A2C, A2CSettings, PolicyGradient
+from zpala.rl.algorithms.nstep_q import NStepQ, NStepQSettings
+from zpala.rl.algorithms.ppo import PPO
+from zpala.rl.environments.make import make_environments
+from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
+from zpala.rl.models.flat_parameters import FlatParameters
+from zpala.rl.models.networks import build_network
+from zpala.rl.rollout import Rollout
+
+pytestmark = pytest.mark.soak
+
+
+@pytest.mark.parametrize(("kind", "settings"), KINDS)
+def test_several_choices(kind: type[PolicyGradient], settings: Any) -> None:
+    agent, environments = agent_for(kind, settings, "Two")
+    returns = learn(agent, environments, 150)
+    assert np.mean(returns[:16]) < 4.5
+    assert np.mean(returns[-64:]) > 7.3
+    chosen = agent.choose(torch.eye(3), torch.ones(3, dtype=torch.bool), None)
+    assert chosen.tolist() == [[0, 0], [1, 0], [2, 1]]
+
+
+@pytest.mark.parametrize("squash", [False, True])
+@pytest.mark.parametrize(("kind", "settings"), KINDS)
+def test_continuous_actions(kind: type[PolicyGradient], settings: Any, squash: bool) -> None:
+    agent, environments = agent_for(kind, settings.model_copy(update={"entropy_coefficient": 0.0}), "Aim", squash_actions=squash)
+    returns = learn(agent, environments, 250, lr=1e-2)
+    assert np.mean(returns[:16]) < 2.7
+    assert np.mean(returns[-64:]) > 5.0
+    chosen = agent.choose(torch.eye(3), torch.ones(3, dtype=torch.bool), None)
+    torch.testing.assert_close(chosen, torch.tensor([[-1.0, -1.0], [0.0, 0.0], [1.0, 1.0]]), rtol=0, atol=0.35)
+
+
+def test_observations_of_several_parts() -> None:
+    agent, environments = agent_for(PPO, KINDS[1][1].model_copy(update={"epochs": 8}), "Parts", normalize_observations=True)
+    assert agent.network.describe() == "normalized nips_cnn+mlp 1-16-32-288-256 relu, 260-32 tanh, policy 3+2, value 1"
+    returns = learn(agent, environments, 50, lr=1e-3)
+    assert np.mean(returns[:16]) < 5.0
+    assert np.mean(returns[-64:]) > 7.0
+
+
+def test_a_memory_learns_what_a_perceptron_cannot() -> None:
+    """The mark is shown once, and asked for two steps later."""
+
+    def score(core: str) -> float:
+        environments = make_environments("tests.rl.scripted:RecallEnv", 16, seeds=list(range(16)))
+        network = build_network(
+            environments.spec, "mlp", (16,), "tanh", False, 1, core="lstm" if core == "lstm" else "none", core_size=16
+        )  # fmt: skip
+        flat = FlatParameters(network)
+        optimizer = build_optimizer(OptimizerSettings(name="adam"), flat.numel)
+        agent = A2C(network, flat, optimizer, A2CSettings(gamma=0.9), seed=1)
+        rollout = Rollout(environments.spec, 6, 16, extra=agent.per_step())
+        environments.reset(rollout.observation(0, 0, 16))
+        returns: list[float] = []
+        for _ in range(400):
+            agent.begin(rollout, 0.0)
+            for t in range(6):
+                rollout.set_actions(t, 0, 16, agent.act(rollout, t, 0, 16))
+                returns += [game.return_ for game in environments.step(rollout.action(t, 0, 16), rollout.row(t, 0, 16))]
+            agent.update(rollout, 1e-2, 0.0)
+            rollout.carry()
+        environments.close()
+        return float(np.mean(returns[-300:]))
+
+    assert score("lstm") > 0.95
+    assert score("none") < 0.65
+
+
+class _Chain:
+    """States 0 to 3; action 1 goes right and earns 1 in the end, action 0 stays and earns 0.1; gamma 0.9."""
+
+    GAMMA = 0.9
+
+    @staticmethod
+    def step(state: int, action: int) -> tuple[int, float, bool]:
+        return (state, 0.1, False) if action == 0 else (state + 1, float(state == 3), state == 3)
+
+    @classmethod
+    def values(cls) -> np.ndarray[tuple[int, int], np.dtype[np.float64]]:
+        """By value iteration."""
+        q = np.zeros((4, 2))
+        for _ in range(500):
+            for state in range(4):
+                for action in range(2):
+                    following, reward, ended = cls.step(state, action)
+                    q[state, action] = reward + (0.0 if ended else cls.GAMMA * q[following].max())
+        return q
+
+
+@pytest.mark.parametrize("double", [False, True])
+def test_one_step_learning_finds_the_values_of_a_known_game(double: bool) -> None:
+    constants = NStepQSettings(gamma=_Chain.GAMMA, double=double, loss="squared", max_grad_norm=1e9, target_update_steps=5)
+    given = spec((4,), num_actions=2)
+    agent = q_agent(NStepQ, constants, small_network(given), optimizer="adam")
+    rollout = Rollout(given, 1, 16, extra=agent.per_step())
+    rollout.truncated.fill_(False)
+    rollout.valid.fill_(True)
+    states = [number % 4 for number in range(16)]
+    eye = torch.eye(4)
+    for update in range(700):
+        rollout.observations[0] = eye[states]
+        agent.begin(rollout, 0.0)  # epsilon 1
+        rollout.set_actions(0, 0, 16, agent.act(rollout, 0, 0, 16))
+        for number, state in enumerate(states):
+            following, rollout.rewards[0, number], ended = _Chain.step(state, int(rollout.actions[0, number]))
+            rollout.terminated[0, number] = ended
+            states[number] = (update + number) % 4 if ended else following
+        rollout.observations[1] = eye[states]
+        assert agent.update(rollout, 1e-2 if update < 400 else 1e-3, 0.0).finite
+    with torch.no_grad():
+        np.testing.assert_allclose(agent.network(eye).numpy(), _Chain.values(), atol=0.02)

@@ -1,0 +1,167 @@
+"""Checkpoints: atomic writes, verification, removal of old ones, and full disks."""
+
+from __future__ import annotations
+
+import errno
+import json
+import random
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from tests.soak.checkpoints import kill_while_writing
+from zpala.runs.checkpoints import CheckpointFolder, Content, best_checkpoint, checkpoint_paths, load_checkpoint, result_path
+from zpala.runs.directory import RunDirectoryError
+
+MODEL = {"a.weight": np.arange(6, dtype=np.float32).reshape(2, 3), "a.bias": np.zeros(3, dtype=np.float32)}
+OPTIMIZER = {"square_average": np.full(16, 0.5, dtype=np.float32)}
+HOUR = 3600.0
+
+
+def folder(node: Path) -> CheckpointFolder:
+    return CheckpointFolder(node / "checkpoints", "n0", keep_every_s=6 * HOUR)
+
+
+def content(number: int = 0, **state: object) -> Content:
+    return Content(MODEL, OPTIMIZER, {"updates": number, **state}, {"generator": np.arange(5, dtype=np.uint8)})
+
+
+def updates(node: Path) -> list[int]:
+    """Which checkpoints are there, oldest first."""
+    return [load_checkpoint(path).state["updates"] for path in checkpoint_paths(node / "checkpoints")]
+
+
+def test_a_checkpoint_is_read_back_bit_for_bit(tmp_path: Path) -> None:
+    whole = np.arange(12, dtype=np.float32).reshape(3, 4)
+    saved = Content({**MODEL, "slice": whole.T}, OPTIMIZER, {"saved_at": 1.0}, {"steps": np.array(7)}, {"rewards": whole}, [{"a": [1]}, {}])
+    folder(tmp_path).write(saved)
+    found = load_checkpoint(tmp_path, complete=True)
+    assert (found.node, found.state["saved_at"]) == ("n0", 1.0)
+    assert found.learned == load_checkpoint(tmp_path).learned == saved.learned
+    for part in ("model", "optimizer", "local", "replay"):
+        arrays, expected = getattr(found, part), getattr(saved, part)
+        assert arrays.keys() == expected.keys()
+        for name, array in expected.items():
+            np.testing.assert_array_equal(arrays[name], array)
+            assert arrays[name].shape == array.shape
+
+
+def test_the_newest_the_best_and_one_every_few_hours_are_kept(tmp_path: Path) -> None:
+    checkpoints = folder(tmp_path)
+    for number in range(1, 31):  # one an hour; the best return is that of number 8
+        state = {"report": {"time_s": number * HOUR}, "return_mean": -abs(number - 8.0), "return_count": 100}
+        checkpoints.write(content(number, **state))
+    assert updates(tmp_path) == [1, 6, 8, 12, 18, 24, 28, 29, 30]
+    assert result_path(tmp_path, "film.mp4") == tmp_path / "film.mp4"
+    assert result_path(tmp_path / "checkpoints/000030", "film.mp4") == tmp_path / "000030-film.mp4", "the checkpoint will be removed"
+    assert result_path(tmp_path / "checkpoints", "film.mp4") == tmp_path / "film.mp4"
+
+
+def test_a_return_of_few_episodes_is_not_the_best(tmp_path: Path) -> None:
+    checkpoints = folder(tmp_path)
+    for number in range(1, 10):
+        checkpoints.write(content(number, return_mean=500.0 / number, return_count=2 if number == 2 else 100))
+    assert updates(tmp_path) == [1, 7, 8, 9]
+
+
+@pytest.mark.parametrize("name", ["manifest.json", "state.json", "model.safetensors", "optimizer.safetensors", "local.safetensors"])
+@pytest.mark.parametrize("damage", ["empty", "missing", "one bit"])
+def test_a_damaged_checkpoint_is_skipped_with_its_reason(tmp_path: Path, name: str, damage: str, caplog: pytest.LogCaptureFixture) -> None:
+    checkpoints = folder(tmp_path)
+    checkpoints.write(content(1))
+    file = checkpoints.write(content(2), final=True) / name
+    data = bytearray(file.read_bytes())
+    data[len(data) // 2] ^= 1
+    if damage == "missing":
+        file.unlink()
+    else:
+        file.write_bytes(b"" if damage == "empty" else bytes(data))
+    assert load_checkpoint(tmp_path, complete=True).state["updates"] == 1
+    assert name in caplog.text
+    with pytest.raises(RunDirectoryError, match="final"):
+        load_checkpoint(file.parent, complete=True)
+    assert load_checkpoint(tmp_path).state["updates"] == (2 if name in ("optimizer.safetensors", "local.safetensors") else 1)
+
+
+def test_no_checkpoint_and_one_of_the_future(tmp_path: Path) -> None:
+    with pytest.raises(RunDirectoryError, match="no checkpoint yet"):
+        load_checkpoint(tmp_path)
+    path = folder(tmp_path).write(content())
+    (path / "manifest.json").write_text(json.dumps({"format_version": 99, "files": {}}))
+    with pytest.raises(RunDirectoryError, match="Update zpala"):
+        load_checkpoint(tmp_path)
+
+
+def test_the_final_checkpoint_of_an_earlier_process_is_kept_as_one_among_others(tmp_path: Path) -> None:
+    folder(tmp_path).write(content(1), final=True)
+    resumed = folder(tmp_path)
+    resumed.prepare()
+    resumed.write(content(2))
+    resumed.write(content(3), final=True)
+    assert updates(tmp_path) == [1, 2, 3]
+    assert checkpoint_paths(tmp_path / "checkpoints")[-1].name == "final"
+
+
+def test_a_killed_process_loses_no_checkpoint_that_was_written(tmp_path: Path) -> None:
+    assert kill_while_writing(tmp_path, 12, random.Random(1)) > 0, "no kill interrupted a write"
+
+
+FULL = """
+import sys, numpy as np
+from pathlib import Path
+from zpala.runs.checkpoints import CheckpointFolder, Content
+node, sizes, final = Path(sys.argv[1]), map(int, sys.argv[2].split(",")), sys.argv[3] == "final"
+try:
+    for floats in sizes:
+        vector = np.ones(floats, dtype=np.float32)
+        content = Content({"w": vector}, {"v": vector}, {"saved_at": 1.0, "updates": floats})
+        CheckpointFolder(node / "checkpoints", "n0", 1e9).write(content, final=final)
+except OSError as error:
+    sys.exit(error.errno)
+"""
+
+
+def test_a_full_disk_costs_no_complete_checkpoint_and_the_last_one_keeps_its_model(tmp_path: Path) -> None:
+    """On a real file system of 450 kB: 120 kB fit, 400 kB don't, and of the last checkpoint the model (200 kB) is worth keeping."""
+    write = f'"{sys.executable}" -c "$PROGRAM" node'
+    script = f"""
+        mkdir -p node && mount -t tmpfs -o size=450k tmpfs node || exit 99
+        {write} 10,10,15000 running; echo "first $?"
+        {write} 50000 running; echo "second $?"
+        {write} 50000 final; echo "third $?"
+        cp -r node/checkpoints copy
+    """
+    variables = {"PROGRAM": FULL, "PYTHONPATH": str(Path(__file__).parents[2]), "PATH": "/usr/bin:/bin:/usr/sbin:/sbin"}
+    done = subprocess.run(
+        ["unshare", "--user", "--map-root-user", "--mount", "sh", "-c", script], cwd=tmp_path, env=variables, capture_output=True, text=True
+    )
+    if done.returncode == 99 or "unshare" in done.stderr:
+        pytest.skip("this machine lets nobody mount a file system")
+    assert done.stdout.split("\n")[:3] == ["first 0", f"second {errno.ENOSPC}", "third 0"], done.stderr
+    paths = checkpoint_paths(tmp_path / "copy")
+    assert [path.name for path in paths] == ["000001", "000002", "000003", "final"]
+    assert load_checkpoint(paths[2], complete=True).state["updates"] == 15_000
+    assert load_checkpoint(paths[3]).model["w"].size == 50_000
+    with pytest.raises(RunDirectoryError, match=r"incomplete: missing optimizer\.safetensors"):
+        load_checkpoint(paths[3], complete=True)
+    assert not list((tmp_path / "copy").glob(".*"))
+
+
+def test_the_best_is_that_of_evaluations_or_else_of_training(tmp_path: Path) -> None:
+    nodes = [tmp_path / name for name in ("n0", "n1")]
+    for node, mean in zip(nodes, (5.0, 7.0), strict=True):
+        folder(node).write(content(1, return_mean=mean, return_count=100))
+        folder(node).write(content(2, return_mean=1.0, return_count=100))
+    assert best_checkpoint(nodes) == nodes[1] / "checkpoints/000001"
+    for value in (2.0, 3.0):
+        model = folder(nodes[0]).write_model(content(int(value)))
+        (model / "evaluation.json").write_text(json.dumps({"scores": [{"mean": value}]}))
+        folder(nodes[0]).keep_as_best(model)
+    assert best_checkpoint(nodes) == nodes[0] / "checkpoints/best"
+    assert load_checkpoint(nodes[0] / "checkpoints/best").state["updates"] == 3
+    for number in range(3, 7):
+        folder(nodes[0]).write(content(number))
+    assert updates(nodes[0]) == [1, 4, 5, 6], "the first one of the interval, and the newest"

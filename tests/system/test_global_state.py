@@ -1,0 +1,110 @@
+"""Environments that change settings of the process don't affect zpala."""
+
+from __future__ import annotations
+
+import os
+import signal
+import warnings
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import gymnasium
+import numpy as np
+import pytest
+import torch
+from gymnasium import spaces
+
+from tests.rl.rollouts import act_everywhere, fill_with_noise, spec
+from zpala.rl.environments.action_spaces import Box
+from zpala.rl.environments.make import make_environments
+from zpala.rl.environments.stepping import EnvironmentSpec
+from zpala.rl.learning.algorithm import Algorithm
+from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
+from zpala.rl.models.flat_parameters import FlatParameters
+from zpala.rl.models.networks import build_network
+from zpala.rl.registry import ALGORITHMS, build_algorithm
+from zpala.rl.rollout import Rollout
+from zpala.system import global_state as process_settings
+
+
+@pytest.fixture
+def doubles() -> Iterator[None]:
+    torch.set_default_dtype(torch.float64)
+    yield
+    torch.set_default_dtype(torch.float32)
+
+
+def learnt(name: str, given: EnvironmentSpec, network: dict[str, Any]) -> torch.Tensor:
+    """The parameters after three updates on noise."""
+    values = {"learning_starts": 1, "capacity": 200, "batch_size": 8} if name in ("dqn", "sac") else {}
+    built = build_network(given, "auto", (16,), "tanh", False, 1, heads=ALGORITHMS[name].HEADS, **network)
+    flat = FlatParameters(built)
+    agent: Algorithm = build_algorithm(
+        ALGORITHMS[name].Settings(**values), built, flat, build_optimizer(OptimizerSettings(), flat.numel), seed=5
+    )
+    rollout = Rollout(given, 8, 4, extra=agent.per_step())
+    for update in range(3):
+        first = rollout.observations[-1].clone()
+        fill_with_noise(rollout, update)
+        if update:
+            rollout.observations[0] = first
+        act_everywhere(agent, rollout)
+        assert agent.update(rollout, 1e-3, 0.5).finite
+    return flat.parameters.clone()
+
+
+@pytest.mark.parametrize("name", sorted(ALGORITHMS))
+@pytest.mark.parametrize("network", [{"normalize_observations": True}, {"core": "lstm", "core_size": 8}], ids=["normalized", "lstm"])
+def test_the_default_dtype_changes_no_bit(name: str, network: dict[str, Any], request: pytest.FixtureRequest) -> None:
+    if "core" in network and ALGORITHMS[name].HEADS == "action_values":
+        network = {"dueling": True}
+    elif "core" in network and name == "sac":
+        network = {}
+    given = replace(spec(), actions=Box((-1.0,), (1.0,))) if name == "sac" else spec()
+    expected = learnt(name, given, network)
+    request.getfixturevalue("doubles")
+    assert torch.equal(learnt(name, given, network), expected)
+
+
+class Strict(gymnasium.Env[Any, Any]):
+    """Sets what careful authors set, and changes the folder."""
+
+    observation_space = spaces.Box(-1.0, 1.0, (1,), np.float32)
+    action_space = spaces.Discrete(2)
+
+    def __init__(self, folder: str) -> None:
+        np.seterr(all="raise")
+        warnings.simplefilter("error")
+        torch.set_grad_enabled(False)
+        torch.set_num_threads(torch.get_num_threads() + 1)
+        torch.set_default_device("meta")
+        signal.signal(signal.SIGTERM, lambda *_: None)  # a node would no longer save its checkpoint
+        os.chdir(folder)
+
+
+def settings() -> list[object]:
+    of_torch = torch.is_grad_enabled(), torch.get_num_threads(), torch.get_default_device()
+    return [np.geterr(), list(warnings.filters), of_torch, signal.getsignal(signal.SIGTERM), Path.cwd()]
+
+
+def test_a_constructor_changes_nothing_for_zpala(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(process_settings, "_directory_of_environments", None)
+    before = settings()
+    make_environments(f"{__name__}:Strict", 2, seeds=[1, 2], args={"folder": str(tmp_path)}).close()
+    assert settings() == before
+
+
+def test_a_module_finds_its_files_from_the_folder_that_it_changed_to(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "level.txt").write_text("CartPole-v1")
+    module = tmp_path / "level.py"
+    module.write_text(
+        "import os, gymnasium, pathlib\nos.chdir(os.path.dirname(__file__))\n"
+        "def make(): return gymnasium.make(pathlib.Path('level.txt').read_text())\n"
+    )
+    monkeypatch.setattr(process_settings, "_directory_of_environments", None)
+    before = Path.cwd()
+    for _ in range(2):
+        make_environments(f"{module}:make", 2, seeds=[1, 2]).close()
+        assert Path.cwd() == before

@@ -1,0 +1,32 @@
+"""Splitting the output of a process into lines, and limiting it."""
+
+from __future__ import annotations
+
+from zpala.system.pipes import INTERVAL_S, KEPT_LINES, LINE_MAX, SHOWN_LINES, Lines, ProcessOutput
+
+
+def test_lines_are_whole_wherever_the_pipe_cuts_them() -> None:
+    text = "first\n\nsécond\r\n 10 %\r 20 %\r 30 %\nrest"
+    for size in (1, 2, 7, 100):
+        lines = Lines()
+        data = text.encode()
+        found = [line for start in range(0, len(data), size) for line in lines.take(data[start : start + size])]
+        assert [*found, *lines.end()] == ["first", "sécond", " 30 %", "rest"]
+        assert lines.end() == []
+
+
+def test_dots_without_an_end_do_not_fill_the_memory() -> None:
+    output = ProcessOutput()
+    shown = [line for _ in range(10 * LINE_MAX) for line in output.take(b".", 0.0)] + output.take(b"", 0.0)
+    assert "".join(shown) == "." * 10 * LINE_MAX
+    assert max(map(len, shown)) <= LINE_MAX + 1
+
+
+def test_a_flood_is_cut_and_its_last_lines_are_kept() -> None:
+    output = ProcessOutput()
+    shown = [line for number in range(1000) for line in output.take(f"{number}\n".encode(), 0.0)]
+    assert shown[:-1] == [str(number) for number in range(SHOWN_LINES)]
+    assert "not shown" in shown[-1]
+    assert output.last_hidden() == [str(number) for number in range(1000 - KEPT_LINES, 1000)]
+    assert output.take(b"later\n", INTERVAL_S) == ["later"]
+    assert output.last_hidden() == []

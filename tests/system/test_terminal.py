@@ -1,0 +1,64 @@
+"""What commands print on terminals of any width, and without one."""
+
+from __future__ import annotations
+
+import io
+import sys
+
+import pytest
+from rich import box
+from rich.table import Table
+
+from zpala.system.terminal import console_for, progress, text_of
+
+
+class Stream(io.StringIO):
+    def __init__(self, terminal: bool) -> None:
+        super().__init__()
+        self._terminal = terminal
+
+    def isatty(self) -> bool:
+        return self._terminal
+
+
+@pytest.fixture(autouse=True)
+def terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TERM", "xterm")
+    for name in ("NO_COLOR", "FORCE_COLOR", "TTY_INTERACTIVE", "TTY_COMPATIBLE"):
+        monkeypatch.delenv(name, raising=False)
+
+
+@pytest.mark.parametrize("is_terminal", [True, False])
+def test_progress_is_shown_on_a_terminal_only(is_terminal: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    stream = Stream(is_terminal)
+    monkeypatch.setattr(sys, "stderr", stream)
+    with progress("filming") as advance:
+        advance(0.5)
+    assert ("filming" in stream.getvalue()) is is_terminal
+    assert bool(stream.getvalue()) is is_terminal
+
+
+@pytest.mark.parametrize(("columns", "lines"), [(40, 4), (200, 3)])
+def test_a_table_fits_the_terminal_and_cuts_nothing(columns: int, lines: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", str(columns))
+    monkeypatch.setattr(sys, "stdout", Stream(True))
+    table = Table("agent", "mean return of all", "distance from mean", box=box.SIMPLE_HEAD, pad_edge=False)
+    table.add_row("n0", "1,234,567.8", "2.44e-05")
+    text = text_of(table)
+    assert len(text.splitlines()) == lines
+    assert "…" not in text
+    assert max(map(len, text.splitlines())) <= columns
+
+
+def test_a_notebook_gets_plain_text(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its streams call themselves terminals."""
+    monkeypatch.setattr("rich.console._is_jupyter", lambda: True)
+    stream = Stream(True)
+    monkeypatch.setattr(sys, "stdout", stream)
+    table = Table("agent")
+    table.add_row("n0")
+    assert "n0" in text_of(table)
+    console = console_for(stream)
+    console.print("[bold]n1")
+    assert stream.getvalue() == "n1\n"
+    assert not console.is_terminal

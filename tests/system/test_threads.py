@@ -1,0 +1,102 @@
+"""A worker reports its start, stops on request, and passes its first exception on."""
+
+from __future__ import annotations
+
+import threading
+import time
+
+import pytest
+
+from zpala.system.threads import Supervisor, Worker, WorkerFailed
+
+
+def idle(worker: Worker) -> None:
+    worker.ready()
+    worker.stopping.wait(10.0)
+
+
+def test_start_returns_only_after_the_body_is_ready(supervisor: Supervisor) -> None:
+    log: list[str] = []
+
+    def body(worker: Worker) -> None:
+        time.sleep(0.05)
+        log.append("ready")
+        idle(worker)
+
+    worker = Worker("slow", body, supervisor)
+    worker.start()
+    log.append("started")
+    worker.join()
+    assert log == ["ready", "started"]
+    assert not supervisor.failures
+
+
+def test_an_exception_before_ready_is_raised_by_start_and_not_reported(supervisor: Supervisor) -> None:
+    def body(worker: Worker) -> None:
+        raise OSError("no such device")
+
+    with pytest.raises(WorkerFailed, match="proxy: OSError: no such device"):
+        Worker("proxy", body, supervisor).start()
+    assert not supervisor.failures
+
+
+def test_a_thread_that_is_not_ready_in_time_is_stopped(supervisor: Supervisor) -> None:
+    stopped = threading.Event()
+
+    def body(worker: Worker) -> None:
+        worker.stopping.wait(10.0)
+        stopped.set()
+
+    with pytest.raises(WorkerFailed, match=r"late: not ready within 0\.05 s"):
+        Worker("late", body, supervisor).start(0.05)
+    assert stopped.wait(10.0)
+
+
+def test_progress_extends_the_time_to_get_ready_and_may_end_the_wait(supervisor: Supervisor) -> None:
+    def body(worker: Worker) -> None:
+        worker.stopping.wait(0.5)
+        idle(worker)
+
+    worker = Worker("slow", body, supervisor)
+    worker.start(0.2, progress=lambda: True)
+    worker.join()
+
+    def stop() -> bool:
+        raise KeyboardInterrupt
+
+    worker = Worker("slow", body, supervisor)
+    with pytest.raises(KeyboardInterrupt):
+        worker.start(10.0, stop)
+    worker.join()
+
+
+def test_the_first_of_several_exceptions_is_kept(supervisor: Supervisor) -> None:
+    supervisor.report("actor 2", RuntimeError("the simulator broke"))
+    supervisor.report("actor 1", RuntimeError("so did this one"))
+    with pytest.raises(WorkerFailed, match="actor 2: RuntimeError: the simulator broke") as caught:
+        supervisor.raise_if_failed()
+    assert caught.value.name == "actor 2"
+    assert isinstance(caught.value.__cause__, RuntimeError)
+
+
+def test_a_thread_that_ends_unasked_is_a_failure(supervisor: Supervisor) -> None:
+    worker = Worker("quitter", Worker.ready, supervisor)
+    worker.start()
+    worker.join()
+    with pytest.raises(WorkerFailed, match=r"quitter: .*ended unexpectedly"):
+        supervisor.raise_if_failed()
+
+
+def test_a_thread_that_does_not_stop_is_left_behind(supervisor: Supervisor) -> None:
+    release = threading.Event()
+
+    def deaf(worker: Worker) -> None:
+        worker.ready()
+        release.wait(10.0)
+
+    worker = Worker("deaf", deaf, supervisor)
+    worker.start()
+    with pytest.raises(WorkerFailed, match=r"deaf: did not stop within 0\.05 s"):
+        worker.join(0.05)
+    release.set()
+    worker.join()

@@ -1,0 +1,30 @@
+"""Settings of a node's process."""
+
+from __future__ import annotations
+
+import pytest
+
+from zpala.system.tuning import keep_freed_memory
+
+MMAP_THRESHOLD, TRIM_THRESHOLD = -3, -1  # glibc's malloc.h
+
+
+@pytest.mark.parametrize(
+    ("largest", "accepted"),
+    [
+        (2**31, {MMAP_THRESHOLD: 2**30, TRIM_THRESHOLD: 2**31 - 1}),
+        (2**25, {MMAP_THRESHOLD: 2**25, TRIM_THRESHOLD: 2**31 - 1}),  # glibc before 2.35
+        (0, {}),  # the trim threshold alone would fix the other one at 128 KiB
+    ],
+)
+def test_a_refused_threshold_is_lowered_or_nothing_is_changed(largest: int, accepted: dict[int, int]) -> None:
+    settings: dict[int, int] = {}
+
+    def mallopt(name: int, value: int) -> int:
+        if name == MMAP_THRESHOLD and value > largest:
+            return 0
+        settings[name] = value
+        return 1
+
+    keep_freed_memory(mallopt)
+    assert settings == accepted

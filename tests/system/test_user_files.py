@@ -1,0 +1,117 @@
+"""The user's files: encodings, imports of neighbouring modules, and spawned workers."""
+
+from __future__ import annotations
+
+import multiprocessing
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ProcessPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from zpala.network.discovery import read_hosts
+from zpala.network.hosts_watcher import HostsFile
+from zpala.network.keys import new_key, read_key
+from zpala.network.topology_files import load_topology
+from zpala.system.paths import FileNameError
+from zpala.system.user_code.files import file_digests, import_file
+
+
+@pytest.fixture(autouse=True)
+def _imports(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[None]:
+    """What a test imports from its own files and puts on the path is gone after it. Other modules stay: some can't be imported twice."""
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    before = set(sys.modules)
+    yield
+    for name in set(sys.modules) - before:
+        if str(getattr(sys.modules[name], "__file__", None) or "").startswith(str(tmp_path)):
+            del sys.modules[name]
+
+
+def write(path: Path, text: str) -> Path:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+    return path
+
+
+def test_a_file_finds_its_neighbours_and_hides_no_installed_module(tmp_path: Path) -> None:
+    """Both are called as modules of Python."""
+    write(tmp_path / "mailbox.py", "LENGTH = 7")
+    write(tmp_path / "wave.py", "from mailbox import LENGTH\ndef late():\n    import late_rules\n    return late_rules.LENGTH")
+    write(tmp_path / "late_rules.py", "LENGTH = 8")
+    module = import_file(tmp_path / "wave.py")
+    assert (module.LENGTH, module.late()) == (7, 8)
+    assert import_file(tmp_path / "wave.py") is module
+    import wave
+
+    assert hasattr(wave, "open")
+
+
+def test_files_of_one_name_stay_two_modules(tmp_path: Path) -> None:
+    paths = [write(tmp_path / folder / "env.py", f"FOLDER = '{folder}'") for folder in ("a", "b")]
+    assert [import_file(path).FOLDER for path in paths] == ["a", "b"]
+
+
+def test_a_file_of_a_package_has_relative_imports(tmp_path: Path) -> None:
+    write(tmp_path / "pack/__init__.py", "")
+    write(tmp_path / "pack/rules.py", "LENGTH = 7")
+    write(tmp_path / "pack/envs/__init__.py", "")
+    path = write(tmp_path / "pack/envs/grid.py", "from ..rules import LENGTH\nfrom pack.rules import LENGTH as SAME")
+    module = import_file(path)
+    assert module.LENGTH == module.SAME == 7
+
+
+def test_a_spawned_worker_finds_the_file_again(tmp_path: Path) -> None:
+    write(tmp_path / "rules.py", "LENGTH = 7")
+    path = write(tmp_path / "my-env.py", "from rules import LENGTH\ndef make():\n    return LENGTH")
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as workers:
+        assert workers.submit(import_file(path).make).result(timeout=60) == 7
+
+
+def test_a_name_that_no_module_has(tmp_path: Path) -> None:
+    with pytest.raises(FileNameError, match=r"can't import my\.env\.py: .* Rename"):
+        import_file(write(tmp_path / "my.env.py", ""))
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_text_of_a_windows_editor(tmp_path: Path, encoding: str) -> None:
+    def save(name: str, text: str) -> Path:
+        path = tmp_path / name
+        path.write_bytes(text.replace("\n", "\r\n").encode(encoding))
+        return path
+
+    edges = save("ring.edges", "0 1\n1 2\n")
+    assert load_topology(str(edges), 3).adjacency == (frozenset({1}), frozenset({0, 2}), frozenset({1}))
+    hosts_txt = save("hosts.txt", "a 127.0.0.1:5670\n")
+    _, hosts = read_hosts(hosts_txt)
+    assert [host.name for host in hosts] == ["a"]
+    watched = HostsFile(hosts_txt, hosts, load_topology("full", 1))
+    save("hosts.txt", "a 127.0.0.1:5670\nb 127.0.0.1:5671\n")
+    assert watched.look() is None
+    growth = watched.look()
+    assert growth is not None
+    assert [host.name for host in growth.hosts] == ["a", "b"]
+    key = new_key(tmp_path, "n0")
+    key.path.write_bytes(key.path.read_text().replace("\n", "\r\n").encode(encoding))
+    assert read_key(key.path) == key
+
+
+def test_the_import_of_a_script_ends_where_it_trains(tmp_path: Path) -> None:
+    """A node imports the script for its function, and must not train itself. The arguments are those of the node."""
+    lines = ["import sys, zpala", "def make():", "    return sys.argv[1:]", "SEEN = sys.argv", "zpala.train(env=make)", "raise OSError"]
+    module = import_file(write(tmp_path / "script.py", "\n".join(lines)))
+    assert module.SEEN[0] == str(tmp_path / "script.py")
+    assert callable(module.make)
+    assert sys.argv != module.SEEN
+
+
+def test_the_digest_of_files_depends_on_their_text_alone(tmp_path: Path) -> None:
+    one, other = write(tmp_path / "mine.py", "a = 1\n"), tmp_path / "copy" / "mine.py"
+    other.parent.mkdir()
+    other.write_bytes(b"a = 1\r\n")
+    digests = [file_digests([f"{file}:make", f"{file}:Net(1)", "CartPole-v1", "package:env"]) for file in (one, other)]
+    assert digests[0] == digests[1]
+    assert digests[0].startswith("mine.py ")
+    other.write_text("a = 2\n")
+    assert file_digests([f"{other}:make"]) != digests[0]

@@ -1,0 +1,377 @@
+"""Averages a model with peers: the learner's side of gossip.
+
+Used by the thread that owns the model: a node's learner, or your own training loop (``zpala.Gossip``). The proxy thread lends buffers to
+this one by number and gets them back: a buffer belongs to one thread at a time, so there are no locks.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import random
+import secrets
+import time
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from queue import Empty
+from types import TracebackType
+from typing import Any
+
+import torch
+
+from zpala.errors import ExitCode, Interrupted, NodeError
+from zpala.gossip import events
+from zpala.gossip.gate import Gate
+from zpala.gossip.hosts import HostList
+from zpala.gossip.messages import UNDECIDED, Decision, MetricMean
+from zpala.gossip.protocol import BUFFERS_MIN, Protocol
+from zpala.gossip.schema import Schema
+from zpala.gossip.settings import GossipSettings
+from zpala.gossip.topology import Topology
+from zpala.network.binding import Claim
+from zpala.network.hosts_watcher import LOOK_S, HostsFile
+from zpala.network.proxy import Proxy
+from zpala.network.sockets import DEAD_LINK_S
+from zpala.system.threads import Supervisor, Worker, WorkerFailed
+
+PUBLISH_SHARE = 0.05  # upper bound on the fraction of the learner's time that copying snapshots takes
+ALONE_S = 0.1  # between two snapshots of a node without live peers
+WAIT_SLICE_S = 0.1
+JOIN_MARGIN_S = 600.0  # added to gossip.start_timeout_s: a running node sends its state after its update, which may take minutes
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Progress:
+    """Progress of this learner, sent with every snapshot.
+
+    ``return_mean``: of this node's last ``return_count`` episodes, its share of the cluster's last 100. ``metrics``: over the same ones,
+    in the order of ``targets``.
+    """
+
+    updates: int = 0
+    env_steps: int = 0
+    return_mean: float = 0.0
+    return_count: int = 0
+    metrics: tuple[MetricMean, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Resumed:
+    """State of a checkpoint: versions of the model and its optimiser, and the cluster's counts."""
+
+    version: int
+    optimizer_steps: int
+    record: events.RunRecord
+
+
+class Connection:
+    """One node's part in gossip, open from ``__enter__`` to ``__exit__``.
+
+    Args:
+        claim: the node's line, its listening socket, and its key when the lines of ``hosts`` have keys.
+        agreement: settings that must be equal on all nodes, see ``Protocol``.
+        hosts_file: the file of ``hosts``; nodes that are appended to it join the run. None: the list doesn't change.
+        vectors: the live model, f32[numel] each, changed in place: "parameters" first, then the optimiser's, which only new nodes copy.
+        budget: env_steps of the whole cluster.
+        target_return, targets: see ``Protocol``.
+        finished: see ``Protocol``.
+        resumed: set when ``vectors`` come from a checkpoint.
+        averaged: the parts of the parameters that peers change.
+        version: of a model that is not new but resumes no run. At the start, all nodes take the highest version.
+        interrupted: polled in every wait; true ends the wait with ``Interrupted``.
+        terminate: ends this process as SIGTERM does, for ``zpala stop``; None: it can't be ended so.
+    """
+
+    def __init__(
+        self,
+        supervisor: Supervisor,
+        *,
+        claim: Claim,
+        hosts: HostList,
+        topology: Topology,
+        agreement: Mapping[str, str],
+        schema: Schema,
+        settings: GossipSettings,
+        vectors: Mapping[str, torch.Tensor],
+        budget: int,
+        target_return: float | None = None,
+        targets: Sequence[float] = (),
+        hosts_file: Path | None = None,
+        resumed: Resumed | None = None,
+        finished: bytes = b"",
+        averaged: Callable[[], Sequence[slice]] = lambda: [slice(None)],
+        version: int = 0,
+        interrupted: Callable[[], bool] = lambda: False,
+        terminate: Callable[[], None] | None = None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.view = events.View()
+        self.return_before_leave: float | None = None  # of the cluster, with the episodes of a neighbour that has just left
+        self._updates_since_leave = 0
+        self.record: events.RunRecord | None = None  # the newest, for a checkpoint
+        self.decision = UNDECIDED  # the newest one of the run
+        self.gate = Gate(settings.max_staleness, settings.gate_limit_s)
+        self.version = version if resumed is None else resumed.version
+        self.optimizer_steps = 0 if resumed is None else resumed.optimizer_steps
+        self.adoptions = 0  # number of times that the state of another node was copied
+        self.applied: list[events.DeltaQueued] = []  # by the last ``boundary``, in order
+        self.deltas_applied = 0
+        self.drained: str | None = None  # why the node has left the run
+        self._vectors = vectors
+        self._parameters = vectors["parameters"]
+        self._averaged = averaged
+        kind: Any = {"dtype": torch.float32, "device": "cpu", "pin_memory": self._parameters.is_cuda}  # a training loop may set defaults
+        self._buffers = [torch.empty(self._parameters.numel(), **kind) for _ in range(BUFFERS_MIN)]
+        self._state = {name: torch.empty(vector.numel(), **kind) for name, vector in vectors.items()}
+        self.protocol = Protocol(
+            rank=claim.rank,
+            hosts=hosts,
+            topology=topology,
+            agreement=agreement,
+            schema=schema,
+            settings=settings,
+            node=hosts.hosts[claim.rank].name,
+            incarnation=time.time_ns(),
+            nonce=(time.time_ns() // 10**9).to_bytes(4) + secrets.token_bytes(4),
+            buffers=[buffer.numpy() for buffer in self._buffers],
+            state_parts={name: vector.numpy() for name, vector in self._state.items()},
+            budget=budget,
+            target_return=target_return,
+            targets=targets,
+            version=self.version,
+            resumed=None if resumed is None else resumed.record,
+            finished=finished,
+            stoppable=terminate is not None,
+            rng=random.Random(int.from_bytes(os.urandom(8), "little")),
+            now=clock(),
+        )
+        dead_link_s = max(DEAD_LINK_S, 2.0 * settings.exchange_timeout_s)
+        self.proxy = Proxy(supervisor, self.protocol, hosts, claim, dead_link_s, terminate or (lambda: None))
+        self._hosts_file = None if hosts_file is None else HostsFile(hosts_file, hosts, topology)
+        self._watch = Worker("hosts file", self._watch_hosts, supervisor)
+        self._supervisor = supervisor
+        self._interrupted = interrupted
+        self._clock = clock
+        self._lent: deque[int] = deque()  # buffers for the next snapshots
+        self._deltas: list[events.DeltaQueued] = []
+        self._applied_through = 0  # number of the last delta that was applied
+        self._started = False
+        self._informed = False  # a ``View`` has arrived: the cluster's env_steps are known
+        self._state_wanted: int | None = None
+        self._adoption: events.AdoptState | None = None
+        self._finished = False  # the proxy knows that the run is over for this learner
+        self._gate_closed = False  # as last sent to the proxy
+        self._changed = True  # since the last snapshot
+        self._published_at = float("-inf")
+        self._published_through = 0
+        self._copy_s = 0.0
+
+    def __enter__(self) -> Connection:
+        self.proxy.start()
+        if self._hosts_file is not None:
+            self._watch.start()
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        self.view = replace(self.view, decides=False)  # callbacks still run, but there is nobody to tell
+        self._watch.stopping.set()
+        self.proxy.stop()
+        with suppress(WorkerFailed):  # it may hang in a file system
+            self._watch.join(1.0)  # while it runs, the memory of this connection stays in use
+        while not self.proxy.events.empty():
+            if isinstance(event := self.proxy.events.get_nowait(), events.Drained):
+                self.drained = event.reason
+
+    def join(self, limit_s: float) -> None:
+        """Waits for the start of the run; on return the model has the run's parameters.
+
+        The timeout restarts while a peer's hosts.txt lacks this node's line.
+
+        Raises:
+            NodeError: rejected by the others, or not started within ``limit_s`` seconds (exit status 3).
+        """
+        deadline = self._clock() + limit_s
+        while not (self._started and self._informed):
+            if self._clock() > deadline:
+                raise NodeError(f"the run did not start within {limit_s:g} s. The log lines above name the missing peers", ExitCode.NETWORK)
+            self._receive(WAIT_SLICE_S)
+            self._apply_deltas(Progress())
+            if self.view.unknown:
+                deadline = self._clock() + limit_s
+
+    def boundary(self, progress: Progress) -> int:
+        """Call between two updates: applies deltas from peers, publishes the parameters, and waits until the next update may start.
+
+        Returns: the number of updates since the last new parameters from a neighbour; 0 when there is no neighbour.
+        Raises: ``Interrupted``, ``NodeError``, ``WorkerFailed``.
+        """
+        self.applied.clear()
+        self._receive()
+        self._apply_deltas(progress)
+        self._publish(progress, urgent=False)
+        while (until := self._ask(progress)) is not None and self.drained is None and not self.view.finish_reason:
+            self._publish(progress, urgent=True)
+            self._receive(min(max(until - self._clock(), 0.0), WAIT_SLICE_S))
+            self._apply_deltas(progress)
+        return self.gate.staleness(progress.updates) if self.view.eligible else 0
+
+    def add(self, delta: torch.Tensor) -> None:
+        """Adds ``delta``, f32[numel], a difference from a peer, to the live parameters."""
+        for part in self._averaged():
+            self._parameters[part].add_(delta[part])
+
+    def average(self, progress: Progress) -> None:
+        """Call at any time within an update: applies deltas from peers and publishes the parameters, without waiting."""
+        self.applied.clear()
+        while not self.proxy.events.empty():
+            self._take(self.proxy.events.get_nowait())
+        if self.view.live and self._adoption is None and self._state_wanted is None:
+            self._apply_deltas(progress)
+            self._changed = True
+            self._publish(progress, urgent=False)
+
+    def decide(self, args: str) -> None:
+        """Sends ``args`` of the environments, a JSON object, to all nodes."""
+        self.decision = Decision(self.decision.number + 1, args)
+        self.proxy.call(self.protocol.on_decided, self.decision)
+
+    def adopt(self, state: Mapping[str, torch.Tensor]) -> None:
+        """Copies ``state`` of another node, as ``capture`` made it there, into the live model and its optimiser."""
+        for name, vector in self._vectors.items():
+            vector.copy_(state[name])
+
+    def capture(self, state: Mapping[str, torch.Tensor]) -> None:
+        """Copies the live model and its optimiser into ``state``, which has a tensor for each of ``vectors``."""
+        for name, vector in self._vectors.items():
+            state[name].copy_(vector)
+
+    def updated(self, optimizer_steps: int = 0) -> None:
+        """Call after every update. ``optimizer_steps``: of the optimiser in all, if there is one."""
+        self._updates_since_leave += 1
+        if self._updates_since_leave > 1:  # this node continues, so the return is that of the remaining nodes from now on
+            self.return_before_leave = None
+        self.version += 1
+        self.optimizer_steps = optimizer_steps
+        self._changed = True
+
+    def end_run(self, reason: str) -> None:
+        """Ends the run for all nodes; ``view.finish_reason`` will have the reason."""
+        self.proxy.call(self.protocol.end_run, reason)
+
+    def drain(self, reason: str, progress: Progress, limit_s: float) -> None:
+        """Publishes the last parameters and averages until the neighbours are close, for at most ``limit_s`` seconds."""
+        deadline = self._clock() + limit_s
+        while self.drained is None and self._clock() < deadline:
+            self._apply_deltas(progress)
+            self._publish(progress, urgent=True)
+            if not self._finished and not self._changed:
+                self._finished = True
+                self.proxy.call(self.protocol.on_finished, reason)
+            self._receive(0.02)
+        self._apply_deltas(progress)
+
+    def _ask(self, progress: Progress) -> float | None:
+        """Asks the gate whether to wait (see ``Gate.ask``), and tells the proxy whether exchanges are urgent."""
+        until = self.gate.ask(progress.updates, self._clock())
+        if (closed := until is not None) is not self._gate_closed:
+            self._gate_closed = closed
+            self.proxy.call(self.protocol.on_gate, closed)
+        return until
+
+    def _receive(self, limit_s: float = 0.0) -> None:
+        """Takes all events of the proxy; waits at most ``limit_s`` seconds for the first."""
+        self._supervisor.raise_if_failed()
+        if self._interrupted():
+            raise Interrupted
+        try:
+            self._take(self.proxy.events.get(timeout=limit_s))
+            while True:
+                self._take(self.proxy.events.get_nowait())
+        except Empty:
+            pass
+
+    def _take(self, event: events.ToLearnerEvent) -> None:
+        match event:
+            case events.DeltaQueued():
+                self._deltas.append(event)
+            case events.SnapshotLent():
+                self._lent.append(event.buffer)
+            case events.View():
+                if event.neighbours_live < self.view.neighbours_live and self.view.return_count and self.return_before_leave is None:
+                    self.return_before_leave, self._updates_since_leave = self.view.return_mean, 0
+                self.view = event
+                self.decision = max(event.decision, self.decision)
+                self._informed = self._started
+                self.gate.view(event.eligible)
+            case events.RunRecord():
+                if self.record is not None and event.nonce != self.record.nonce:  # the node has given up its run for an older one
+                    self.decision = event.decision
+                self.record = event
+            case events.CaptureState():
+                self._state_wanted = event.state_id
+            case events.AdoptState():
+                self._adoption = event
+            case events.Start():
+                self._started = True
+            case events.Drained():
+                self.drained = event.reason
+            case events.Fatal():
+                raise NodeError(event.text, event.exit_code)
+
+    @torch.no_grad()
+    def _apply_deltas(self, progress: Progress) -> None:
+        """Adopts the state of another node if requested, adds deltas from peers, and copies its own state for a new node."""
+        if self._adoption is not None and not self._finished:
+            adoption, self._adoption = self._adoption, None
+            if self._deltas:  # they belong to the replaced parameters
+                self._applied_through = self._deltas[-1].sequence
+                self._deltas.clear()
+            self.adopt(self._state)
+            self.version = max(self.version, adoption.version) if self._started else adoption.version
+            self.optimizer_steps = adoption.optimizer_steps
+            self.adoptions += 1
+            self._changed = True
+            _log.info("received parameters of version %d from a peer", adoption.version)
+            self.proxy.call(self.protocol.on_adopted)
+        for delta in self._deltas:
+            self.add(self._buffers[delta.buffer].to(self._parameters.device, non_blocking=True))
+            self._applied_through = delta.sequence
+            self.gate.mixed(delta.rank, delta.peer_version, progress.updates)
+            self.applied.append(delta)
+            self.deltas_applied += 1
+            self._changed = True
+        self._deltas.clear()
+        if self._state_wanted is not None:
+            self.capture(self._state)
+            captured = events.StateCaptured(state_id=self._state_wanted, version=self.version, optimizer_steps=self.optimizer_steps)
+            self._state_wanted = None
+            self.proxy.call(self.protocol.on_state_captured, captured)
+
+    @torch.no_grad()
+    def _publish(self, progress: Progress, *, urgent: bool) -> None:
+        """Copies the parameters into a buffer for the proxy, if they have changed and ``PUBLISH_SHARE`` allows it."""
+        now = self._clock()
+        rest_s = max(self._copy_s / PUBLISH_SHARE, 0.0 if self.view.live else ALONE_S)
+        # The buffer of a delta becomes free only when a snapshot contains the delta, so such a snapshot doesn't wait.
+        due = urgent or self._applied_through > self._published_through or now - self._published_at >= rest_s
+        if not (self._changed and due and self._lent):
+            return
+        buffer = self._lent.popleft()
+        self._buffers[buffer].copy_(self._parameters)
+        published = events.Published(version=self.version, applied_through=self._applied_through, waiting=urgent, **asdict(progress))
+        self.proxy.call(self.protocol.on_published, published, buffer)
+        self._changed = False
+        self._published_at, self._published_through = now, self._applied_through
+        self._copy_s = self._clock() - now
+
+    def _watch_hosts(self, worker: Worker) -> None:
+        """Runs in a separate thread, because a file system may hang."""
+        worker.ready()
+        while not worker.stopping.wait(LOOK_S):
+            if self._hosts_file is not None and (grown := self._hosts_file.look()) is not None:
+                self.proxy.change_hosts(*grown)

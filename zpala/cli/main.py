@@ -1,0 +1,667 @@
+"""The command line. Each command turns its options into a configuration and calls one function, and imports heavy modules only if needed.
+
+Options that set a field of the run file are generated from ``config.OPTION_FIELDS``.
+"""
+
+from __future__ import annotations
+
+import errno
+import functools
+import inspect
+import os
+import signal
+import sys
+import traceback
+from collections.abc import Callable, Collection
+from difflib import get_close_matches
+from enum import Enum
+from pathlib import Path
+from typing import Annotated, Any, NoReturn, get_origin
+
+import typer
+from typer.core import TyperCommand, TyperGroup
+
+from zpala.config import loading as config
+from zpala.errors import ExitCode
+from zpala.system.paths import user_path
+from zpala.system.stdio import print_error, print_result, separate_output
+from zpala.version import __version__
+
+# Commands that people try first, and what does the same.
+INSTEAD = {
+    **dict.fromkeys(("train", "run", "start", "learn", "fit", "simulate"), "zpala launch"),
+    **dict.fromkeys(("resume", "continue"), "zpala launch RUN --resume"),
+    **dict.fromkeys(("join", "worker", "serve"), "zpala node"),
+    **dict.fromkeys(("test", "score", "evaluate"), "zpala eval"),
+    **dict.fromkeys(("play", "enjoy"), "zpala eval, or zpala video"),
+    **dict.fromkeys(("film", "record", "render", "watch"), "zpala video"),
+    **dict.fromkeys(("doctor", "check", "health", "info", "ps"), "zpala status"),
+    **dict.fromkeys(("halt", "kill", "end", "shutdown"), "zpala stop"),
+    **dict.fromkeys(("monitor", "tensorboard", "ui"), "zpala dashboard"),
+    **dict.fromkeys(("onnx", "save"), "zpala export"),
+    **dict.fromkeys(("profile", "speed"), "zpala bench"),
+    **dict.fromkeys(("settings", "show"), "zpala config show"),
+    **dict.fromkeys(("topology", "topologies"), "zpala launch --topology NAME; topologies/README.md has the names"),
+    "presets": "zpala config presets",
+    "version": "zpala --version",
+    "help": "zpala --help",
+}
+
+
+class Commands(TyperGroup):
+    """Names the right command for an unknown one. Typer does that only for misspelt ones."""
+
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        name = args[0]
+        if name not in self.commands and not ctx.resilient_parsing:
+            instead = f"zpala launch {name}" if name.endswith(".toml") else INSTEAD.get(name)
+            if instead and ctx.parent is None:
+                ctx.fail(f"No such command {name!r}. Use {instead}")
+            if not get_close_matches(name, self.commands):
+                ctx.fail(f"No such command {name!r}. The commands are {', '.join(self.commands)}.")
+        return super().resolve_command(ctx, args)
+
+
+app = typer.Typer(
+    name="zpala",
+    cls=Commands,
+    help="Reinforcement learning on several machines: every node learns, and nodes average their models over the network.",
+    no_args_is_help=True,
+    pretty_exceptions_enable=False,
+    context_settings={"help_option_names": ["-h", "--help"]},
+)
+env_app = typer.Typer(cls=Commands, help="List and validate environments.", no_args_is_help=True)
+config_app = typer.Typer(cls=Commands, help="Show settings and presets.", no_args_is_help=True)
+keys_app = typer.Typer(cls=Commands, help="Create and show the keys that encrypt and authenticate connections.", no_args_is_help=True)
+app.add_typer(env_app, name="env")
+app.add_typer(config_app, name="config")
+app.add_typer(keys_app, name="keys")
+
+EPILOG = (
+    "Every setting can also be an environment variable: ZPALA_<OPTION>. Precedence: command line, variable, run file, preset, default. "
+    "A VALUE can be a number, true, none, \\[1, a] or {a = 1}. Everything else is text. Quotes force text: '\"12\"'."
+)
+BENCH_EPILOG = "The other settings of zpala node can be given too, for example --algorithm ppo."
+WRAPPER_HELP = "Wrapper of gymnasium.wrappers, or module:Class: 'FrameStackObservation(stack_size=4)'. Repeatable, innermost first."
+CALLBACK_HELP = "Your subclass of zpala.Callback, which runs during training: 'mine.py:Curriculum(step=0.1)'. Repeatable."
+AGENT_HELP = "Run directory, a node's folder in it, or one checkpoint."
+_PANELS = {
+    "preset": "Run",
+    "run": "Run",
+    "environment": "Environment",
+    "algorithm": "Learner",
+    "network": "Learner",
+    "gossip": "Gossip",
+}
+
+RunFile = Annotated[
+    Path | None,
+    typer.Argument(metavar="RUN.toml", help="Run file (TOML) with settings.", show_default=False, parser=user_path),
+]
+OtherArguments = Annotated[
+    list[str] | None,
+    typer.Option("--env-arg", metavar="KEY=VALUE", help="Argument of the environment that differs from training.", show_default=False),
+]
+Checkpoint = Annotated[
+    str | None,
+    typer.Option(
+        "--checkpoint",
+        metavar="NAME",
+        help="best: the model with the best evaluation during training; or a folder of RUN/nodes/*/checkpoints (default the newest).",
+        show_default=False,
+    ),
+]
+Json = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
+Resume = Enum("Resume", {"unfinished": "unfinished", "never": "never", "auto": "auto", "must": "must"})
+Over = Enum("Over", {"env_steps": "env_steps", "env_steps_per_node": "env_steps_per_node", "minutes": "minutes"})
+
+
+def _setting(option: str, field: str, hidden: bool) -> inspect.Parameter:
+    """The option of one setting. It accepts any text: ``config`` validates the values of all sources."""
+    model = dict(config.fields())[field]
+    flag = "--" + option.replace("_", "-")
+    default = "" if model.is_required() or model.default in (None, "", ()) else f" (default {model.default})"
+    text = f"{model.description}{default}".replace("[", "\\[")  # else rich reads it as markup
+    info: dict[str, Any] = {"help": text, "hidden": hidden, "show_default": False}
+    info["rich_help_panel"] = "Node" if field == "node.device" else _PANELS.get(field.partition(".")[0], "Network")
+    if model.annotation is bool:
+        names = flag if option == "insecure" else f"{flag}/--no-{flag[2:]}"
+        annotation: Any = Annotated[bool | None, typer.Option(names, **info)]
+    elif get_origin(model.annotation) is tuple:
+        info["help"] += " Repeatable."
+        annotation = Annotated[list[str] | None, typer.Option(flag, metavar="NAME", **info)]
+    else:
+        names = flag
+        annotation = Annotated[str | None, typer.Option(names, metavar=_metavar(model.annotation), **info)]
+    return inspect.Parameter(option, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation)
+
+
+def _metavar(annotation: object) -> str:
+    text = str(annotation)
+    if "all" in text:
+        return "all|N"
+    return "N" if text in ("<class 'int'>", "int | None") else "X" if "float" in text else "PATH" if "Path" in text else "TEXT"
+
+
+def _repeated(name: str, flag: str, metavar: str, text: str, panel: str, hidden: bool = False) -> inspect.Parameter:
+    info: dict[str, Any] = {"metavar": metavar, "help": text, "rich_help_panel": panel, "show_default": False, "hidden": hidden}
+    annotation = Annotated[list[str] | None, typer.Option(flag, **info)]
+    return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation)
+
+
+def _with_settings(command: Callable[..., None], shown: Collection[str] | None = None) -> Callable[..., None]:
+    """Add the options of all settings to ``command``, which receives them as ``overrides``.
+
+    ``shown``: options of single settings that its --help lists; None: all.
+    """
+    own = [parameter for name, parameter in inspect.signature(command, eval_str=True).parameters.items() if name != "overrides"]
+    settings = [_setting(option, field, hidden=shown is not None and option not in shown) for option, field in config.OPTION_FIELDS.items()]
+    settings += [_setting(alias, config.OPTION_FIELDS[option], hidden=True) for alias, option in config.OTHER_NAMES.items()]
+    few = shown is not None
+    text = "Stop when the mean of the cluster's last 100 episodes reaches X: return=475 or env/is_success=0.9. Repeatable."
+    settings.append(_repeated("target", "--target", "NAME=X", text, "Run", few))
+    settings.append(_repeated("env_arg", "--env-arg", "KEY=VALUE", "Keyword argument of the environment. Repeatable.", "Environment", few))
+    settings.append(_repeated("wrapper", "--wrapper", "NAME", WRAPPER_HELP, "Environment", few))
+    settings.append(_repeated("callback", "--callback", "NAME", CALLBACK_HELP, "Run", few))
+    text = "Argument of the environment that differs in evaluations. Repeatable."
+    settings.append(_repeated("eval_arg", "--eval-arg", "KEY=VALUE", text, "Run", few))
+    text = "Argument of your own network. Repeatable."
+    settings.append(_repeated("network_arg", "--network-arg", "KEY=VALUE", text, "Learner", few))
+    settings.append(_repeated("set_", "--set", "SECTION.FIELD=VALUE", "Any field of the run file. Repeatable.", "Run"))
+
+    @functools.wraps(command)
+    def wrapper(**values: Any) -> None:
+        given = {setting.name: values.pop(setting.name) for setting in settings}
+        command(**values, overrides=_overrides(given))
+
+    parameters = [*own, *settings]
+    wrapper.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
+    wrapper.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
+    return wrapper
+
+
+_with_few_settings = functools.partial(_with_settings, shown=("preset", "env", "num_envs"))
+
+
+def _overrides(given: dict[str, Any]) -> dict[str, object]:
+    """Given options as settings: dotted name -> value."""
+    overrides: dict[str, object] = {}
+    for option, value in given.items():
+        field = config.OPTION_FIELDS.get(config.OTHER_NAMES.get(option, option))
+        if field is not None and value not in (None, []):
+            overrides[field] = value if isinstance(value, bool) else config.option_value(field, value)
+    for table, option in config.TABLES.items():
+        overrides.update(config.parse_argument(table, text) for text in given[option.replace("-", "_")] or [])
+    for option, field in (("wrapper", "environment.wrappers"), ("callback", "run.callbacks")):
+        if given[option]:
+            overrides[field] = given[option]
+    for text in given["set_"] or []:
+        overrides.update([config.parse_assignment(text)])
+    return overrides
+
+
+@app.callback()
+def _root(
+    version: Annotated[
+        bool,
+        typer.Option(
+            "--version", help="Print the version and exit.", is_eager=True, callback=lambda value: _print_version() if value else None
+        ),
+    ] = False,
+) -> None:
+    pass
+
+
+@app.command(epilog=EPILOG)
+@_with_settings
+def node(
+    peers: Annotated[
+        Path,
+        typer.Option(
+            "--peers",
+            metavar="HOSTS.txt",
+            envvar="ZPALA_PEERS",
+            help="List of all nodes, one line each: '\\[name] host:port \\[key]'. Or slurm: in a job, or dns:NAME:PORT with --wait-for N.",
+            parser=user_path,
+        ),
+    ],
+    run_file: RunFile = None,
+    resume: Annotated[
+        Resume,
+        typer.Option(
+            "--resume",
+            envvar="ZPALA_RESUME",
+            help="unfinished: continue this node's last run with the same settings if it was stopped or killed. never: start a new run. "
+            "auto: resume the newest checkpoint in --run-dir if there is one; must: fail if there is none.",
+            rich_help_panel="Run",
+        ),
+    ] = Resume.unfinished,
+    *,
+    overrides: dict[str, object],
+) -> None:
+    """Run one node. Start the same command on every machine: each node finds its own line in HOSTS.txt."""
+    settings = config.load_config(run_file, overrides, os.environ)
+    from zpala.node.start import start_node
+
+    raise typer.Exit(start_node(settings, peers=peers, resume=resume.value))
+
+
+@app.command(epilog=EPILOG)
+@_with_settings
+def launch(
+    run_file: RunFile = None,
+    nodes: Annotated[
+        int | None,
+        typer.Option(
+            "--nodes",
+            "-n",
+            metavar="N",
+            min=1,
+            max=256,
+            help="Number of nodes (default 4; with --resume as before).",
+            show_default=False,
+        ),
+    ] = None,
+    resume: Annotated[
+        bool, typer.Option("--resume", help="Resume the run whose run directory is given instead of RUN.toml. Options change its settings.")
+    ] = False,
+    verbose: Annotated[bool, typer.Option("--verbose", "-v", help="Show all columns and every log line of the nodes.")] = False,
+    *,
+    overrides: dict[str, object],
+) -> None:
+    """Train with several nodes on this machine."""
+    from zpala.cluster.launch import early_server, nodes_before, run_to_resume
+    from zpala.cluster.launch import launch as launch_nodes
+    from zpala.system.signals import end_on_signals
+
+    if resume:
+        run = run_to_resume(run_file, overrides)
+        run_file, overrides = run / "config.toml", {**overrides, "run.directory": str(run)}
+        nodes = nodes or nodes_before(run)
+    end_on_signals((signal.SIGTERM, signal.SIGUSR1))  # until it has nodes; Ctrl-C restores the terminal
+    with early_server() as server:
+        settings = config.load_config(run_file, overrides, os.environ)
+        raise typer.Exit(launch_nodes(settings, nodes=nodes or 4, resume=resume, verbose=verbose, server=server))
+
+
+@app.command("eval")
+def evaluate(
+    runs: Annotated[
+        list[Path],
+        typer.Argument(metavar="RUN...", help=f"{AGENT_HELP} One per machine if the run had several.", parser=user_path),
+    ],
+    episodes: Annotated[int, typer.Option("--episodes", metavar="N", min=1, help="Episodes per agent.")] = 30,
+    node: Annotated[str | None, typer.Option("--node", metavar="NAME", help="Evaluate only this node.", show_default=False)] = None,
+    checkpoint: Checkpoint = None,
+    env_arg: OtherArguments = None,
+    stochastic: Annotated[
+        bool, typer.Option("--stochastic", help="Sample actions instead of taking the best one. Q-learning uses epsilon 0.05.")
+    ] = False,
+    seed: Annotated[
+        int, typer.Option("--seed", metavar="N", min=0, help="Seed of the environments; they always differ from those of training.")
+    ] = 0,
+    device: Annotated[str, typer.Option("--device", metavar="TEXT", help="cpu, cuda or cuda:1.")] = "cpu",
+    as_json: Json = False,
+) -> None:
+    """Evaluate the final agents and their average."""
+    from zpala.system.child_process import die_with_parent
+    from zpala.system.terminal import progress
+
+    die_with_parent(os.environ)  # of a node that evaluates during training
+    overrides = dict(config.parse_argument("environment.args", text) for text in env_arg or [])
+    with progress("loading PyTorch"):
+        from zpala.results.evaluate import evaluate_runs
+    evaluation = evaluate_runs(
+        runs, episodes=episodes, node=node, checkpoint=checkpoint, overrides=overrides, stochastic=stochastic, seed=seed, device=device
+    )
+    print_result(evaluation.json() if as_json else evaluation.table())
+
+
+@app.command()
+def plot(
+    runs: Annotated[
+        list[Path],
+        typer.Argument(metavar="RUN...", help="Run directories, also of running ones, or CSV files of earlier plots.", parser=user_path),
+    ],
+    out: Annotated[
+        Path | None,
+        typer.Option("--out", metavar="FILE", help="FILE.png or FILE.svg; the data go to FILE.csv.", show_default=False, parser=user_path),
+    ] = None,
+    labels: Annotated[
+        list[str] | None, typer.Option("--label", metavar="TEXT", help="Label of a line; repeat it for each line.", show_default=False)
+    ] = None,
+    over: Annotated[Over, typer.Option("--over", help="Horizontal axis.")] = Over.env_steps,
+    metric: Annotated[
+        str | None,
+        typer.Option("--metric", metavar="NAME", help="Draw this instead of the return, such as env/is_success.", show_default=False),
+    ] = None,
+    sps: Annotated[bool, typer.Option("--sps", help="Also draw env_steps per second.")] = False,
+) -> None:
+    """Plot learning curves, and print the speed of every node.
+
+    Runs that differ only in their seeds become one line: their interquartile mean with its 95 % bootstrap interval.
+    """
+    from zpala.results.plot import plot_runs
+
+    print_result(plot_runs(runs, out=out, labels=labels or (), over=over.value, metric=metric, sps=sps))
+
+
+@app.command()
+def video(
+    run: Annotated[Path, typer.Argument(metavar="RUN", help=AGENT_HELP, parser=user_path)],
+    out: Annotated[
+        Path | None,
+        typer.Option(
+            "--out",
+            metavar="FILE",
+            help="FILE.mp4 or FILE.gif (default RUN/film.mp4, or beside the checkpoints).",
+            show_default=False,
+            parser=user_path,
+        ),
+    ] = None,
+    episodes: Annotated[int, typer.Option("--episodes", metavar="N", min=1, help="Number of episodes.")] = 1,
+    seconds: Annotated[float, typer.Option("--seconds", metavar="X", min=0.1, help="Longest duration; a GIF has at most 20 s.")] = 60.0,
+    seed: Annotated[int, typer.Option("--seed", metavar="N", min=0, help="Seed of the environment.")] = 0,
+    stochastic: Annotated[bool, typer.Option("--stochastic", help="Sample actions instead of taking the best one.")] = False,
+    checkpoint: Checkpoint = None,
+    env_arg: OtherArguments = None,
+) -> None:
+    """Film the trained agent with its score."""
+    from zpala.system.terminal import progress
+
+    overrides = dict(config.parse_argument("environment.args", text) for text in env_arg or [])
+    with progress("loading PyTorch"):
+        from zpala.results.video import film
+        from zpala.runs.checkpoints import result_path
+    print_result(
+        film(
+            run,
+            out or result_path(run, "film.mp4"),
+            episodes=episodes,
+            checkpoint=checkpoint,
+            seconds=seconds,
+            seed=seed,
+            stochastic=stochastic,
+            overrides=overrides,
+        )
+    )
+
+
+@app.command()
+def export(
+    run: Annotated[Path, typer.Argument(metavar="RUN", help=AGENT_HELP, parser=user_path)],
+    out: Annotated[
+        Path | None,
+        typer.Option(
+            "--out", metavar="FILE.onnx", help="Default: RUN/policy.onnx, or beside the checkpoints.", show_default=False, parser=user_path
+        ),
+    ] = None,
+    checkpoint: Checkpoint = None,
+) -> None:
+    """Write the trained policy as an ONNX file, which needs neither zpala nor PyTorch."""
+    from zpala.system.terminal import progress
+
+    with progress("exporting the policy"):
+        from zpala.results.export import export as write
+        from zpala.runs.checkpoints import result_path
+
+        text = write(run, out or result_path(run, "policy.onnx"), checkpoint)
+    print_result(text)
+
+
+@app.command()
+def status(
+    peers: Annotated[
+        Path | None,
+        typer.Argument(
+            metavar="HOSTS.txt",
+            envvar="ZPALA_PEERS",
+            help="As for zpala node, or a run directory, such as runs/latest. Without it, check this machine.",
+            show_default=False,
+            parser=user_path,
+        ),
+    ] = None,
+    watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh every 2 seconds until Ctrl-C.")] = False,
+    key: Annotated[
+        Path | None, typer.Option("--key", metavar="FILE", help="Secret key file or folder.", show_default=False, parser=user_path)
+    ] = None,
+    as_json: Json = False,
+) -> None:
+    """Show the state of all nodes of a run, with advice, or check this machine. Exit status 3 if a node doesn't answer or average."""
+    from zpala.system.terminal import progress
+
+    if peers is None:
+        if watch:
+            raise typer.BadParameter("name the HOSTS.txt or the run directory to watch, such as runs/latest.", param_hint="--watch")
+        with progress("checking this machine"):
+            from zpala.diagnostics import machine
+
+            findings = machine.examine()
+        print_result(machine.as_json(findings) if as_json else machine.as_text(findings))
+        if Path("runs/latest/hosts.txt").exists() and not as_json:
+            print_result("\nzpala status runs/latest shows the nodes of the newest run.")
+        return
+    from zpala.cluster import status as tool
+
+    form = tool.as_json if as_json else tool.as_text
+    if watch:
+        tool.watch(peers, key, form)
+        return
+    with progress("asking the nodes"):
+        answers = tool.look(peers, key)
+    print_result(form(answers))
+    raise typer.Exit(ExitCode.NETWORK if any(answer.problem for answer in answers) else ExitCode.FINISHED)
+
+
+@app.command()
+def stop(
+    peers: Annotated[
+        Path,
+        typer.Argument(
+            metavar="HOSTS.txt", envvar="ZPALA_PEERS", help="As for zpala node, or a run directory, such as runs/latest.", parser=user_path
+        ),
+    ],
+    key: Annotated[
+        Path | None, typer.Option("--key", metavar="FILE", help="Secret key file or folder.", show_default=False, parser=user_path)
+    ] = None,
+) -> None:
+    """End all nodes of a run, each with a checkpoint. Exit status 3 if one may still run: it doesn't answer, refuses or hangs."""
+    from zpala.system.terminal import progress
+
+    with progress("stopping the nodes"):
+        from zpala.cluster import stop as tool
+
+        results = tool.stop(peers, key)
+    print_result(tool.as_text(results))
+    raise typer.Exit(ExitCode.FINISHED if all(result.ended for result in results) else ExitCode.NETWORK)
+
+
+@app.command()
+def dashboard(
+    runs: Annotated[
+        list[Path] | None,
+        typer.Argument(
+            metavar="RUN",
+            help="Run directories, of running or finished runs (default runs/latest).",
+            show_default=False,
+            parser=user_path,
+        ),
+    ] = None,
+    peers: Annotated[
+        Path | None,
+        typer.Option(
+            "--peers", metavar="HOSTS.txt", help="Show a run whose files are on other machines.", show_default=False, parser=user_path
+        ),
+    ] = None,
+    key: Annotated[
+        Path | None, typer.Option("--key", metavar="FILE", help="Secret key file or folder.", show_default=False, parser=user_path)
+    ] = None,
+    port: Annotated[int, typer.Option("--port", metavar="N", min=0, max=65_535, help="Port on this machine; 0: any free one.")] = 8265,
+) -> None:
+    """Show runs on a web page, which only this machine can open: learning curves, the state of every node, alerts."""
+    from zpala.cluster.dashboard import serve
+
+    serve(runs or ([] if peers else [Path("runs/latest")]), peers=peers, key=key, port=port)
+
+
+@app.command(epilog=BENCH_EPILOG)
+@_with_few_settings
+def bench(run_file: RunFile = None, as_json: Json = False, *, overrides: dict[str, object]) -> None:
+    """Measure the speed of a node on this machine, and name what limits it. Takes half a minute."""
+    settings = config.load_config(run_file, overrides, os.environ)
+    from zpala.diagnostics.bench import bench as measure
+
+    print_result(measure(settings, as_json=as_json))
+
+
+@env_app.command("list")
+def env_list(
+    word: Annotated[str, typer.Argument(metavar="WORD", help="Show only names that contain WORD.", show_default=False)] = "",
+    as_json: Json = False,
+) -> None:
+    """List the installed environments."""
+    from zpala.diagnostics.environment_list import listing
+
+    found = listing(word)
+    print_result(found.json() if as_json else found.text())
+
+
+@env_app.command("check")
+def env_check(
+    name: Annotated[str, typer.Argument(metavar="ID", help="Gymnasium id, Atari id, module:factory or path/to/file.py:factory.")],
+    env_arg: Annotated[
+        list[str] | None,
+        typer.Option("--env-arg", metavar="KEY=VALUE", help="Keyword argument of the environment. Repeatable.", show_default=False),
+    ] = None,
+    wrapper: Annotated[list[str] | None, typer.Option("--wrapper", metavar="NAME", help=WRAPPER_HELP, show_default=False)] = None,
+    num_envs: Annotated[
+        int, typer.Option("--num-envs", metavar="N", min=1, max=65_536, help="Number of environments that step together.")
+    ] = 8,
+    steps: Annotated[int, typer.Option("--steps", metavar="N", min=10, help="Number of random steps, over all environments.")] = 4_000,
+    set_: Annotated[
+        list[str] | None,
+        typer.Option("--set", metavar="environment.FIELD=VALUE", help="Any field of \\[environment]. Repeatable.", show_default=False),
+    ] = None,
+    as_json: Json = False,
+) -> None:
+    """Step an environment with random actions and report problems, and wrappers that solve them. Exit status 2 if zpala can't use it."""
+    overrides: dict[str, object] = {"environment.id": name, "environment.num_envs": num_envs}
+    if wrapper:
+        overrides["environment.wrappers"] = wrapper
+    overrides.update(config.parse_argument("environment.args", text) for text in env_arg or [])
+    overrides.update(config.parse_assignment(text) for text in set_ or [])
+    settings = config.load_config(None, overrides, os.environ).environment
+    from zpala.diagnostics.environment_report import examine_apart
+
+    examination = examine_apart(settings, steps)
+    print_result(examination.json() if as_json else examination.text())
+    raise typer.Exit(ExitCode.FINISHED if examination.usable else ExitCode.USAGE)
+
+
+@config_app.command("show", epilog=EPILOG)
+@_with_settings
+def config_show(run_file: RunFile = None, *, overrides: dict[str, object]) -> None:
+    """Print the settings of a run after merging their sources, as a run file: all of the algorithm's, and others without their default."""
+    print_result(config.load_config(run_file, overrides, os.environ).to_toml(everything=False).rstrip())
+
+
+@config_app.command("presets")
+def config_presets() -> None:
+    """List the presets."""
+    print_result("\n".join(config.preset_names()))
+
+
+@keys_app.command("new")
+def keys_new(
+    directory: Annotated[
+        Path | None,
+        typer.Option(
+            "--dir", metavar="DIR", help="Folder for the secret key (default ~/.config/zpala).", show_default=False, parser=user_path
+        ),
+    ] = None,
+    name: Annotated[
+        str | None,
+        typer.Option("--name", metavar="NAME", help="Name of the key file, NAME.key (default: this machine's name).", show_default=False),
+    ] = None,
+) -> None:
+    """Create a key pair. Saves the secret key in a private file and prints the public key for hosts.txt."""
+    from zpala.cli.keys import make
+
+    public, explanation = make(directory, name)
+    print_result(public)
+    print_error(explanation)
+
+
+@keys_app.command("show")
+def keys_show(
+    place: Annotated[
+        Path | None,
+        typer.Argument(metavar="FILE", help="Secret key file or folder (default ~/.config/zpala).", show_default=False, parser=user_path),
+    ] = None,
+    as_json: Json = False,
+) -> None:
+    """Print the public keys that belong to your secret keys."""
+    from zpala.cli.keys import show
+
+    print_result(show(place, as_json=as_json))
+
+
+class Command(TyperCommand):
+    """Reserves stdout for zpala's results, and prints invalid input as one paragraph on stderr.
+
+    Prints other exceptions with their traceback, because typer hides some, such as EOFError and BrokenPipeError.
+    """
+
+    def invoke(self, ctx: typer.Context) -> Any:  # type: ignore[override]
+        from zpala.errors import NodeError
+        from zpala.gossip.hosts import HostsError
+        from zpala.network.topology_files import TopologyError
+        from zpala.runs.directory import RunDirectoryError
+        from zpala.system.torch_variables import prepare_import
+
+        separate_output()
+        prepare_import()  # before the settings are read: they import the algorithm, and with it PyTorch
+        os.environ.setdefault("SDL_NO_SIGNAL_HANDLERS", "1")  # pygame would ignore SIGTERM
+        try:
+            return super().invoke(ctx)
+        except (typer.Exit, typer.Abort, typer.BadParameter):
+            raise
+        except (config.ConfigError, HostsError, TopologyError, RunDirectoryError) as error:
+            print_error(f"zpala: {error}")
+            status = int(ExitCode.USAGE)
+        except NodeError as error:
+            print_error(f"zpala: {error}")
+            status = error.exit_code
+        except (Exception, SystemExit) as error:
+            from zpala.rl.environments.names import UnknownEnvironment, UnsupportedEnvironment
+            from zpala.rl.environments.stepping import EnvironmentFailed
+
+            if isinstance(error, EnvironmentFailed | UnknownEnvironment | UnsupportedEnvironment):  # the text has the place
+                print_error(f"zpala: {error}")
+                raise typer.Exit(int(ExitCode.ACTORS if isinstance(error, EnvironmentFailed) else ExitCode.USAGE)) from None
+            if isinstance(error, PermissionError) and error.filename is not None:
+                print_error(f"zpala: {error.filename}: permission denied. Ask its owner for access, or name another path.")
+                raise typer.Exit(int(ExitCode.USAGE)) from None
+            if isinstance(error, FileNotFoundError) and "temporary directory" in str(error):  # of ``tempfile``
+                print_error("zpala: there is no folder for temporary files. Set the variable TMPDIR to one that you can write.")
+                raise typer.Exit(int(ExitCode.USAGE)) from None
+            full = isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)
+            print_error("zpala: the disk is full. Free some space, then repeat the command." if full else traceback.format_exc().rstrip())
+            status = int(ExitCode.UNEXPECTED)
+        raise typer.Exit(status)
+
+
+for _commands in (app, env_app, config_app, keys_app):
+    for _command in _commands.registered_commands:
+        _command.cls = Command
+
+
+def main() -> NoReturn:
+    """Entry point of ``zpala`` and ``python -m zpala``."""
+    app()
+    sys.exit(ExitCode.FINISHED)
+
+
+def _print_version() -> NoReturn:
+    print_result(f"zpala {__version__}")
+    raise typer.Exit(ExitCode.FINISHED)

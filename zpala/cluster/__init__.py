@@ -1,0 +1,1 @@
+"""Starts, watches and stops the nodes of a run."""

@@ -1,0 +1,284 @@
+"""``zpala dashboard``: a read-only web page about runs, for this machine only.
+
+Two threads per run collect its state: one asks the nodes, as ``zpala status`` does, the other reads the metrics in the run directory.
+Requests are answered from this state. The page itself is in ``dashboard_page/``.
+"""
+
+from __future__ import annotations
+
+import socket
+import threading
+import time
+import tomllib
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from zpala.cluster.status import look, node_state, record_of
+from zpala.config.loading import ConfigError
+from zpala.errors import NetworkError
+from zpala.gossip.messages import PeerStatus
+from zpala.network.discovery import read_hosts
+from zpala.network.status_client import Answer
+from zpala.network.topology_files import load_topology, shipped_topologies
+from zpala.results.curves import Curve, RunCurves, Vector, curve, mean_curve, metric_names, read_run
+from zpala.runs.directory import RunDirectoryError, directory_name
+from zpala.system.stdio import print_result
+
+HOST = "127.0.0.1"
+ASK_S, ANSWER_S = 1.0, 2.0  # pause between questions, and limit of an answer: the page shows a stopped node within 6 s
+READ_S, READ_SHARE = 2.0, 0.05  # pause between readings of the metrics; reading takes at most this share of the time
+POINTS = 200  # of a line in a chart
+ROWS_MAX = 1_000  # of a node whose metrics are on another machine
+MEASURES = {"return": ("returns", "cluster_returns"), "sps": ("sps", "sps"), "distance": ("distances", "distances")}  # of nodes, of a run
+HEADERS = {
+    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; "
+    "base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
+    "X-Content-Type-Options": "nosniff",
+    "Referrer-Policy": "no-referrer",
+    "Cache-Control": "no-cache",
+}
+
+
+def serve(runs: Sequence[Path], *, peers: Path | None, key: Path | None, port: int) -> None:
+    """Serves the page until Ctrl-C.
+
+    Args:
+        runs: run directories, of finished runs or of running ones.
+        peers: a further run that may have no files on this machine; as for ``zpala node``.
+        port: 0: any free one.
+    Raises:
+        ConfigError, HostsError, RunDirectoryError: a run can't be read, or the extra is missing.
+        NetworkError: the port is in use.
+    """
+    try:
+        import uvicorn
+        from starlette.applications import Starlette
+        from starlette.middleware import Middleware
+        from starlette.middleware.gzip import GZipMiddleware
+        from starlette.middleware.trustedhost import TrustedHostMiddleware
+        from starlette.requests import Request
+        from starlette.responses import JSONResponse
+        from starlette.routing import Mount, Route
+        from starlette.staticfiles import StaticFiles
+    except ImportError as error:
+        raise ConfigError(f"zpala dashboard needs starlette and uvicorn ({error}). Install it: pip install 'zpala[dashboard]'.") from None
+    watched = [WatchedRun(run / "hosts.txt", key, run) for run in dict.fromkeys(map(Path.resolve, runs))] + (
+        [] if peers is None else [WatchedRun(peers, key)]
+    )
+
+    def state(request: Request) -> JSONResponse:
+        return JSONResponse([run.state for run in watched])
+
+    def lines(request: Request) -> JSONResponse:
+        asked = request.query_params
+        return JSONResponse(chart_lines([run.curves for run in watched], over_time=asked.get("x") == "minutes", metric=asked.get("metric")))
+
+    page = StaticFiles(directory=Path(__file__).parent / "dashboard_page", html=True)
+    hosts = Middleware(TrustedHostMiddleware, allowed_hosts=[HOST, "localhost"], www_redirect=False)  # against DNS rebinding
+    routes = [Route("/state.json", state), Route("/lines.json", lines), Mount("/", page)]
+    app = Starlette(routes=routes, middleware=[hosts, Middleware(GZipMiddleware)])
+    try:
+        listener = socket.create_server((HOST, port))
+    except OSError as error:
+        raise NetworkError(f"port {port}: can't listen on it ({error.strerror}). Choose another --port.") from None
+    for run in watched:
+        run.start()
+    print_result(f"http://{HOST}:{listener.getsockname()[1]}   (Ctrl-C stops it)")
+    settings = uvicorn.Config(
+        app, lifespan="off", log_level="warning", headers=list(HEADERS.items()), server_header=False, timeout_graceful_shutdown=1
+    )
+    with suppress(KeyboardInterrupt):
+        uvicorn.Server(settings).run(sockets=[listener])
+
+
+class WatchedRun:
+    """The newest state of one run.
+
+    Args:
+        peers: its nodes, as for ``zpala node``.
+        directory: its files; None: its curves are made of what the nodes answer.
+    """
+
+    def __init__(self, peers: Path, key: Path | None, directory: Path | None = None) -> None:
+        if directory is not None and not (directory / "config.toml").is_file():
+            raise RunDirectoryError(
+                f"{directory}: this is no run directory: it has no config.toml. Name the directory that the run printed."
+            )
+        read_hosts(peers)  # raises now what is wrong with it
+        self._peers, self._key, self._directory = peers, key, directory
+        name = str(peers) if directory is None else directory.name
+        self.curves = RunCurves(name, name, ())
+        self.state: dict[str, object] = {"name": name, "facts": "", "problem": "", "nodes": [], "edges": []}
+        self._sizes: list[int] = []  # of the metrics that were read last; files from several machines have times of several clocks
+        self._states: dict[str, str] = {}  # by the name of the node
+        self._rows: dict[str, list[dict[str, Any]]] = {}  # without a directory
+        self._started = time.monotonic()
+
+    def start(self) -> None:
+        """Starts the threads, which end with the process."""
+        threading.Thread(target=self._repeat, args=(self._ask, ASK_S, 1.0), daemon=True).start()
+        if self._directory is not None:
+            threading.Thread(target=self._repeat, args=(self._read, READ_S, READ_SHARE), daemon=True).start()
+
+    def _repeat(self, work: Callable[[], None], pause_s: float, share: float) -> None:
+        while True:
+            began = time.monotonic()
+            try:
+                work()
+            except Exception as error:  # such as an invalid hosts.txt; shown until it is corrected
+                self.state = {**self.state, "problem": str(error) or type(error).__name__}
+            time.sleep(max(pause_s, (time.monotonic() - began) * (1 / share - 1)))
+
+    def _read(self) -> None:
+        if self._directory is None:
+            return
+        sizes = [file.stat().st_size for file in sorted(self._directory.glob("nodes/*/metrics.jsonl"))]
+        if sizes != self._sizes:
+            with suppress(RunDirectoryError):  # there are no metrics yet
+                self.curves = replace(read_run(self._directory), label=self.curves.label)
+            self._sizes = sizes
+
+    def _ask(self) -> None:
+        config = {} if self._directory is None else tomllib.loads((self._directory / "config.toml").read_text(encoding="utf-8"))
+        _, hosts = read_hosts(self._peers)
+        records = [{} if self._directory is None else record_of(self._directory, host.name) for host in hosts]
+        if all("exit_code" in record for record in records):
+            answers = [Answer(host) for host in hosts]
+        else:
+            answers = look(self._peers, self._key, ANSWER_S)
+        if self._directory is None:
+            self._remember(answers)
+        edges = dict.fromkeys(_topology(config, len(hosts)), False)
+        seen: defaultdict[int, set[str]] = defaultdict(set)  # line -> its liveness according to its peers
+        for answer in answers:
+            for peer in _peers(answer):
+                seen[peer.rank].add(peer.liveness)
+                pair = min(answer.host.rank, peer.rank), max(answer.host.rank, peer.rank)
+                edges[pair] = edges.get(pair, False) or _averages(peer)
+        curves = {one.node: one for one in self.curves.curves}
+        newest = max(curves.values(), key=lambda one: one.cluster_env_steps[-1], default=None)
+        answering = {answer.host.rank for answer in answers if answer.status is not None}
+        nodes: list[dict[str, Any]] = []
+        for answer, record in zip(answers, records, strict=True):
+            name, peers, one = answer.host.name, _peers(answer), curves.get(directory_name(answer.host.name))
+            state, advice = node_state(
+                answer,
+                record,
+                before=self._states.get(name, ""),
+                trained_s=0.0 if one is None else float(one.time_s[-1]),
+                seen=seen[answer.host.rank],
+                hears={peer.liveness for peer in peers if peer.rank in answering},
+            )
+            self._states[name] = state
+            env_steps, return_ = 0, _last(one, "returns")
+            if (status := answer.status) is not None:
+                env_steps = status.condition.env_steps
+                return_ = status.condition.return_mean if status.condition.return_count else return_  # as ``zpala status`` shows it
+            nodes.append(
+                {
+                    "name": name,
+                    "state": state,
+                    "advice": advice,
+                    "env_steps": max(env_steps, int(_last(one, "env_steps") or 0)),
+                    "return": return_,
+                    "sps": _last(one, "sps") if peers or state in ("running", "finished") else None,
+                    "distance": _last(one, "distances"),
+                    "peers": f"{sum(map(_averages, peers))}/{sum(peer.liveness != 'left' for peer in peers)}" if peers else "",
+                }
+            )
+        self.state = {
+            "name": self.curves.label,
+            "facts": ", ".join(self.curves.facts),
+            "problem": "",
+            "budget": config.get("run", {}).get("total_env_steps"),
+            "env_steps": max(sum(node["env_steps"] for node in nodes), int(_last(newest, "cluster_env_steps") or 0)),
+            "return": _last(newest, "cluster_returns"),
+            "nodes": nodes,
+            "edges": [[*pair, averaged] for pair, averaged in edges.items()],
+        }
+
+    def _remember(self, answers: Iterable[Answer]) -> None:
+        """Adds the answers of the nodes to curves, which start with this process."""
+        conditions = {answer.host.name: answer.status.condition for answer in answers if answer.status is not None}
+        episodes = sum(condition.return_count for condition in conditions.values())
+        for name, condition in conditions.items():
+            rows = self._rows.setdefault(name, [])
+            if condition.env_steps > (rows[-1]["env_steps"] if rows else 0):
+                row: dict[str, Any] = {"time_s": time.monotonic() - self._started, "env_steps": condition.env_steps}
+                row["phase"] = condition.phase if rows else ""  # the first row has no speed
+                if condition.return_count:
+                    row["charts/episodic_return"] = condition.return_mean
+                    row["charts/cluster_return"] = sum(one.return_mean * one.return_count for one in conditions.values()) / episodes
+                rows.append(row)
+            if len(rows) > ROWS_MAX:
+                del rows[1::2]
+        total = sum(rows[-1]["env_steps"] for rows in self._rows.values() if rows)
+        for rows in self._rows.values():
+            if rows:
+                rows[-1].setdefault("cluster_env_steps", total)
+        self.curves = replace(self.curves, curves=tuple(curve(directory_name(name), rows) for name, rows in self._rows.items() if rows))
+
+
+def chart_lines(runs: Sequence[RunCurves], *, over_time: bool, metric: str | None = None) -> dict[str, object]:
+    """The curves of all nodes at the same x; the last one of each run is its mean (``node``: ""). Missing values are None.
+
+    ``metric``: of the environment; by default the first of ``metrics`` in the result.
+    """
+
+    def x(one: Curve) -> Vector:
+        return one.time_s / 60 if over_time else one.cluster_env_steps
+
+    spans = [(x(one)[0], x(one)[-1]) for run in runs for one in run.curves]
+    if not spans:
+        return {"x": [], "lines": [], "metrics": []}
+    metrics = metric_names(runs, "env/")
+    shown = metric if metric in metrics else next(iter(metrics), "")
+    grid = np.linspace(min(first for first, _ in spans), max(last for _, last in spans), POINTS)
+    lines: list[dict[str, object]] = []
+    for index, run in enumerate(runs):
+        for one in run.curves:
+            lines.append({"run": index, "node": one.node})
+            lines[-1] |= {name: _values(grid, x(one), getattr(one, own)) for name, (own, _) in MEASURES.items()}
+            lines[-1]["metric"] = _values(grid, x(one), one.metric(shown))
+        lines.append({"run": index, "node": ""})
+        for name, (_, shared) in MEASURES.items():
+            lines[-1][name] = _values(grid, *mean_curve([(x(one), getattr(one, shared)) for one in run.curves]))
+        lines[-1]["metric"] = _values(grid, *mean_curve([(x(one), one.metric(shown)) for one in run.curves]))
+    return {"x": [float(f"{value:.6g}") for value in grid], "lines": lines, "metrics": metrics}
+
+
+def _values(grid: Vector, x: Vector, y: Vector) -> list[float | None]:
+    known = ~np.isnan(y)
+    if not known.any():
+        return [None] * len(grid)
+    values = np.interp(grid, x[known], y[known], left=np.nan, right=np.nan)
+    return [None if np.isnan(value) else float(f"{value:.5g}") for value in values]
+
+
+def _last(one: Curve | None, field: str) -> float | None:
+    """The newest known value of a curve."""
+    vector = np.empty(0) if one is None else getattr(one, field)
+    known = vector[~np.isnan(vector)]
+    return float(known[-1]) if len(known) else None
+
+
+def _peers(answer: Answer) -> tuple[PeerStatus, ...]:
+    return () if answer.status is None else answer.status.peers
+
+
+def _averages(peer: PeerStatus) -> bool:
+    return peer.averaged and peer.liveness == "alive"
+
+
+def _topology(config: Mapping[str, Any], size: int) -> list[tuple[int, int]]:
+    """The pairs that may average. Empty for the user's own topology, which only nodes execute: their answers have the pairs."""
+    gossip = config.get("gossip", {})
+    if gossip.get("enabled") is False or gossip.get("topology") not in shipped_topologies():
+        return []
+    return [(i, j) for i, row in enumerate(load_topology(gossip["topology"], size).adjacency) for j in sorted(row) if i < j]

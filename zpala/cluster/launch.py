@@ -1,0 +1,392 @@
+"""``zpala launch``: starts several ``zpala node`` processes on this machine, shows their progress and stops them together.
+
+One thread waits for output, timers and signals. Each child writes one JSON object per line on stdout (see ``node.logs``). The output of
+environments is on its stderr, which is shown up to a limit. Children have their own process groups, so that they get Ctrl-C only once, from
+this process; the kernel ends them if this process is killed (see ``start.die_with_parent``).
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import selectors
+import shlex
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass, field
+from io import IOBase
+from pathlib import Path
+from types import FrameType
+from typing import IO
+
+from zpala.cluster.fork_server import AVAILABLE, ForkedProcess, ForkServer, copies_can_train
+from zpala.cluster.launch_display import Display, ShownNode
+from zpala.config.loading import Config, ConfigError
+from zpala.errors import ExitCode, describe_status
+from zpala.network.binding import free_ports
+from zpala.network.discovery import read_hosts
+from zpala.network.topology_files import load_topology
+from zpala.node.logs import FORMAT_VARIABLE
+from zpala.node.start import check_wandb
+from zpala.runs.directory import RunDirectoryError, default_run_directory, lock, node_path, write_atomically, write_run_files
+from zpala.runs.metrics_log import read_rows
+from zpala.system.child_process import PARENT_VARIABLE
+from zpala.system.pipes import PIPE_BYTES, Lines, ProcessOutput
+from zpala.system.signals import SAME_SIGNAL_S, ending_signals, signal_name, status_after
+from zpala.system.stdio import own_stdout
+from zpala.system.terminal import progress
+from zpala.system.user_code.files import file_label
+from zpala.system.user_code.objects import has_file, is_of_program
+
+STOP_LIMIT_S = 25.0  # time for the children to save a checkpoint after a signal, before they are killed
+REPLAY_LIMIT_S = 600.0  # the same with a replay buffer
+TICK_S = 0.25
+SETUP_FAILURES = {ExitCode.USAGE, ExitCode.NETWORK, ExitCode.SECURITY}  # if a child ends with one of these, stop the others
+HOSTS_HEADER = "# Written by zpala launch: all nodes on this machine.\n"
+COMMAND = (sys.executable, "-P", "-m", "zpala")  # -P: don't import from the working directory, which may have a random.py
+Process = subprocess.Popen[bytes] | ForkedProcess
+Start = Callable[[Sequence[str], int, int], Process]  # from arguments, and descriptors for stdout and stderr
+
+
+@dataclass(slots=True)
+class NodeProcess:
+    """One node's process and its output."""
+
+    process: Process
+    stdout: IO[bytes]
+    stderr: IO[bytes]
+    state: ShownNode
+    killed: bool = False  # by this process
+    events: Lines = field(default_factory=Lines)  # stdout
+    output: ProcessOutput = field(default_factory=ProcessOutput)  # stderr
+
+
+def run_to_resume(argument: Path | None, overrides: Mapping[str, object]) -> Path:
+    """The run directory that ``--resume`` means: the argument, or ``--run-dir``. Raises ConfigError if it isn't one."""
+    run = argument or (Path(str(overrides["run.directory"])) if "run.directory" in overrides else None)
+    if "run.init_from" in overrides:
+        raise ConfigError("--init-from starts a new run, and --resume continues one: leave out one of them.")
+    if run is None:
+        raise ConfigError("--resume: name the run directory, for example zpala launch runs/latest --resume.")
+    if not (run / "config.toml").is_file():
+        raise ConfigError(f"{run}: this is no run directory: it has no config.toml. Name the directory that zpala launch printed.")
+    names = [path.name for path in (run / "nodes").glob("*")]
+    if names and not read_hosts(run / "hosts.txt")[0].startswith(HOSTS_HEADER):
+        raise ConfigError(f"{run}: zpala launch did not start this run. Repeat the command zpala node of {min(names)}.")
+    run = run.resolve()  # runs/latest may change
+    return run.relative_to(Path.cwd()) if run.is_relative_to(Path.cwd()) else run
+
+
+def nodes_before(run: Path) -> int:
+    """How many nodes the run in ``run`` had last. Directories of earlier ones may be left."""
+    return len(read_hosts(run / "hosts.txt")[1])
+
+
+def launch(
+    config: Config,
+    *,
+    nodes: int,
+    resume: bool = False,
+    verbose: bool = False,
+    command: Sequence[str] | None = None,
+    output: IO[str] | None = None,
+    server: ForkServer | None = None,
+) -> int:
+    """Starts ``nodes`` nodes and stays until all of them have ended.
+
+    Args:
+        nodes: 1 to 256.
+        resume: resume the run in ``config.run.directory``; additional nodes join it.
+        verbose: show every column and the nodes' INFO lines, which are always in their log.txt.
+        command: starts each node with this before ``node`` in its command line; by default a ``ForkServer`` does where there can be one.
+        output: where the display goes; stdout by default.
+        server: starts the nodes, see ``early_server``.
+
+    Returns: the exit status of the first child that failed, 130 or 75 after a signal, else 0.
+
+    Raises: ConfigError, TopologyError, RunDirectoryError before anything is started.
+    """
+    check_wandb(config)
+    load_topology(config.gossip.topology, nodes)
+    with _starter(config, command, server) as start:  # it prepares while the settings are checked
+        with progress("loading PyTorch"):
+            spaces = _check_parts(config, nodes, resume)
+        shared = [config.run.directory / name for name in ("config.toml", "hosts.txt")] if resume and config.run.directory else []
+        before = {file: file.read_text(encoding="utf-8") for file in shared if file.exists()}
+        run, names = _create_run(config, nodes, resume)
+        display = Display(config, run, names, output or own_stdout(), spaces=spaces, verbose=verbose)
+        if resume:
+            for state in display.states.values():
+                state.row.update(_counts_before(run, state.name))
+        with _signals() as received, display, selectors.DefaultSelector() as selector:
+            ports = [None if config.node.metrics_port is None else config.node.metrics_port + index for index in range(nodes)]
+            children = [_start(start, run, name, port, resume, selector, display) for name, port in zip(names, ports, strict=True)]
+            limit_s = REPLAY_LIMIT_S if getattr(config.algorithm, "keep_replay", False) else STOP_LIMIT_S
+            status = _watch(children, selector, received, display, limit_s)
+        if status in SETUP_FAILURES and not any(state.rows for state in display.states.values()):
+            for file, text in before.items():  # the new settings don't fit the checkpoints
+                write_atomically(file, text)
+        return status
+
+
+def _counts_before(run: Path, node: str) -> dict[str, object]:
+    """What the display shows of a resumed node until its first row comes."""
+    file = node_path(run, node) / "metrics.jsonl"
+    last = deque(read_rows(file), maxlen=1) if file.exists() else ()
+    shown = ("env_steps", "cluster_env_steps", "charts/episodic_return", "charts/cluster_return")
+    return {key: row[key] for row in last for key in shown if row.get(key) is not None}
+
+
+def _create_run(config: Config, nodes: int, resume: bool) -> tuple[Path, list[str]]:
+    """Writes the run directory's own files. Returns: its path, the nodes' names."""
+    names = [f"n{index}" for index in range(nodes)]
+    run = config.run.directory or default_run_directory(config.environment.label, config.preset, config.run.seed)
+    taken = [name for name in names if (run / "nodes" / name).exists()]
+    if taken and not resume:
+        raise RunDirectoryError(
+            f"{run / 'nodes' / taken[0]}: this run directory is in use. Continue its run with "
+            f"zpala launch {shlex.quote(str(run))} --resume, or give another --run-dir."
+        )
+    hosts = HOSTS_HEADER + "".join(f"{name} 127.0.0.1:{port}\n" for name, port in zip(names, free_ports(nodes), strict=True))
+    try:
+        for name in taken:
+            os.close(lock(node_path(run, name)))  # a running node would read the new hosts.txt
+        write_run_files(run, config_toml=config.to_toml(), hosts_text=hosts, resume=resume)
+    except OSError as error:
+        raise RunDirectoryError(
+            f"{error.filename or run}: can't write the run directory ({error.strerror}). Solve this, or start anew with another --run-dir."
+        ) from None
+    for file, text in (("hosts.txt", hosts), ("config.toml", config.to_toml())):
+        if (run / file).read_text(encoding="utf-8") != text:
+            raise RunDirectoryError(f"{run / file}: this run directory belongs to another run. Give another --run-dir.")
+    return run, names
+
+
+def _check_parts(config: Config, nodes: int, resume: bool) -> str:
+    """Reports wrong settings once, where every node would report them. Returns how observations and actions are read."""
+    from zpala.errors import UsageError
+    from zpala.node.build import check_evaluation, check_memory, check_parts, specification, with_own_environments
+    from zpala.node.callbacks import find_callback
+    from zpala.node.init_from import weights
+    from zpala.system.memory import free_bytes
+
+    try:
+        spec = specification(config.environment)
+        check_evaluation(config, spec)
+        network = check_parts(config, spec)
+        if config.run.init_from is not None and not resume:
+            weights(config.run.init_from).chosen(network, config.run.init_parts)
+        for callback in config.run.callbacks:
+            find_callback(callback)
+        for line in range(nodes):
+            check_memory(with_own_environments(config, line, nodes), spec, nodes, free_bytes())
+    except UsageError as error:
+        raise ConfigError(error.text) from None
+    return f"observations {'images ' if spec.images else ''}{spec.observation()}, actions {spec.actions.describe()}"
+
+
+def needs_copy(config: Config) -> bool:
+    """Whether the nodes must be copies of this process, because ``config`` names functions or classes of its program.
+
+    Raises ConfigError where they would have to be, but can't.
+    """
+    used = [name for name in config.own_names() if is_of_program(name)]
+    if not used or copies_can_train():
+        return bool(used)
+    if missing := [file_label(name) for name in used if not has_file(name)]:
+        reason = "has used CUDA, so its copies can't train" if AVAILABLE else "can't be copied on this system"
+        raise ConfigError(
+            f"{', '.join(missing)}: only this program has it, and the program {reason}. Write it in a file and import it"
+            + (", or train before the program uses CUDA." if AVAILABLE else ".")
+        )
+    return False
+
+
+def early_server() -> AbstractContextManager[ForkServer | None]:
+    """Starts nodes for ``launch``. It loads PyTorch while this process reads the settings, which takes as long."""
+    return ForkServer(_environment()) if AVAILABLE else nullcontext()
+
+
+def _environment() -> dict[str, str]:
+    """Of the nodes: without the settings in this process's environment, because config.toml has them."""
+    return {key: value for key, value in os.environ.items() if not key.startswith("ZPALA_")} | {FORMAT_VARIABLE: "json"}
+
+
+@contextmanager
+def _starter(config: Config, command: Sequence[str] | None, server: ForkServer | None) -> Iterator[Start]:
+    """A function that starts a process."""
+    environment = _environment()
+    copy = needs_copy(config)
+    if server is not None and not copy:
+        yield server.start
+        return
+    if command is None and AVAILABLE:
+        with ForkServer(environment, copy=copy) as server:
+            yield server.start
+        return
+    environment[PARENT_VARIABLE] = str(os.getpid())
+
+    def start(arguments: Sequence[str], stdout: int, stderr: int) -> Process:
+        line = [*(command or COMMAND), *arguments]
+        return subprocess.Popen(line, stdin=subprocess.DEVNULL, stdout=stdout, stderr=stderr, env=environment, process_group=0)
+
+    yield start
+
+
+def _start(
+    start: Start, run: Path, name: str, metrics_port: int | None, resume: bool, selector: selectors.BaseSelector, display: Display
+) -> NodeProcess:
+    arguments = ["node", "--peers", str(run / "hosts.txt"), str(run / "config.toml"), "--name", name, "--run-dir", str(run)]
+    if resume:
+        arguments += ["--resume", "auto"]
+    if metrics_port is not None:
+        arguments += ["--set", f"node.metrics_port={metrics_port}"]
+    (stdout, stdout_end), (stderr, stderr_end) = os.pipe(), os.pipe()
+    try:
+        process = start(arguments, stdout_end, stderr_end)
+    finally:
+        os.close(stdout_end)
+        os.close(stderr_end)
+    child = NodeProcess(process, os.fdopen(stdout, "rb", 0), os.fdopen(stderr, "rb", 0), display.states[name])
+    for stream in (child.stdout, child.stderr):
+        os.set_blocking(stream.fileno(), False)
+        selector.register(stream, selectors.EVENT_READ, child)
+    return child
+
+
+def _watch(children: list[NodeProcess], selector: selectors.BaseSelector, received: list[int], display: Display, limit_s: float) -> int:
+    """Shows the children's output until all have ended; returns the exit status. ``limit_s``: from a signal until they are killed."""
+    status = 0
+    forwarded = 0  # number of received signals that were sent on to the children
+    kill_at: float | None = None
+    while True:
+        for key, _ in selector.select(TICK_S):
+            _read(key, selector, display)
+        for child in children:
+            if child.state.exit_code is None and child.process.poll() is not None:
+                exit_code = child.state.exit_code = _take_end(child, selector, display, received)
+                status = status or exit_code
+                if exit_code in SETUP_FAILURES and kill_at is None and not any(other.state.rows for other in children):
+                    kill_at = time.monotonic() + limit_s
+                    _signal(children, signal.SIGTERM)
+        alive = [child for child in children if child.state.exit_code is None]
+        if not alive:
+            break
+        if forwarded < len(received):
+            polite = signal.SIGINT if received[0] == signal.SIGINT else signal.SIGTERM
+            again = forwarded > 0 and received[-1] == signal.SIGINT
+            _signal(alive, signal.SIGKILL if again else polite)  # a second Ctrl-C does not wait
+            kill_at = kill_at or time.monotonic() + limit_s
+            forwarded = len(received)
+        if kill_at is not None and time.monotonic() > kill_at:
+            for child in alive:
+                display.note(child.state.name, f"still running {limit_s:g} s after the signal: killed")
+            _signal(alive, signal.SIGKILL)
+            kill_at = float("inf")
+        display.refresh()
+    if not received or not status:
+        stopped = all(child.state.exit_code == ExitCode.STOPPED for child in children)
+        display.summarise(status, stopped_by=signal_name(signal.SIGTERM) if stopped else None)
+        return status
+    display.summarise(status_after(received[0]), stopped_by=signal_name(received[0]))
+    return status_after(received[0])
+
+
+def _read(key: selectors.SelectorKey, selector: selectors.BaseSelector, display: Display) -> None:
+    """Shows the lines that a child has completed; a half line waits for its end."""
+    child: NodeProcess = key.data
+    try:
+        data = os.read(key.fd, PIPE_BYTES)
+    except BlockingIOError:
+        return
+    if key.fileobj is child.stdout:
+        for line in child.events.take(data) if data else child.events.end():
+            _take(child, line, display)
+    else:
+        for line in child.output.take(data, time.monotonic()):
+            display.note(child.state.name, line)
+    if not data:
+        _close(selector, key.fileobj)
+
+
+def _take_end(child: NodeProcess, selector: selectors.BaseSelector, display: Display, received: Sequence[int]) -> int:
+    """Shows the last output of an ended child, then why it ended unless it obeyed a signal; returns its exit status."""
+    for key in list(selector.get_map().values()):
+        if key.data is child:
+            _read(key, selector, display)
+            if not key.fileobj.closed:  # type: ignore[union-attr]  # a process that its environment started holds the pipe
+                _close(selector, key.fileobj)
+    for line in child.output.take(b"", time.monotonic()):
+        display.note(child.state.name, line)
+    status = child.process.returncode
+    assert status is not None  # noqa: S101  # it has ended
+    exit_code = status if status >= 0 else 128 - status
+    finished = exit_code in (ExitCode.FINISHED, ExitCode.TARGET_MISSED) and child.state.summary is not None
+    stopped = exit_code == ExitCode.STOPPED and child.state.summary is not None  # it has logged the reason
+    if finished or stopped or child.killed or (received and exit_code == status_after(received[0])):
+        return exit_code
+    for line in child.output.last_hidden():
+        display.note(child.state.name, line)
+    if exit_code == 0:
+        display.note(child.state.name, "ended before the run was finished: code of the environment or of a library called exit")
+        return ExitCode.UNEXPECTED
+    display.note(child.state.name, f"ended with exit status {exit_code}: {describe_status(exit_code)}")
+    return exit_code
+
+
+def _take(child: NodeProcess, text: str, display: Display) -> None:
+    try:
+        event = json.loads(text) if text.startswith("{") else {}
+    except json.JSONDecodeError:
+        event = {}
+    match event.pop("event", None) if isinstance(event, dict) else None:
+        case "metrics":
+            child.state.take_row(event)
+            display.row_came(child.state)
+        case "summary":
+            child.state.take_summary(event)
+        case "log":
+            display.log(child.state, str(event.get("level")), str(event.get("text", "")))
+        case _:
+            display.note(child.state.name, text)
+
+
+def _close(selector: selectors.BaseSelector, stream: object) -> None:
+    assert isinstance(stream, IOBase)  # noqa: S101  # a pipe of a child
+    selector.unregister(stream)
+    stream.close()
+
+
+def _signal(children: Sequence[NodeProcess], number: int) -> None:
+    for child in children:
+        if child.process.poll() is None:
+            child.process.send_signal(number)
+            child.killed = number == signal.SIGKILL
+
+
+@contextmanager
+def _signals() -> Iterator[list[int]]:
+    """The signals that asked this process to end, in the order they came. Only the main thread gets any."""
+    received: list[int] = []
+    last = 0.0
+
+    def handle(number: int, frame: FrameType | None) -> None:
+        nonlocal last
+        now = time.monotonic()
+        if not received or now - last > SAME_SIGNAL_S:
+            received.append(number)
+            last = now
+
+    numbers = ending_signals() if threading.current_thread() is threading.main_thread() else ()
+    before = {number: signal.signal(number, handle) for number in numbers}
+    try:
+        yield received
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)

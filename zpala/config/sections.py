@@ -1,0 +1,308 @@
+"""The settings of a run with their defaults and descriptions: one class for each section of the run file.
+
+``[algorithm]`` has the settings of the algorithm that it names. Its class declares them, in ``zpala/rl/algorithms/``, as a subclass of
+``zpala.rl.learning.hyperparameters.AlgorithmSettings``. Those of ``[gossip]`` are in ``zpala/gossip/settings.py``.
+
+Names contain the unit: ``_s`` seconds, ``env_steps`` agent decisions. ``examples/settings.md`` is generated from these classes.
+"""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+from pydantic import AfterValidator, BeforeValidator, Field, field_validator, model_validator
+
+from zpala.gossip.messages import METRICS_MAX
+from zpala.settings_base import Section
+from zpala.system.paths import user_path
+from zpala.system.user_code.files import absolute_file, file_label
+
+if TYPE_CHECKING:
+    from zpala.rl.environments.atari import AtariSettings
+
+# The shipped networks; ``zpala.rl.models.trunks`` has them.
+NETWORK_NAMES = ("auto", "mlp", "nature_cnn", "nips_cnn", "impala_resnet")
+
+
+def _separated(value: Any) -> Any:
+    """``"trunk,value"`` and ``["trunk,value"]`` as ``["trunk", "value"]``."""
+    texts = [value] if isinstance(value, str) else value
+    if not isinstance(texts, list | tuple) or not all(isinstance(text, str) for text in texts):
+        return value
+    return [name for text in texts for name in text.replace(",", " ").split()]
+
+
+# Parameters of a network, or parts that have them, with wildcards: "trunk", "*.bias".
+Patterns = Annotated[tuple[str, ...], BeforeValidator(_separated)]
+
+
+def _metric(name: str) -> str:
+    if not name.startswith("env/"):
+        raise ValueError(
+            "use target_return" if name == "return" else "expected return or a metric of the environment, such as env/is_success"
+        )
+    return name
+
+
+class RunConfig(Section):
+    seed: int = Field(1, ge=0, lt=2**31, description="Root seed; nodes, actors and environments derive theirs from it.")
+    total_env_steps: int = Field(
+        1_000_000,
+        ge=1,
+        description="Budget of all nodes together, in env_steps (agent decisions, not frames). The last rollouts may exceed it.",
+    )
+    target_return: float | None = Field(
+        None, description="Stop when the mean raw return of the cluster's last 100 episodes reaches this value."
+    )
+    target: dict[Annotated[str, AfterValidator(_metric)], Annotated[float, Field(allow_inf_nan=False)] | None] = Field(
+        default_factory=dict,
+        max_length=METRICS_MAX,
+        description="Stop when metrics of the environment reach these means; --target env/is_success=0.9 sets one. "
+        "With several targets, all must be reached.",
+    )
+    directory: Path | None = Field(None, description="Run directory; by default a new one under runs/.")
+    init_from: Path | None = Field(
+        None,
+        description="Start a new run with the weights and observation statistics of this one: a run directory, a node's folder or a "
+        "checkpoint. A run that resumes ignores it.",
+    )
+    init_parts: Patterns = Field(
+        (), description="Take only these parts of the network from init_from, such as trunk or *.bias; the others start anew."
+    )
+    eval_every: int | None = Field(
+        None, ge=1, description="Evaluate the model after every so many env_steps of all nodes together, and keep the best one."
+    )
+    eval_episodes: int = Field(10, ge=1, description="Episodes of each evaluation.")
+    eval_args: dict[str, Any] = Field(
+        default_factory=dict,
+        description="Arguments of the environment that differ in evaluations; --eval-arg key=value sets one.",
+    )
+    eval_patience: int | None = Field(None, ge=1, description="Stop after so many evaluations in a row without a better one.")
+    log_interval_s: float = Field(10.0, gt=0, description="Interval of metrics and progress lines. It is shorter in the first half minute.")
+    wandb: str | None = Field(None, min_length=1, description="Weights & Biases project that gets the metrics; needs the extra wandb.")
+    checkpoint_interval_s: float = Field(300.0, gt=0, description="Interval of checkpoints; the end of a run always writes one.")
+    checkpoint_keep_h: float = Field(
+        6.0, gt=0, description="Keep one older checkpoint per this many hours, besides the last three and the best."
+    )
+    deterministic: bool = Field(
+        False,
+        description="One node only: the same seed gives identical results, also after resuming (dqn, sac: only with keep_replay). "
+        "Checkpoints follow checkpoint_updates.",
+    )
+    checkpoint_updates: int = Field(
+        1_000, ge=1, description="With deterministic: updates between checkpoints. Each checkpoint restarts all environments."
+    )
+
+    callbacks: tuple[str, ...] = Field(
+        (),
+        description="Your own subclasses of zpala.Callback, which run during training: path/to/mine.py:Class or module:Class, each with "
+        "arguments if needed: mine.py:Curriculum(step=0.1).",
+    )
+
+    _home = field_validator("directory")(lambda path: None if path is None else user_path(path))
+
+    @field_validator("callbacks")
+    @classmethod
+    def _check_callbacks(cls, callbacks: tuple[str, ...]) -> tuple[str, ...]:
+        if callbacks:
+            from zpala.system.user_code.imports import parse_call
+
+            for text in callbacks:
+                if ":" not in parse_call(text)[0]:
+                    raise ValueError(f"{text!r} has no colon: write path/to/mine.py:Class or module:Class")
+        return _absolute_calls(callbacks)
+
+    @model_validator(mode="after")
+    def _check_evaluation(self) -> RunConfig:
+        for name in ("eval_patience", "eval_args"):
+            if getattr(self, name) and self.eval_every is None:
+                raise ValueError(f"{name} has no effect without eval_every, the env_steps between two evaluations. Set it, too")
+        return self
+
+    @field_validator("init_from")
+    @classmethod
+    def _resolved(cls, path: Path | None) -> Path | None:
+        """Without links, because the new run changes runs/latest."""
+        return None if path is None else user_path(path).resolve()
+
+    @field_validator("target")
+    @classmethod
+    def _sorted(cls, target: dict[str, float | None]) -> dict[str, float | None]:
+        """In the same order on all nodes, without those that the command line has set to none."""
+        return {name: value for name, value in sorted(target.items()) if value is not None}
+
+    @property
+    def targets(self) -> dict[str, float]:
+        """All targets by name."""
+        return {name: value for name, value in {"return": self.target_return, **self.target}.items() if value is not None}
+
+
+class EnvironmentConfig(Section):
+    id: str = Field(
+        "CartPole-v1", min_length=1, description="Gymnasium id, package:id, Atari id, module:factory or path/to/file.py:factory."
+    )
+    args: dict[str, Any] = Field(default_factory=dict, description="Keyword arguments of the environment; --env-arg key=value sets one.")
+    wrappers: tuple[str, ...] = Field(
+        (),
+        description="Wrappers of single environments, the innermost first: a name of gymnasium.wrappers, module:Class or "
+        "path/to/file.py:Class, each with arguments if needed: FrameStackObservation(stack_size=4). Reported returns stay those of the "
+        "environment without them.",
+    )
+    num_envs: int = Field(16, ge=1, le=65_536, description="Number of environments per node.")
+    cluster_envs: int | None = Field(
+        None, ge=1, description="Number of environments of all nodes together, divided among the lines of hosts.txt. Replaces num_envs."
+    )
+    workers: int = Field(
+        0,
+        ge=0,
+        le=1024,
+        description="Processes that step a node's environments; 0: the node does it. For environments that need 1 ms or more per step.",
+    )
+    sticky_action_probability: float = Field(0.0, ge=0, lt=1, description="Atari: probability that the last action is repeated.")
+    life_loss: bool = Field(
+        False, description="Atari: treat a lost life as terminated when learning. Reported returns still cover whole episodes."
+    )
+    max_episode_steps: int | None = Field(
+        None, ge=1, description="Truncate episodes after this many env_steps; replaces a registered limit."
+    )
+    timeout_s: float = Field(
+        60.0, gt=0, description="Timeout of one step or reset. It adapts to environments that have been slower before."
+    )
+
+    @field_validator("id")
+    @classmethod
+    def _absolute(cls, name: str) -> str:
+        """Run directories can be read from any working directory, so paths become absolute."""
+        return absolute_file(name)
+
+    @field_validator("wrappers")
+    @classmethod
+    def _check_wrappers(cls, wrappers: tuple[str, ...]) -> tuple[str, ...]:
+        if wrappers:
+            from zpala.rl.environments.wrappers import parse_wrapper
+
+            for text in wrappers:
+                parse_wrapper(text)
+        return _absolute_calls(wrappers)
+
+    @property
+    def label(self) -> str:
+        """The id without the folder of a file."""
+        return file_label(self.id)
+
+    def with_args(self, args: Mapping[str, Any]) -> EnvironmentConfig:
+        """These settings with further arguments, or other values of them."""
+        return self.model_copy(update={"args": {**self.args, **args}})
+
+    def options(self) -> dict[str, Any]:
+        """Keyword arguments for ``environment_spec`` and ``make_environments`` of ``zpala.rl.environments``."""
+        return {
+            "args": self.args,
+            "atari": self.atari_settings(),
+            "max_episode_steps": self.max_episode_steps,
+            "wrappers": self.wrappers,
+            "workers": self.workers,
+        }
+
+    def atari_settings(self) -> AtariSettings:
+        """The Atari settings for ``zpala.rl``."""
+        from zpala.rl.environments.atari import AtariSettings
+
+        return AtariSettings(sticky_action_probability=self.sticky_action_probability, life_loss=self.life_loss)
+
+
+class NetworkConfig(Section):
+    name: str = Field(
+        "auto",
+        description="auto (nature_cnn for images, mlp for vectors), mlp, nature_cnn, nips_cnn, impala_resnet, or your own: "
+        "path/to/mine.py:Class or module:Class.",
+    )
+    args: dict[str, Any] = Field(default_factory=dict, description="Arguments of your own network; --network-arg key=value sets one.")
+    separate_critic: bool | Literal["auto"] = Field(
+        "auto", description="Separate network trunks for policy and value; auto: only for the mlp without an LSTM."
+    )
+    lstm_size: int = Field(0, ge=0, description="Units of an LSTM between trunk and heads, whose state resets with each episode; 0: none.")
+    normalize_observations: bool = Field(False, description="Normalise vector observations with running statistics, which the nodes share.")
+    squash_actions: bool = Field(
+        False, description="Box actions: use a tanh-squashed Gaussian instead of clipping a Gaussian; sac always does."
+    )
+    dueling: bool = Field(False, description="Q-learning: dueling network (state value plus advantages).")
+    hidden_sizes: tuple[Annotated[int, Field(ge=1)], ...] = Field(
+        (64, 64), min_length=1, description="Widths of the hidden layers of the mlp."
+    )
+    activation: Literal["tanh", "relu"] = Field("tanh", description="Activation of the mlp.")
+    freeze: Patterns = Field(
+        (),
+        description="Parts of the network that never change, such as trunk or *.bias. inputs.normalizer: the statistics of observations.",
+    )
+    initial_weights: Literal["orthogonal", "contrast"] = Field(
+        "orthogonal", description="contrast: zero-mean filters, and a ten times larger first layer; for nature_cnn and nips_cnn."
+    )
+
+    @field_validator("name")
+    @classmethod
+    def _check_name(cls, name: str) -> str:
+        return _shipped_or_own(name)
+
+    def values(self) -> dict[str, Any]:
+        """Keyword arguments of ``build_network``."""
+        values = self.model_dump(exclude={"initial_weights", "lstm_size", "freeze"})
+        core = {"core": "lstm", "core_size": self.lstm_size} if self.lstm_size else {"core": "none"}
+        return {**values, **core, "contrast": self.initial_weights == "contrast"}
+
+
+class NodeConfig(Section):
+    device: str = Field(
+        "auto",
+        pattern=r"^(auto|cpu|cuda(:\d+)?)$",
+        description="cpu, cuda or cuda:1; auto: CUDA if available. The nodes of a machine take its GPUs in turn.",
+    )
+    cuda_graphs: bool = Field(True, description="Use CUDA graphs on a GPU, with shipped algorithms and networks.")
+    threads: Annotated[int, Field(ge=1)] | Literal["auto"] = Field(
+        "auto", description="Threads of PyTorch and ALE; auto: cores (or quota) / nodes here, 1 for vector observations."
+    )
+    max_memory_mb: Annotated[int, Field(ge=1)] | Literal["auto"] = Field(
+        "auto",
+        description="Memory limit in MB; above it the node saves a checkpoint and stops. auto: when all processes together use 90 % of the "
+        "memory of the machine or its control group, or all but 2 GB.",
+    )
+    key: Path | None = Field(None, description="Secret key file or folder, if hosts.txt has keys; by default ~/.config/zpala.")
+    insecure: bool = Field(False, description="Allow connections from other machines without keys: unencrypted and unauthenticated.")
+    metrics_port: int | None = Field(
+        None,
+        ge=1,
+        le=65_535,
+        description="HTTP port for Prometheus (/metrics) and Kubernetes probes (/healthz, /readyz). "
+        "With zpala launch it is that of the first node, and the others count up.",
+    )
+    listen: str | None = Field(
+        None,
+        description="Address to listen on, host:port; by default all addresses of this machine, or only 127.0.0.1 if hosts.txt has it.",
+    )
+    name: str | None = Field(
+        None, description="This node's name or host:port in hosts.txt; by default the first with this machine's address and an unused port."
+    )
+
+    _home = field_validator("key")(lambda path: None if path is None else user_path(path))
+
+
+def _absolute_calls(calls: tuple[str, ...]) -> tuple[str, ...]:
+    """``calls``, such as ``path/to/file.py:Class(1)``, with absolute paths."""
+    return tuple(absolute_file(name.strip()) + bracket + rest for name, bracket, rest in (text.partition("(") for text in calls))
+
+
+def _shipped_or_own(network: str) -> str:
+    """``network``, with an absolute path if it is the user's own. Raises ValueError if it is neither shipped nor a file or module."""
+    if network in NETWORK_NAMES:
+        return network
+    module, _, attribute = network.rpartition(":")
+    if not module or not attribute.isidentifier():
+        close = (
+            [f"{network}:Class"] if network.endswith(".py") else difflib.get_close_matches(network.lower(), NETWORK_NAMES, n=1, cutoff=0.5)
+        )
+        hint = f' (did you mean "{close[0]}"?)' if close else ""
+        raise ValueError(f"expected {', '.join(NETWORK_NAMES)}, path/to/mine.py:Class or module:Class{hint}")
+    return absolute_file(network)

@@ -1,0 +1,1 @@
+"""Checks an environment or a machine before a run: ``zpala env``, ``zpala bench`` and ``zpala status`` without peers."""

@@ -1,0 +1,70 @@
+"""Checks versions, cores, memory, GPUs and limits of this machine, for ``zpala status``."""
+
+from __future__ import annotations
+
+import json
+import platform
+import resource
+import shutil
+from pathlib import Path
+from typing import NamedTuple
+
+import torch
+from rich import box
+from rich.table import Table
+
+from zpala.diagnostics.environment_list import listing
+from zpala.system.cgroups import available_cores, cpu_quota
+from zpala.system.memory import available_bytes
+from zpala.system.terminal import text_of
+from zpala.version import __version__
+
+FILES_MIN = 4096
+DISK_MIN_BYTES = 1_000_000_000
+MEMORY_MIN_BYTES = 2_000_000_000
+
+
+class Finding(NamedTuple):
+    """``advice`` is empty if there is no problem."""
+
+    subject: str
+    value: str
+    advice: str = ""
+
+
+def examine(root: Path = Path("/")) -> list[Finding]:
+    """Findings about this machine. ``root``: for tests."""
+    cores, quota, memory = available_cores(root), cpu_quota(root), available_bytes(root)
+    files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    disk = shutil.disk_usage(Path.cwd()).free
+    devices = [torch.cuda.get_device_name(i) for i in range(torch.cuda.device_count())]
+    limit = "" if quota is None else f", because the quota of this container or batch job is {quota:g}"
+    return [
+        Finding("zpala", __version__),
+        Finding("Python, PyTorch", f"{platform.python_version()}, {torch.__version__}"),
+        Finding("cores", f"{cores}{limit}"),
+        Finding("memory", _gigabytes(memory), "" if memory >= MEMORY_MIN_BYTES else "a node for images needs about 0.6 GB"),
+        Finding("CUDA devices", ", ".join(devices) or "none, nodes use the CPU"),
+        Finding("Atari games", str(len(listing("").atari))),
+        Finding("open files", f"{files:,}", "" if files >= FILES_MIN else f"raise the limit for many nodes: ulimit -n {FILES_MIN}"),
+        Finding(
+            "disk", f"{_gigabytes(disk)} free here", "" if disk >= DISK_MIN_BYTES else "checkpoints may not fit; give another --run-dir"
+        ),
+    ]
+
+
+def as_text(findings: list[Finding]) -> str:
+    """One row each."""
+    table = Table("this machine", "", "advice", box=box.SIMPLE_HEAD, pad_edge=False)
+    for finding in findings:
+        table.add_row(*finding)
+    return text_of(table)
+
+
+def as_json(findings: list[Finding]) -> str:
+    """One JSON document."""
+    return json.dumps({"machine": [finding._asdict() for finding in findings]}, indent=2)
+
+
+def _gigabytes(count: int) -> str:
+    return f"{count / 1e9:.1f} GB"

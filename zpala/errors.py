@@ -1,0 +1,105 @@
+"""The errors that zpala raises, and the exit statuses of its commands. The table in examples/README.md must agree with this one."""
+
+from __future__ import annotations
+
+import difflib
+import signal
+from collections.abc import Iterable
+from enum import IntEnum
+
+
+class ExitCode(IntEnum):
+    """Exit statuses, so that batch scripts can tell invalid input (2), network errors (3) and failed runs apart."""
+
+    FINISHED = 0
+    UNEXPECTED = 1
+    USAGE = 2
+    NETWORK = 3
+    SECURITY = 4
+    NUMERICAL = 5
+    ACTORS = 7
+    DUPLICATE = 8
+    CUDA = 9
+    TARGET_MISSED = 10
+    MEMORY = 11
+    STOPPED = 75
+    HANGUP = 129
+    INTERRUPTED = 130
+
+    @property
+    def meaning(self) -> str:
+        """One line for the user."""
+        return _MEANINGS[self]
+
+
+_MEANINGS = {
+    ExitCode.FINISHED: "success: budget used, target reached or command completed",
+    ExitCode.UNEXPECTED: "unexpected error, with traceback, or the final checkpoint can't be written",
+    ExitCode.USAGE: "invalid input: option, run file, topology, environment, run directory, or settings that differ between nodes",
+    ExitCode.NETWORK: "network: port in use, no line for this machine in hosts.txt, another run on these addresses, or start timeout",
+    ExitCode.SECURITY: "security: keys missing although other machines can connect, or a key file that is unsafe or not that of hosts.txt",
+    ExitCode.NUMERICAL: "numerical: loss or gradient is not finite",
+    ExitCode.ACTORS: "environment: an environment failed or timed out",
+    ExitCode.DUPLICATE: "duplicate: this node is already running elsewhere",
+    ExitCode.CUDA: "CUDA: device missing, lost or out of memory",
+    ExitCode.TARGET_MISSED: "target missed: budget used before the target was reached; the final checkpoint is saved",
+    ExitCode.MEMORY: "memory: the node exceeded node.max_memory_mb, or little memory was free; the final checkpoint is saved",
+    ExitCode.STOPPED: "stopped by zpala stop, SIGTERM or SIGUSR1, with a checkpoint if it has trained; to continue, repeat the command",
+    ExitCode.HANGUP: "terminal closed (SIGHUP); start with nohup to prevent this",
+    ExitCode.INTERRUPTED: "interrupted by Ctrl-C (SIGINT)",
+}
+_CRASHES = {signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT, signal.SIGFPE, signal.SIGILL}
+
+
+def describe_status(status: int) -> str:
+    """Explain the exit status of a node's process; 128 + N means signal N."""
+    if status in _MEANINGS:
+        return ExitCode(status).meaning
+    number = status - 128
+    if number not in set(signal.Signals):
+        return "unknown status: code other than zpala ended the process"
+    text = f"killed by signal {number} ({signal.Signals(number).name})"
+    if number == signal.SIGKILL:
+        return f"{text}; probably out of memory (see dmesg): use fewer nodes or environments"
+    return f"{text}: native code of the environment or a library crashed" if number in _CRASHES else text
+
+
+class NodeError(RuntimeError):
+    """Ends the node with ``exit_code``. ``text`` is one paragraph for the user."""
+
+    exit_code: int = ExitCode.UNEXPECTED
+
+    def __init__(self, text: str, exit_code: int | None = None) -> None:
+        super().__init__(text)
+        self.text = text
+        if exit_code is not None:
+            self.exit_code = exit_code
+
+
+class UsageError(NodeError):
+    """Invalid settings, or settings that exclude each other; nothing was started."""
+
+    exit_code = ExitCode.USAGE
+
+
+class NetworkError(NodeError):
+    """This node's port is in use, or hosts.txt has no free line for this machine, or several, so that ``--name`` must choose one."""
+
+    exit_code = ExitCode.NETWORK
+
+
+class SecurityRefused(NodeError):
+    """A key is missing, unsafe or not that of its line, or other machines could connect without keys and ``--insecure``."""
+
+    exit_code = ExitCode.SECURITY
+
+
+class Interrupted(Exception):
+    """A signal, or the memory limit, ended a wait."""
+
+
+def closest(word: str, names: Iterable[str]) -> str:
+    """A sentence with the names that are most similar to ``word``, or with all names."""
+    known = sorted(names)
+    close = difflib.get_close_matches(word, known, n=3, cutoff=0.5)
+    return f"Did you mean {' or '.join(close)}?" if close else f"Known: {', '.join(known)}."

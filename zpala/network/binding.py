@@ -1,0 +1,244 @@
+"""Finds this process's line of hosts.txt and reserves it by listening on its port.
+
+The kernel allows only one listener per port, so processes that start at the same instant get different lines. The proxy takes over the
+listening socket, so the port is never free in between.
+"""
+
+from __future__ import annotations
+
+import errno
+import ipaddress
+import random
+import socket
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cache
+
+from zpala.config.loading import ConfigError
+from zpala.errors import NetworkError, SecurityRefused, UsageError
+from zpala.gossip.hosts import Host, HostList
+from zpala.network import sockets
+from zpala.network.dns import is_numeric, look_up_all
+from zpala.network.keys import SecretKey
+
+PORTS = range(20_000, 32_000)  # below the ports that the kernel uses for outgoing connections
+WILDCARD = "*"
+
+
+@dataclass(frozen=True, slots=True)
+class Claim:
+    """This process's line of hosts.txt, with its listening socket. ``key``: of the line; None if the file has no keys."""
+
+    rank: int
+    listener: socket.socket
+    key: SecretKey | None = None
+
+    def close(self) -> None:
+        """Frees the port, unless the proxy has taken over the listener."""
+        self.listener.close()
+
+
+def is_own_address(address: str) -> bool:
+    """Whether a numeric address belongs to this machine, that is, whether a socket can be bound to it."""
+    try:
+        family, _, _, _, target = socket.getaddrinfo(address, 0, type=socket.SOCK_DGRAM, flags=socket.AI_NUMERICHOST)[0]
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.bind(target)
+    except OSError:
+        return False
+    return True
+
+
+@dataclass(frozen=True, slots=True)
+class Machine:
+    """Name and addresses of this machine; tests use another one."""
+
+    hostname: str = field(default_factory=socket.gethostname)
+    is_own: Callable[[str], bool] = is_own_address
+    look_up: Callable[[tuple[str, ...]], dict[str, tuple[str, ...]]] = field(default_factory=lambda: cache(look_up_all))
+
+    def own_addresses(self, hosts: HostList) -> dict[Host, list[str]]:
+        """The addresses of every line that belong to this machine. Names are resolved only once."""
+        addresses = self.look_up(tuple(host.address for host in hosts))
+        return {host: [address for address in addresses.get(host.address, ()) if self.is_own(address)] for host in hosts}
+
+
+def claim_line(
+    hosts: HostList,
+    *,
+    name: str | None = None,
+    listen: str | None = None,
+    insecure: bool = False,
+    keys: Sequence[SecretKey] = (),
+    machine: Machine | None = None,
+    resumed: Collection[str] = (),
+) -> Claim:
+    """Finds the first line with this machine's address and an unused port, and listens on that port.
+
+    A line belongs to this machine if its address does, or, if there is no such line, if its host is the machine's own name. For a loopback
+    address the node listens on that address, otherwise on all.
+
+    Args:
+        name: of the line to claim, or its host:port.
+        listen: "HOST", "HOST:PORT" or "*:PORT" to listen on instead.
+        insecure: allow connections from other machines without keys.
+        keys: secret keys of this machine; when the lines have public keys, only those of ``keys`` can be claimed.
+        resumed: names of lines whose checkpoints this node has; it tries them first.
+
+    Raises:
+        NetworkError: no line belongs to this machine, several do and ``name`` is missing, or all are in use.
+        SecurityRefused: other machines could connect without keys, or the secret key of the line is missing.
+        UsageError: ``name`` is unknown, or ``listen`` is not an address of this machine.
+    """
+    machine = machine or Machine()
+    candidates = [_named(hosts, name, machine)] if name is not None else _matching(hosts, machine)
+    if listen is not None:
+        candidates = [_listening(candidates, listen)]
+    if hosts.keyed:
+        candidates = _with_key(candidates, keys)
+    for host, address in candidates:
+        if not hosts.keyed and not insecure and not _is_loopback(address):
+            where = "all addresses of this machine" if address == WILDCARD else address
+            raise SecurityRefused(
+                f"line {host.source_line} of the hosts file ({host.host_port}) accepts connections from other machines "
+                f"({where}, port {host.port}), but has no key, so anyone could join the run. Run 'zpala keys new' "
+                "on every node and add the public key that it prints to the node's line, in every copy of the file. Or, in "
+                "a network that you trust, use --insecure. To try it on one machine, use 127.0.0.1."
+            )
+    for host, address in sorted(candidates, key=lambda candidate: candidate[0].name not in resumed):
+        if (listener := _listen(host, address)) is not None:
+            return Claim(host.rank, listener, next((key for key in keys if key.public == host.key), None))
+    used = "; ".join(f"line {host.source_line} ({host.name}, port {host.port})" for host, _ in candidates)
+    raise NetworkError(
+        f"all lines of the hosts file for this node are in use: {used}. Stop the node or program that uses the port ('ss -ltnp' shows it), "
+        "or add a line for another node."
+    )
+
+
+def _named(hosts: HostList, name: str, machine: Machine) -> tuple[Host, str]:
+    for host in hosts:
+        if name in (host.name, host.host_port):
+            return host, _listening_address(host, machine.own_addresses(hosts)[host], machine)
+    raise UsageError(f"the hosts file has no node {name!r}. It has: {_listed(hosts)}.")
+
+
+def _matching(hosts: HostList, machine: Machine) -> list[tuple[Host, str]]:
+    """The lines of this machine, each with the address to listen on: several loopback lines, or one other."""
+    own = machine.own_addresses(hosts)
+    matching = [host for host in hosts if own[host]] or [host for host in hosts if _is_own_name(host.address, machine.hostname)]
+    if not matching:
+        addresses = machine.look_up(tuple(host.address for host in hosts))
+        unknown = [host.address for host in hosts if not addresses.get(host.address)]
+        raise NetworkError(
+            f"the hosts file has no line for this machine ({machine.hostname}): none of {_listed(hosts)} is one of its addresses"
+            + (f"; {', '.join(unknown[:8])} could not be resolved" if unknown else "")
+            + ". Add a line with an address that the others can connect to, or choose a line with --name."
+        )
+    candidates = [(host, _listening_address(host, own[host], machine)) for host in matching]
+    if len(candidates) > 1 and not all(_is_loopback(address) for _, address in candidates):
+        raise NetworkError(
+            f"{len(candidates)} lines of the hosts file belong to this machine: {_listed(matching)}. Choose one with --name."
+        )
+    return candidates
+
+
+def _with_key(candidates: list[tuple[Host, str]], keys: Sequence[SecretKey]) -> list[tuple[Host, str]]:
+    """The candidates whose secret key is among ``keys``. Raises SecurityRefused if there is none."""
+    if found := [(host, address) for host, address in candidates if any(key.public == host.key for key in keys)]:
+        return found
+    if any(key.secret.hex() == host.key for host, _ in candidates for key in keys):
+        raise SecurityRefused(
+            f"line {candidates[0][0].source_line} of the hosts file contains this node's secret key instead of its public key. "
+            "It is not secret any more: delete its file, run 'zpala keys new' and put the public key that it prints on the line."
+        )
+    wanted = "; ".join(
+        f"line {host.source_line} of the hosts file ({host.name}) has the public key {host.key}" for host, _ in candidates[:4]
+    )
+    if not keys:
+        raise SecurityRefused(
+            f"{wanted}, but this node has no secret key. Run 'zpala keys new' and put the public key that it prints on the line, in "
+            "every copy of the file. Or name the secret key with --key."
+        )
+    ours = "; ".join(f"the secret key in {key.path} belongs to {key.public}" for key in keys[:4])
+    raise SecurityRefused(
+        f"{wanted}, but {ours}. Put this node's public key on its line, in every copy of the file, or name the right secret key with --key."
+    )
+
+
+def _listening_address(host: Host, own: list[str], machine: Machine) -> str:
+    """The line's address if it is a loopback one, else all. (/etc/hosts may resolve the machine's own name to 127.0.1.1.)"""
+    if own and all(map(_is_loopback, own)) and not _is_own_name(host.address, machine.hostname):
+        return own[0]
+    return WILDCARD
+
+
+def _listening(candidates: list[tuple[Host, str]], listen: str) -> tuple[Host, str]:
+    """The candidate for ``--listen``, with its address and port."""
+    address, port = _parse_listen(listen)
+    chosen = [host for host, _ in candidates if host.port == port] or [host for host, _ in candidates]
+    if len(chosen) > 1:
+        raise NetworkError(f"--listen {listen} matches {_listed(chosen)}. Choose one with --name.")
+    return replace(chosen[0], port=port or chosen[0].port), address
+
+
+def _parse_listen(listen: str) -> tuple[str, int | None]:
+    """("127.0.0.1", 5670) of "127.0.0.1:5670"; no port: None; "*", "0.0.0.0" and "[::]" are the wildcard."""
+    host, port = listen, None
+    if not is_numeric(listen.strip("[]")) and ":" in listen:
+        host, _, digits = listen.rpartition(":")
+        if not (digits.isascii() and digits.isdigit() and 0 < int(digits) < 65536):
+            raise UsageError(f"--listen {listen}: {digits!r} is not a port. Write HOST:PORT with a port from 1 to 65535.")
+        port = int(digits)
+    host = "127.0.0.1" if host == "localhost" else host.strip("[]")
+    if host in ("", WILDCARD) or (is_numeric(host) and ipaddress.ip_address(host).is_unspecified):
+        return WILDCARD, port
+    if not is_numeric(host):
+        raise UsageError(f"--listen {listen}: {host!r} is not an IP address. Write one of this machine's, or * for all of them.")
+    return host, port
+
+
+def _listen(host: Host, address: str) -> socket.socket | None:
+    """None when the port is in use."""
+    where = f"line {host.source_line} of the hosts file ({host.name}): port {host.port}"
+    try:
+        return sockets.listening_socket(address, host.port)
+    except OSError as error:
+        if error.errno == errno.EADDRINUSE:
+            return None
+        if error.errno == errno.EACCES:
+            raise NetworkError(f"this user may not use {where}. Use a port above 1023.") from error
+        if error.errno == errno.EADDRNOTAVAIL:
+            raise UsageError(f"{where} can't listen on {address}, which is not an address of this machine.") from error
+        raise
+
+
+def _is_own_name(host: str, hostname: str) -> bool:
+    """Whether ``host`` is this machine's name. A name without a domain matches the first label of the other."""
+    host, hostname = host.lower(), hostname.lower()
+    if is_numeric(host) or host.split(".")[0] == "localhost":
+        return False
+    return host == hostname or (host.split(".")[0] == hostname.split(".")[0] and ("." not in host or "." not in hostname))
+
+
+def _is_loopback(address: str) -> bool:
+    return is_numeric(address) and ipaddress.ip_address(address).is_loopback
+
+
+def _listed(hosts: Iterable[Host]) -> str:
+    shown = [host.name if host.name == host.host_port else f"{host.name} {host.host_port}" for host in hosts]
+    return ", ".join(shown[:8]) + (f" and {len(shown) - 8} more" if len(shown) > 8 else "")
+
+
+def free_ports(count: int) -> list[int]:
+    """``count`` different TCP ports of 127.0.0.1 that are free now."""
+    found: list[int] = []
+    for port in random.SystemRandom().sample(PORTS, len(PORTS)):
+        with socket.socket() as probe:
+            try:
+                probe.bind(("127.0.0.1", port))
+            except OSError:
+                continue
+        found.append(port)
+        if len(found) == count:
+            return found
+    raise ConfigError(f"no {count} free ports between {PORTS.start} and {PORTS.stop - 1} on this machine. Start fewer nodes (-n).")

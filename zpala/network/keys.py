@@ -1,0 +1,163 @@
+"""Creates, saves and loads key pairs.
+
+A CURVE key pair authenticates a node. The public key, 64 hex digits, is on the node's line of hosts.txt. The secret key is in a file on the
+node's machine. The file has a prefix that public keys lack, so that the two can't be confused. Secret keys are never logged or printed.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+import stat
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+import zmq
+from zmq.utils import z85
+
+from zpala.errors import SecurityRefused, UsageError
+from zpala.system.paths import FileNameError, decode_text, user_path
+
+SUFFIX: Final = ".key"
+_FILE_MAX_BYTES: Final = 4096
+_TEXT: Final = """\
+# Secret key of a zpala node. Anyone who has it can pretend to be this node: keep it on this machine, with mode 600.
+# Put the public key into hosts.txt. To print it: zpala keys show
+zpala-secret-key {secret}
+"""
+_SECRET: Final = re.compile(r"zpala-secret-key ([0-9a-f]{64})")
+_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
+
+
+@dataclass(frozen=True, slots=True)
+class SecretKey:
+    """A key pair and the file of its secret key. ``public``: 64 lower-case hex digits, as in hosts.txt; ``secret``: 32 bytes."""
+
+    public: str
+    secret: bytes = field(repr=False)
+    path: Path
+
+
+def default_folder() -> Path:
+    """The default folder of secret keys: ``$XDG_CONFIG_HOME/zpala``, without that variable ``~/.config/zpala``."""
+    configured = os.environ.get("XDG_CONFIG_HOME", "")
+    try:
+        return user_path(configured if os.path.isabs(configured) else "~/.config") / "zpala"
+    except FileNameError as error:
+        raise UsageError(
+            f"can't find the default folder for secret keys, ~/.config/zpala. {error}, or choose a place with --key or --dir."
+        ) from None
+
+
+def new_key(folder: Path | None = None, name: str | None = None) -> SecretKey:
+    """Creates a key pair and writes the secret key into ``folder/name.key``, a new file of mode 0600.
+
+    Args:
+        folder: created if it is missing; None: ``default_folder()``.
+        name: of the file, without its suffix; None: this machine's name.
+
+    Raises: UsageError when the file exists already or cannot be written.
+    """
+    folder = default_folder() if folder is None else folder
+    name = socket.gethostname() if name is None else name
+    if not _NAME.fullmatch(name):
+        raise UsageError(
+            f"{name!r} can't be the name of a key. Choose a --name of 1 to 64 letters, digits, '.', '_' or '-', "
+            "starting with a letter or digit."
+        )
+    path = folder / f"{name}{SUFFIX}"
+    public, secret = (z85.decode(text) for text in zmq.curve_keypair())
+    try:
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    except OSError as error:
+        raise UsageError(f"{folder}: can't write the secret key here ({error.strerror}). Choose another --dir.") from None
+    try:
+        _write_once(path, _TEXT.format(secret=secret.hex()).encode())
+    except FileExistsError:
+        raise UsageError(f"{path} exists already. Choose another --name, or print its public key: zpala keys show {path}") from None
+    except OSError as error:
+        raise UsageError(f"{path}: can't write the secret key ({error.strerror}). Choose another --dir.") from None
+    return SecretKey(public.hex(), secret, path)
+
+
+def secret_keys(place: Path | None) -> tuple[SecretKey, ...]:
+    """The secret key in the file ``place``, or all keys in the folder ``place``; None: in ``default_folder()``, which may be empty.
+
+    Raises: SecurityRefused for a file that can't be read, that other users can read, or that has no secret key.
+    """
+    path = default_folder() if place is None else place
+    try:
+        names = sorted(os.listdir(path))
+    except FileNotFoundError:
+        if place is None:
+            return ()
+    except NotADirectoryError:
+        pass
+    except OSError as error:
+        raise SecurityRefused(f"{path}: can't read this folder ({error.strerror}). Name a key file or folder with --key.") from None
+    else:
+        return tuple(read_key(path / name) for name in names if name.endswith(SUFFIX))
+    return (read_key(path),)
+
+
+def read_key(path: Path) -> SecretKey:
+    """The key pair of one file. Checks owner and mode of the opened file, so that it can't be replaced in between.
+
+    Raises: SecurityRefused; the text names the file and the fix, but never its content.
+    """
+    try:
+        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)  # NONBLOCK: opening a pipe would wait
+        try:
+            status = os.fstat(descriptor)
+            _check_owner(path, status)
+            content = os.read(descriptor, _FILE_MAX_BYTES)
+        finally:
+            os.close(descriptor)
+    except OSError as error:
+        raise SecurityRefused(
+            f"{path}: can't read the secret key ({error.strerror}). Create one with 'zpala keys new', or name its file with --key."
+        ) from None
+    try:
+        text = decode_text(content)
+    except UnicodeDecodeError:
+        text = ""
+    lines = [line for line in text.splitlines() if line.strip() and not line.startswith("#")]
+    found = _SECRET.fullmatch(lines[0].strip()) if len(lines) == 1 else None
+    if found is None:
+        raise SecurityRefused(f"{path}: not a secret key. Name a file that 'zpala keys new' created.")
+    secret = bytes.fromhex(found[1])
+    return SecretKey(z85.decode(zmq.curve_public(z85.encode(secret))).hex(), secret, path)
+
+
+def _check_owner(path: Path, status: os.stat_result) -> None:
+    if not stat.S_ISREG(status.st_mode):
+        raise SecurityRefused(f"{path}: not a regular file. Name a file that 'zpala keys new' created.")
+    mode = stat.S_IMODE(status.st_mode)
+    if status.st_uid == 0 != os.geteuid() and mode & 0o077 == 0o040:  # as Kubernetes mounts a Secret for another user
+        return
+    if status.st_uid != os.geteuid():
+        raise SecurityRefused(
+            f"{path}: this secret key belongs to another user (user id {status.st_uid}, this process runs as {os.geteuid()}), who can read "
+            "it. Create your own with 'zpala keys new', or change the owner with chown."
+        )
+    if mode & 0o077:
+        raise SecurityRefused(
+            f"{path}: other users can access this secret key (mode {mode:04o}). If nobody has read it, run chmod 600 {path}. "
+            "Otherwise create a new one with 'zpala keys new'."
+        )
+
+
+def _write_once(path: Path, content: bytes) -> None:
+    """Writes a new file of mode 0600 and synchronises it to the disk. Raises FileExistsError; leaves no partial file."""
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+    try:
+        with open(descriptor, "wb") as file:
+            os.fchmod(descriptor, 0o600)  # regardless of the umask
+            file.write(content)
+            file.flush()
+            os.fsync(descriptor)
+    except BaseException:
+        path.unlink(missing_ok=True)
+        raise

@@ -1,0 +1,242 @@
+"""The proxy thread: owns the network sockets of a node and runs ``gossip.protocol.Protocol``.
+
+Messages, timers and calls of the learner become events of the protocol; its actions become messages. The thread never blocks: a send that
+would block is dropped, and the protocol treats the connection as lost.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import time
+from collections import deque
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack, suppress
+from queue import SimpleQueue
+from typing import Any, Final
+
+import zmq
+
+from zpala.gossip import codec, events
+from zpala.gossip import messages as m
+from zpala.gossip.hosts import HostList
+from zpala.gossip.protocol import Protocol
+from zpala.gossip.topology import Topology
+from zpala.network import sockets
+from zpala.network.authentication import Gatekeeper, Rejections
+from zpala.network.binding import Claim
+from zpala.network.links import Links
+from zpala.system.threads import Supervisor, Worker
+
+POLL_MAX_S: Final = 0.1
+MESSAGES_PER_TURN: Final = 32  # most messages read from one socket before the others
+HANGUP_S: Final = 0.1  # within this time, peers close their connections to a node that leaves
+LEAVE_LIMIT_S: Final = 1.5  # the protocol tells all peers within about a second that this node leaves
+
+_LEVELS: Final = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
+
+_log = logging.getLogger(__name__)
+
+
+class Proxy:
+    """The proxy thread of one node.
+
+    Args:
+        protocol: used only by the proxy thread from ``start()`` on, with its buffers, except those lent by events.
+        hosts: addresses and public keys of the peers.
+        claim: this node's listening socket, which the proxy takes over, and its key; without a key nothing is encrypted.
+        dead_link_s: a connection that doesn't transmit for this time is closed; must exceed the longest exchange.
+        terminate: ends this process as SIGTERM does. The proxy thread calls it.
+    Attributes:
+        events: for the learner.
+        rejections: counts of failed handshakes.
+    """
+
+    def __init__(
+        self,
+        supervisor: Supervisor,
+        protocol: Protocol,
+        hosts: HostList,
+        claim: Claim,
+        dead_link_s: float = sockets.DEAD_LINK_S,
+        terminate: Callable[[], None] = lambda: None,
+    ) -> None:
+        self.events: SimpleQueue[events.ToLearnerEvent] = SimpleQueue()
+        self.rejections = Rejections()
+        self._protocol = protocol
+        self._hosts = hosts
+        self._claim = claim
+        self._dead_link_s = dead_link_s
+        self._terminate = terminate
+        self._worker = Worker("proxy", self._run, supervisor)
+        self._calls: deque[tuple[Callable[..., Iterable[events.Action]], tuple[Any, ...]]] = deque()
+        self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._left = False  # the protocol has told all peers that this node leaves
+        self._router: sockets.Socket  # these belong to the thread
+        self._links: Links
+        self._gatekeeper: Gatekeeper
+
+    def start(self) -> None:
+        """Starts the thread; returns when it listens and has started to connect to the peers."""
+        self._worker.start()
+
+    def stop(self, limit_s: float = 10.0) -> None:
+        """Leaves the run, if the protocol has not, and ends the thread. Raises ``WorkerFailed`` after ``limit_s`` seconds."""
+        self._worker.stopping.set()
+        os.eventfd_write(self._wake, 1)
+        self._worker.join(limit_s)
+        os.close(self._wake)
+
+    def call(self, method: Callable[..., Iterable[events.Action]], *arguments: object) -> None:
+        """Makes the proxy thread call ``method(*arguments, now)`` of the protocol. Only for the thread that starts and stops the proxy."""
+        self._calls.append((method, arguments))
+        os.eventfd_write(self._wake, 1)
+
+    def change_hosts(self, hosts: HostList, topology: Topology) -> None:
+        """hosts.txt has changed. Any thread may call this."""
+        self._calls.append((self._on_hosts, (hosts, topology)))
+
+    def _on_hosts(self, hosts: HostList, topology: Topology, now: float) -> list[events.Action]:
+        self._gatekeeper.allowed = {host.key for host in hosts}
+        self._links.hosts = hosts
+        return self._protocol.on_hosts(hosts, topology, now)
+
+    def _run(self, worker: Worker) -> None:
+        encrypted = self._claim.key is not None
+        with ExitStack() as stack:
+            # One I/O thread moves 1 GB/s, but encrypts only 0.34 GB/s.
+            context: sockets.Context = zmq.Context(io_threads=2 if encrypted else 1)
+            context.set(zmq.MAX_SOCKETS, context.get(zmq.SOCKET_LIMIT))  # the default is enough for 340 peers
+            stack.callback(context.destroy)  # ``term`` would wait forever for a socket whose setup has failed
+            poller = zmq.Poller()
+            poller.register(self._wake, zmq.POLLIN)
+            self._gatekeeper = Gatekeeper(context, poller, self.rejections, {host.key for host in self._hosts} if encrypted else None)
+            stack.callback(self._gatekeeper.close)
+            self._router = sockets.router_socket(
+                context, self._claim.listener, self._dead_link_s, self._claim.key, self._gatekeeper.monitor_address
+            )
+            stack.callback(self._router.close, linger=sockets.LEAVE_LINGER_MS)
+            stack.callback(self._router.disable_monitor)
+            poller.register(self._router, zmq.POLLIN)
+            payload_bytes = self._protocol.buffers[0].nbytes
+            self._links = Links(context, poller, self._hosts, payload_bytes, self._dead_link_s, self._claim.key, self.rejections)
+            stack.callback(self._links.close)
+            self._perform(self._protocol.start(time.monotonic()))
+            worker.ready()
+            while not worker.stopping.is_set():
+                self._turn(poller)
+            if not self._left:
+                self._perform(self._protocol.on_stop(time.monotonic()))
+            deadline = time.monotonic() + LEAVE_LIMIT_S
+            while not self._left and time.monotonic() < deadline:
+                self._turn(poller)
+            if len(self._hosts) > 1:
+                self._read_rest()
+
+    def _read_rest(self) -> None:
+        """Drops what peers send until they have read LEAVE: the kernel discards it if the socket closes with unread messages."""
+        until = time.monotonic() + HANGUP_S
+        while (left_s := until - time.monotonic()) > 0 and self._router.poll(math.ceil(1000 * left_s)):
+            with suppress(zmq.Again):
+                self._router.recv_multipart(zmq.DONTWAIT, copy=False)
+
+    def _turn(self, poller: zmq.Poller) -> None:
+        """Waits for messages, calls or timers, and handles them."""
+        protocol = self._protocol
+        wait_s = min(protocol.deadline() - time.monotonic(), POLL_MAX_S)
+        ready = dict(poller.poll(max(0, math.ceil(1000 * wait_s))))
+        began_s = time.thread_time()
+        if self._wake in ready:
+            os.eventfd_read(self._wake)
+        while self._calls:
+            method, arguments = self._calls.popleft()
+            self._perform(method(*arguments, time.monotonic()))
+        self._gatekeeper.serve(ready)
+        if self._links.maintain(ready, time.monotonic()):
+            self._perform(protocol.on_denied(time.monotonic()))
+        if self._router in ready:
+            self._read_router()
+        for rank, dealer in self._links.dealers():
+            if dealer in ready:
+                self._read_dealer(rank, dealer)
+        if (now := time.monotonic()) >= protocol.deadline():
+            self._perform(protocol.on_timer(now))
+        self._perform(protocol.on_cost(time.thread_time() - began_s, time.monotonic()))
+
+    def _read_router(self) -> None:
+        for _ in range(MESSAGES_PER_TURN):
+            try:
+                first, *frames = self._router.recv_multipart(zmq.DONTWAIT, copy=False)
+            except zmq.Again:
+                return
+            link, now = first.bytes, time.monotonic()
+            try:
+                if len(frames) != 1:
+                    raise codec.ProtocolError("limit", f"a message of {len(frames)} frames instead of one")
+                message = codec.decode_up(frames[0].buffer)
+            except codec.ProtocolError as error:
+                self._perform(self._protocol.on_bad_frame(None, link, error, now))
+            else:
+                key = str(first.get("User-Id")) if self._claim.key is not None else None  # set by ``Gatekeeper``, not by the peer
+                self._perform(self._protocol.on_up(link, message, now, key))
+
+    def _read_dealer(self, rank: int, dealer: sockets.Socket) -> None:
+        """Reads until the socket is empty.
+
+        libzmq aborts the process if the connection ends between two frames that are read; it checks this at every hundredth frame. So a
+        peer that sends invalid messages, or more than can be read, is disconnected for a while.
+        """
+        for _ in range(MESSAGES_PER_TURN):
+            if dealer.closed:  # by an action of the last message
+                return
+            try:
+                header = dealer.recv(zmq.DONTWAIT)
+            except zmq.Again:
+                return
+            payload = dealer.recv(zmq.DONTWAIT, copy=False).buffer if dealer.rcvmore else None
+            try:
+                if dealer.rcvmore:
+                    raise codec.ProtocolError("limit", "a message of more than two frames")
+                message = codec.decode_down(header)
+            except codec.ProtocolError as error:
+                self._links.drop(rank, time.monotonic())
+                self._perform(self._protocol.on_bad_frame(rank, None, error, time.monotonic()))
+            else:
+                self._perform(self._protocol.on_down(rank, message, payload, time.monotonic()))
+        self._links.drop(rank, time.monotonic())
+
+    def _perform(self, actions: Iterable[events.Action]) -> None:
+        """Carries out actions in order, then the actions that they cause."""
+        todo = deque(actions)
+        while todo:
+            match todo.popleft():
+                case events.SendUp(rank, message):
+                    todo.extend(self._send_up(rank, message))
+                case events.SendDown(link, message, payload):
+                    todo.extend(self._send_down(link, message, payload))
+                case events.Dial(rank):
+                    self._links.dial(rank)
+                case events.Hangup(rank):
+                    self._links.hangup(rank)
+                case events.Terminate():
+                    self._terminate()
+                case events.ToLearner(event):
+                    self.events.put(event)
+                    self._left = self._left or isinstance(event, events.Drained | events.Fatal)
+                case events.Log(level, text):
+                    _log.log(_LEVELS[level], text)
+
+    def _send_up(self, rank: int, message: m.UpMessage) -> Iterable[events.Action]:
+        now = time.monotonic()
+        sent = self._links.send(rank, codec.encode(message), now, keep=isinstance(message, m.Hello))
+        return () if sent else self._protocol.on_link_lost(None, rank, now)
+
+    def _send_down(self, link: bytes, message: m.DownMessage, payload: events.Payload | None) -> Iterable[events.Action]:
+        parts: list[Any] = [link, codec.encode(message)]
+        if payload is not None:
+            parts.append(self._protocol.payload_array(payload).data.cast("B"))
+        sent = sockets.try_to_send(self._router, parts)
+        now = time.monotonic()
+        actions = [] if payload is None else self._protocol.on_sent(payload, now)  # libzmq has its own copy
+        return actions if sent else [*actions, *self._protocol.on_link_lost(link, None, now)]

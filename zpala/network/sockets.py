@@ -1,0 +1,177 @@
+"""Creates the network sockets of a node and sets their options.
+
+Reasons for the options (measured with libzmq 4.3.5):
+
+* ``LINGER`` is 0 from the start: a socket that waits for a lost peer would keep the process alive (libzmq#2586).
+* ``IPV6`` is always 1: with 0 an IPv6 endpoint connects nowhere, silently.
+* No routing id is set, nor ROUTER_HANDOVER: with it any client could take over a peer's messages, without it a restarted peer can't connect
+  (libzmq#4503, #2892). The ROUTER chooses ids; HELLO tells which peer has which id.
+* ``ROUTER_MANDATORY``: a send to a peer that is gone raises EHOSTUNREACH instead of losing the message silently.
+* ``IMMEDIATE`` on a DEALER: nothing is queued for a peer that is not connected; the send fails with EAGAIN.
+* ``MAXMSGSIZE`` limits one frame. Peers send only small messages to the ROUTER; a DEALER also receives parameters. CURVE adds 33 bytes.
+* libzmq's own heartbeats are off: if a connection ends while its queue is full, their timer aborts the process (libzmq#3937, #4364, #4841).
+  The protocol has heartbeats, ``TCP_MAXRT`` (TCP_USER_TIMEOUT) frees the buffers of a stopped peer, and keepalive finds a lost one.
+* ``HANDSHAKE_IVL`` closes connections that send nothing after 3 s instead of 30.
+* High-water marks count messages, not bytes.
+* With keys every socket uses CURVE. ``ZAP_ENFORCE_DOMAIN`` makes the ROUTER ask ``security.Gatekeeper`` about every key.
+"""
+
+from __future__ import annotations
+
+import itertools
+import socket
+from collections.abc import Sequence
+from typing import Any, Final
+
+import zmq
+
+from zpala.gossip.codec import DOWN_HEADER_MAX, UP_MAX
+from zpala.network.keys import SecretKey
+
+Context = zmq.Context[zmq.Socket[bytes]]
+Socket = zmq.Socket[bytes]
+
+CURVE_OVERHEAD_BYTES: Final = 33
+LISTEN_BACKLOG: Final = 256
+LEAVE_LINGER_MS: Final = 500
+ZAP_DOMAIN: Final = b"zpala"
+DEAD_LINK_S: Final = 10.0
+_HANDSHAKE_MS: Final = 3_000
+_HANDSHAKES_FAILED: Final = zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+_numbers = itertools.count()
+
+
+def listening_socket(host: str, port: int) -> socket.socket:
+    """A TCP socket that listens on ``host`` (numeric, or "*": every address of either family) and ``port`` (0: the kernel chooses).
+
+    With SO_REUSEADDR a restarted node gets its port back at once. The kernel still rejects a second *listening* socket, so only one of
+    several processes that call this at the same instant succeeds. Raises ``OSError`` (``EADDRINUSE``: the port is in use).
+    """
+    if host == "*":
+        host = "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
+    family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)[0]
+    listener = socket.create_server(address, family=family, backlog=LISTEN_BACKLOG, dualstack_ipv6=host == "::")
+    listener.setblocking(False)
+    return listener
+
+
+def endpoint(host: str, port: int) -> str:
+    """The libzmq endpoint of a numeric address: "tcp://127.0.0.1:5670", "tcp://[::1]:5670"."""
+    return f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"
+
+
+def router_socket(
+    context: Context,
+    listener: socket.socket,
+    dead_link_s: float = DEAD_LINK_S,
+    own_key: SecretKey | None = None,
+    monitor: str | None = None,
+) -> Socket:
+    """The ROUTER that accepts connections on ``listener``, which it takes over and closes.
+
+    Args:
+        own_key: with it, only keys that ``security.Gatekeeper`` allows can connect.
+        monitor: address at which ``monitor_socket`` receives failed handshakes.
+    """
+    host, port = listener.getsockname()[:2]
+    options: dict[int, Any] = {zmq.ROUTER_MANDATORY: 1, zmq.RCVHWM: 64, zmq.SNDHWM: 64, zmq.MAXMSGSIZE: UP_MAX + CURVE_OVERHEAD_BYTES}
+    if own_key is not None:
+        options |= {zmq.CURVE_SERVER: 1, zmq.CURVE_SECRETKEY: own_key.secret, zmq.ZAP_DOMAIN: ZAP_DOMAIN, zmq.ZAP_ENFORCE_DOMAIN: 1}
+    router = _network_socket(context, zmq.ROUTER, dead_link_s, monitor, options)
+    router.setsockopt(zmq.USE_FD, listener.detach())
+    router.bind(endpoint(host, port))
+    return router
+
+
+def dealer_socket(
+    context: Context,
+    address: str,
+    payload_bytes: int,
+    dead_link_s: float = DEAD_LINK_S,
+    own_key: SecretKey | None = None,
+    peer_key: str | None = None,
+    monitor: str | None = None,
+) -> Socket:
+    """A DEALER that connects in the background to the endpoint ``address``, as often as necessary.
+
+    Args:
+        payload_bytes: size of the largest frame from the peer.
+        own_key, peer_key: with them, it connects only to the node with the public key ``peer_key``, and stops when that node rejects its
+            key.
+        monitor: as for ``router_socket``.
+    """
+    options: dict[int, Any] = {
+        zmq.IMMEDIATE: 1,
+        zmq.RCVHWM: 8,
+        zmq.SNDHWM: 64,
+        zmq.MAXMSGSIZE: payload_bytes + DOWN_HEADER_MAX + CURVE_OVERHEAD_BYTES,
+        zmq.RECONNECT_IVL: 100,
+        zmq.RECONNECT_IVL_MAX: 1_000,  # reconnects within a second after an outage of any length
+        zmq.CONNECT_TIMEOUT: _HANDSHAKE_MS,
+    }
+    if own_key is not None and peer_key is not None:
+        options |= {
+            zmq.CURVE_SERVERKEY: bytes.fromhex(peer_key),
+            zmq.CURVE_PUBLICKEY: bytes.fromhex(own_key.public),
+            zmq.CURVE_SECRETKEY: own_key.secret,
+        }
+    dealer = _network_socket(context, zmq.DEALER, dead_link_s, monitor, options)
+    dealer.connect(address)
+    return dealer
+
+
+def _network_socket(context: Context, kind: int, dead_link_s: float, monitor: str | None, options: dict[int, Any]) -> Socket:
+    made = context.socket(kind)
+    general = {
+        zmq.LINGER: 0,
+        zmq.IPV6: 1,
+        zmq.HEARTBEAT_IVL: 0,
+        zmq.TCP_MAXRT: int(1000 * dead_link_s),
+        zmq.TCP_KEEPALIVE: 1,
+        zmq.TCP_KEEPALIVE_IDLE: 15,
+        zmq.TCP_KEEPALIVE_INTVL: 5,
+        zmq.TCP_KEEPALIVE_CNT: 3,
+        zmq.HANDSHAKE_IVL: _HANDSHAKE_MS,
+    }
+    for option, value in (general | options).items():
+        made.setsockopt(option, value)
+    if monitor is not None:
+        made.monitor(monitor, _HANDSHAKES_FAILED)
+    return made
+
+
+def monitor_address() -> str:
+    """A new address for the events of one socket."""
+    return f"inproc://monitor-{next(_numbers)}"
+
+
+def monitor_socket(context: Context, address: str) -> Socket:
+    """Receives the events of the socket that was created with ``monitor=address``. Close it after ``disable_monitor`` of that socket."""
+    made = context.socket(zmq.PAIR)
+    made.setsockopt(zmq.LINGER, 0)
+    made.setsockopt(zmq.RCVHWM, 0)  # with a limit, libzmq's I/O thread would wait for room
+    made.connect(address)
+    return made
+
+
+def thread_socket(address: str, *, bind: bool, timeout_s: float) -> Socket:
+    """One end of an inproc connection between two threads. Each thread creates, uses and closes its own. ``recv`` waits ``timeout_s``."""
+    made: Socket = zmq.Context.instance().socket(zmq.PAIR)
+    made.setsockopt(zmq.LINGER, 0)
+    made.setsockopt(zmq.RCVTIMEO, int(1000 * timeout_s))
+    if bind:
+        made.bind(address)
+    else:
+        made.connect(address)
+    return made
+
+
+def try_to_send(to: Socket, frames: Sequence[Any]) -> bool:
+    """Sends a message without waiting. False: nothing was sent, because the peer is not connected or doesn't read."""
+    try:
+        to.send_multipart(frames, zmq.DONTWAIT)
+    except zmq.ZMQError as error:
+        if error.errno not in (zmq.EAGAIN, zmq.EHOSTUNREACH):
+            raise
+        return False
+    return True

@@ -1,0 +1,142 @@
+"""Asks running nodes for their state, or to stop, over their own port. For ``zpala status`` and ``zpala stop``."""
+
+from __future__ import annotations
+
+import errno
+import socket
+import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from dataclasses import dataclass
+
+import zmq
+
+from zpala.gossip import codec
+from zpala.gossip.hosts import Host, HostList
+from zpala.gossip.messages import Query, Reject, Status, Stop
+from zpala.network import sockets
+from zpala.network.authentication import failed_handshakes, reason
+from zpala.network.dns import look_up
+from zpala.network.keys import SecretKey
+
+THREADS = 32
+PROBE_S = 0.2  # time without a connection before the port is probed
+CONNECT_S = 2.0
+ANSWER_S = 3.0
+LOOKUP_S = 7.0
+
+
+@dataclass(frozen=True, slots=True)
+class Answer:
+    """The answer of one node. ``round_trip_s``: seconds between request and answer.
+
+    ``status`` is None without an answer; then ``problem`` and ``advice`` explain why, or ``ended`` how the node ended.
+    """
+
+    host: Host
+    status: Status | None = None
+    round_trip_s: float = 0.0
+    problem: str = ""
+    advice: str = ""
+    ended: str = ""
+
+
+def ask(hosts: HostList, keys: Sequence[SecretKey] = (), answer_s: float = ANSWER_S, *, stop: bytes | None = None) -> list[Answer]:
+    """Asks ``THREADS`` nodes at a time, each for at most about ``answer_s`` + 7 seconds.
+
+    Args:
+        keys: the secret keys of this machine.
+        stop: the nodes of this run (its nonce; empty: of any run) end, each as after SIGTERM. They answer first.
+    """
+    own = next((key for key in keys if any(host.key == key.public for host in hosts)), None)
+    context: sockets.Context = zmq.Context()
+    try:
+        with ThreadPoolExecutor(min(THREADS, len(hosts))) as pool:
+            return list(pool.map(lambda host: _ask(context, host, own, answer_s, stop=stop), hosts))
+    finally:
+        context.destroy()
+
+
+def _ask(context: sockets.Context, host: Host, key: SecretKey | None, answer_s: float, *, stop: bytes | None) -> Answer:
+    if host.key is not None and key is None:
+        return Answer(host, problem="no key", advice="no secret key of a line in hosts.txt; give --key, or run this on a node's machine")
+    try:
+        addresses = look_up(host.address).result(LOOKUP_S)
+    except (OSError, UnicodeError, TimeoutError):
+        return Answer(host, problem="unknown name", advice=f"the name {host.address} has no address; check hosts.txt and the DNS server")
+    place = sockets.monitor_address()
+    with (
+        closing(sockets.dealer_socket(context, sockets.endpoint(addresses[0], host.port), 0, CONNECT_S, key, host.key, place)) as dealer,
+        closing(sockets.monitor_socket(context, place)) as monitor,
+    ):
+        try:
+            question = codec.encode(Query() if stop is None else Stop(node=host.name, run=stop))
+            return _converse(host, addresses[0], question, dealer, monitor, answer_s, keyed=key is not None)
+        finally:
+            dealer.disable_monitor()
+
+
+def _converse(
+    host: Host, address: str, question: bytes, dealer: sockets.Socket, monitor: sockets.Socket, answer_s: float, *, keyed: bool
+) -> Answer:
+    """Sends the question as soon as there is a connection."""
+    asked_at: float | None = None
+    silence = Answer(host, problem="no answer", advice="the node is starting or hangs, or another program has its port; read its log.txt")
+    probe_at = time.monotonic() + PROBE_S
+    deadline = probe_at + answer_s
+    while (now := time.monotonic()) < deadline:
+        if asked_at is None and sockets.try_to_send(dealer, [question]):
+            asked_at = now
+        if asked_at is None and now > probe_at:
+            if (problem := _probe(host, address)) is not None:
+                return problem
+            probe_at = deadline
+        if dealer.poll(20):
+            try:
+                message = codec.decode_down(dealer.recv())
+            except codec.ProtocolError as error:
+                return Answer(host, problem="other version", advice=error.detail)
+            if isinstance(message, Status):
+                return Answer(host, message, time.monotonic() - (asked_at or now))
+            if isinstance(message, Reject):
+                return Answer(host, problem="other version" if "version" in message.mine else "rejected", advice=message.mine)
+        with suppress(zmq.Again):
+            for event, value in failed_handshakes(monitor):
+                if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
+                    return Answer(host, problem="key rejected", advice="its copy of hosts.txt doesn't contain this machine's public key")
+                if event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
+                    return Answer(host, problem="key mismatch", advice=reason(value, keyed))
+                if asked_at is None and keyed and value != errno.EAGAIN:  # a timeout: a node that starts listens before it answers
+                    silence = Answer(host, problem="key mismatch", advice="its key is not that of its line in hosts.txt; check the line")
+    return silence
+
+
+def wait_until_closed(hosts: Sequence[Host], limit_s: float) -> list[bool]:
+    """Waits until the ports of ``hosts`` are closed, for at most ``limit_s`` seconds. Returns whether each one is."""
+    deadline = time.monotonic() + limit_s
+
+    def wait(host: Host) -> bool:
+        try:
+            address = look_up(host.address).result(LOOKUP_S)[0]
+        except (OSError, UnicodeError, TimeoutError):
+            return False
+        while (problem := _probe(host, address)) is None or problem.problem != "port closed":
+            if time.monotonic() > deadline:
+                return False
+            time.sleep(PROBE_S)
+        return True
+
+    with ThreadPoolExecutor(THREADS) as pool:
+        return list(pool.map(wait, hosts))
+
+
+def _probe(host: Host, address: str) -> Answer | None:
+    """The problem of a port; None if it accepts connections. Only for silent nodes, because a node counts this as a failed handshake."""
+    try:
+        socket.create_connection((address, host.port), CONNECT_S).close()
+    except ConnectionRefusedError:
+        return Answer(host, problem="port closed", advice=f"no program listens on port {host.port}; start the node, then read its log.txt")
+    except OSError:
+        return Answer(host, problem="unreachable", advice=f"{address}:{host.port} does not answer; check the machine and its firewall")
+    return None

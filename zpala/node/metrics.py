@@ -1,0 +1,193 @@
+"""Metrics of a node: returns of finished episodes, speeds, time per stage, and gossip. Used by the main thread only."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from itertools import islice
+from typing import Any
+
+from zpala.averaging.connection import Connection
+from zpala.gossip.messages import MetricMean
+from zpala.rl.environments.episode_metrics import MetricFilter, metric_means
+from zpala.rl.environments.stepping import Episode
+from zpala.rl.learning.algorithm import Statistics
+from zpala.system.memory import used_bytes
+
+EPISODES = 100  # returns are means over the last 100 finished episodes
+
+Row = dict[str, float | int | str]
+
+_log = logging.getLogger(__name__)
+
+
+class Report:
+    """Collects measurements; ``row`` returns those of one interval and starts the next.
+
+    Args:
+        frame_skip: frames per env_step (4 in Atari, else 1).
+        now: monotonic seconds.
+        targets: metrics of the environment that can end the run.
+    """
+
+    def __init__(self, frame_skip: int, interval_s: float, now: float, targets: Sequence[str] = ()) -> None:
+        self._frame_skip = frame_skip
+        self._interval_s = interval_s
+        self._started = self._last = now
+        self._last_env_steps = self._last_updates = 0
+        self._sps = 0.0
+        self._last_cpu_s = time.process_time()
+        self._episodes: deque[tuple[float, int, dict[str, float]]] = deque(maxlen=EPISODES)  # return, length, the environment's metrics
+        self._targets = targets
+        self._filter = MetricFilter(targets)
+        self._warned = False
+        self.ended: list[Episode] = []  # since the caller has cleared it
+        self._spent_s: dict[str, float] = {}
+        self._staleness: list[int] = []
+        self._learned: Row = {}
+        self._before_s = 0.0  # of the earlier processes that this one resumes: time, env_steps and updates
+        self._before_env_steps = self._before_updates = 0
+
+    def start(self, now: float) -> None:
+        """The run starts now: speeds don't include the time spent waiting for other nodes."""
+        self._started = self._last = now
+        self._last_cpu_s = time.process_time()
+
+    def elapsed_s(self, now: float) -> float:
+        """Seconds since the run started for this node."""
+        return now - self._started
+
+    def env_steps(self, of_process: int) -> int:
+        """Of this node, with those of earlier processes."""
+        return self._before_env_steps + of_process
+
+    def updates(self, of_process: int) -> int:
+        """Of this node, with those of earlier processes."""
+        return self._before_updates + of_process
+
+    def state(self, now: float) -> dict[str, Any]:
+        """For a checkpoint, as JSON."""
+        return {"time_s": round(self._before_s + self.elapsed_s(now), 3), "episodes": [list(episode) for episode in self._episodes]}
+
+    def load_state(self, state: Mapping[str, Any], env_steps: int, updates: int) -> None:
+        """Continues from the result of ``state``, after so many ``env_steps`` and ``updates`` of this node."""
+        self._before_s = float(state["time_s"])
+        self._before_env_steps, self._before_updates = env_steps, updates
+        for return_, length, *metrics in state["episodes"]:  # older checkpoints have no metrics
+            self._episodes.append((float(return_), int(length), self._filter(metrics[0] if metrics else {})))
+
+    def episodes(self, ended: Iterable[Episode]) -> None:
+        """Adds episodes that ended."""
+        ended = list(ended)
+        self.ended += ended
+        self._episodes.extend((episode.return_, episode.length, self._filter(episode.metrics)) for episode in ended)
+
+    def newest(self, count: int = EPISODES) -> tuple[float, int]:
+        """(mean raw return, number) of the last ``count`` episodes, or of all if there are fewer; 0.0 before the first."""
+        returns = [return_ for return_, *_ in islice(reversed(self._episodes), count)]
+        return (sum(returns) / len(returns) if returns else 0.0), len(returns)
+
+    def newest_metrics(self, count: int) -> tuple[MetricMean, ...]:
+        """The metrics of the targets over the same episodes."""
+        found = []
+        for name in self._targets:
+            values = [metrics[name] for *_, metrics in islice(reversed(self._episodes), count) if name in metrics]
+            found.append(MetricMean(sum(values) / len(values), len(values)) if values else MetricMean())
+        return tuple(found)
+
+    def check_targets(self) -> None:
+        """Warns, once, of targets whose metrics none of the last episodes had."""
+        known = metric_means(metrics for *_, metrics in self._episodes)
+        missing = [name for name in self._targets if name not in known]
+        if missing and not self._warned:
+            self._warned = True
+            _log.warning(
+                "the target %s can't be reached: none of the last %d episodes had it in info. The environment's metrics are: %s",
+                " and ".join(missing),
+                len(self._episodes),
+                ", ".join(known) or "none",
+            )
+
+    @contextmanager
+    def timed(self, stage: str) -> Iterator[None]:
+        """Adds the wall time of the block to ``stage``."""
+        start = time.perf_counter()
+        try:
+            yield
+        finally:
+            self._spent_s[stage] = self._spent_s.get(stage, 0.0) + time.perf_counter() - start
+
+    def updated(self, statistics: Statistics, learning_rate: float, staleness: int, step_factor: float = 1.0) -> None:
+        """Call after every update.
+
+        Args:
+            staleness: updates since the last new parameters from a neighbour.
+            step_factor: by which the learning rate was multiplied because other nodes average with this one.
+        """
+        self._learned = {"charts/learning_rate": learning_rate, "gossip/step_factor": round(step_factor, 4)}
+        self._learned |= {f"losses/{name}": value for name, value in statistics.named.items()}
+        self._staleness.append(staleness)
+
+    def due(self, now: float) -> bool:
+        return now - self._last >= min(self._interval_s, 1.0 + self.elapsed_s(now) / 4)  # short runs have curves, too
+
+    def row(self, now: float, *, env_steps: int, updates: int) -> Row:
+        """The metrics of the interval that ends now. Keys are TensorBoard tags. ``env_steps``, ``updates``: of this process."""
+        elapsed_s = max(now - self._last, 1e-9)
+        made = max(updates - self._last_updates, 1)
+        if updates > self._last_updates:  # the last row of a run may have none
+            self._sps = round((env_steps - self._last_env_steps) / elapsed_s, 1)
+        cpu_s = time.process_time()
+        return_mean, return_count = self.newest()
+        row: Row = {
+            "time_s": round(self._before_s + self.elapsed_s(now), 3),
+            "env_steps": self.env_steps(env_steps),
+            "frames": self.env_steps(env_steps) * self._frame_skip,
+            "updates": self.updates(updates),
+            "charts/SPS": self._sps,
+            "charts/episodic_return_count": return_count,
+            **self._learned,
+            "system/cpu_share": round((cpu_s - self._last_cpu_s) / elapsed_s, 3),
+            "system/rss_mb": round(used_bytes() / 1e6, 1),
+        }
+        if return_count == EPISODES:
+            self.check_targets()
+        if return_count:
+            row["charts/episodic_return"] = round(return_mean, 3)
+            row["charts/episodic_length"] = round(sum(length for _, length, _ in self._episodes) / return_count, 1)
+            row |= {name: float(f"{mean:.6g}") for name, mean in metric_means(metrics for *_, metrics in self._episodes).items()}
+        if self._staleness:
+            row["gossip/staleness_mean"] = round(sum(self._staleness) / len(self._staleness), 2)
+            row["gossip/staleness_max"] = max(self._staleness)
+        row |= {f"time/{stage}_ms": round(1000 * spent_s / made, 4) for stage, spent_s in sorted(self._spent_s.items())}
+        self._last, self._last_env_steps, self._last_updates, self._last_cpu_s = now, env_steps, updates, cpu_s
+        self._spent_s, self._staleness = {}, []
+        return row
+
+
+def gossip_row(connection: Connection, elapsed_s: float, env_steps: int) -> Row:
+    """The cluster's part of a row of metrics. ``env_steps``: of this process."""
+    view, gate = connection.view, connection.gate
+    return {
+        **({"charts/cluster_return": round(view.return_mean, 3)} if view.return_count else {}),
+        "cluster_env_steps": view.other_env_steps + env_steps,
+        "charts/cluster_SPS": round(view.cluster_rate, 1),
+        "gossip/exchanges": view.exchanges,
+        "gossip/unconfirmed": view.unconfirmed,
+        "gossip/rejected": view.rejected,
+        "gossip/averaged": view.averaged,
+        "gossip/live": view.neighbours_live,
+        "gossip/consensus_distance": view.distance,
+        "gossip/exchange_ms_p50": round(1000 * view.exchange_p50_s, 3) if view.exchanges else 0.0,
+        "gossip/gate_wait_s": round(gate.waited_s, 3),
+        "gossip/gate_wait_fraction": round(gate.waited_s / max(elapsed_s, 1e-9), 5),
+        "gossip/gate_forced": gate.forced,
+        "gossip/gate_holder": ", ".join(str(rank) for rank in gate.holders),
+        "gossip/deltas_applied": connection.deltas_applied,
+        "gossip/keys_denied": connection.proxy.rejections.keys_denied,
+        "gossip/handshakes_failed": connection.proxy.rejections.handshakes_failed,
+        "phase": view.phase,
+    }

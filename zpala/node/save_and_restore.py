@@ -1,0 +1,252 @@
+"""Saves checkpoints and resumes from them. Used by the main thread.
+
+The state is copied in memory and written by another thread, so that the learner doesn't wait. A replay buffer is too large for a copy:
+while it is saved, the learner waits, however long that takes.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from zpala.averaging.connection import Connection, Progress, Resumed
+from zpala.config.loading import Config
+from zpala.config.sources import toml_source
+from zpala.errors import UsageError
+from zpala.gossip.events import RunRecord
+from zpala.gossip.messages import Decision
+from zpala.node.build import Parts
+from zpala.node.metrics import Report
+from zpala.rl.environments.wrapper_state import Learned
+from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, Content, checkpoint_paths, load_checkpoint
+from zpala.runs.directory import node_path
+from zpala.system.user_code.files import file_label
+from zpala.system.user_code.objects import has_file
+
+WRITE_LIMIT_S = 12.0  # timeout of the last checkpoint
+_LOCAL_SETTINGS = (
+    "run.directory",
+    "run.checkpoint_",
+    "run.eval_",
+    "run.log_interval_s",
+    "node.",
+    "gossip.wait_for",
+    "gossip.start_timeout_s",
+)  # they don't affect learning
+
+_log = logging.getLogger(__name__)
+
+
+class Saver:
+    """Writes the checkpoints of one node.
+
+    Args:
+        capture: copies the state; its argument is the reason for the checkpoint.
+        interval_s: between two checkpoints.
+        every_updates: updates between two checkpoints, instead of ``interval_s``; the learner then waits until each is written.
+        last: the checkpoint that the node resumed from.
+    """
+
+    def __init__(
+        self,
+        folder: CheckpointFolder,
+        capture: Callable[[str], Content],
+        *,
+        interval_s: float,
+        every_updates: int | None,
+        last: Path | None = None,
+    ) -> None:
+        self._folder = folder
+        self._capture = capture
+        self._interval_s = interval_s
+        self._every_updates = every_updates
+        self._tried_at = time.monotonic()
+        self.last = last  # the newest checkpoint; another thread sets it
+        self.failed = False  # the newest checkpoint is not written, or not yet
+        self._writer: threading.Thread | None = None
+
+    def due(self, updates: int) -> bool:
+        """Whether it is time for a checkpoint; ``updates``: of the node, resumed ones included."""
+        if self._every_updates is not None:
+            return updates % self._every_updates == 0
+        return time.monotonic() - self._tried_at >= self._interval_s and not self._busy()
+
+    def save(self) -> None:
+        """Copies the state and writes it in the background. A failure is logged, and training continues."""
+        content = self._start("running")
+        if content is not None and (self._every_updates is not None or content.replay):
+            self._wait(None)
+
+    def finish(self, reason: str) -> Path | None:
+        """Writes the last checkpoint; returns the newest one. Never raises: ``failed`` tells whether it is lost."""
+        self._wait(WRITE_LIMIT_S)
+        if not self._busy():
+            content = self._start(reason, final=True)
+            self._wait(None if content is not None and content.replay else WRITE_LIMIT_S)
+        if self._busy():
+            _log.error("writing a checkpoint takes longer than %g s: %s", WRITE_LIMIT_S, self._kept())
+        return self.last
+
+    def _start(self, reason: str, *, final: bool = False) -> Content | None:
+        """Starts to write a copy of the state. None if it can't be read or is not finite; the reason is logged."""
+        self._tried_at, self.failed = time.monotonic(), True
+        try:
+            content = self._capture(reason)
+        except Exception as error:  # a lost GPU can't be read any more
+            _log.error("can't read the learner's state (%s: %s): %s", type(error).__name__, error, self._kept())
+            return None
+        if not all(np.isfinite(array).all() for array in content.model.values()):
+            _log.error("the parameters are not finite, so no checkpoint is written: %s", self._kept())
+            return None
+        self._writer = threading.Thread(target=self._write, args=(content, final), name="checkpoint", daemon=True)
+        self._writer.start()
+        return content
+
+    def _write(self, content: Content, final: bool) -> None:
+        try:
+            self.last, self.failed = self._folder.write(content, final=final), False
+        except Exception as error:  # a checkpoint that can't be written never ends a run
+            _log.warning("can't write a checkpoint (%s): %s", error, self._kept())
+
+    def _kept(self) -> str:
+        return f"the last checkpoint is {self.last}" if self.last else "there is no checkpoint yet"
+
+    def _busy(self) -> bool:
+        return self._writer is not None and self._writer.is_alive()
+
+    def _wait(self, limit_s: float | None) -> None:
+        if self._writer is not None:
+            self._writer.join(limit_s)
+
+
+def content_of(
+    config: Config,
+    parts: Parts,
+    connection: Connection,
+    report: Report,
+    progress: Progress,
+    reason: str,
+    learned: Sequence[Learned],
+    callbacks: Mapping[str, Any],
+    *,
+    complete: bool = True,
+) -> Content:
+    """Copies the state of a node: parameters, optimiser, local state of the algorithm, counters, and the cluster's count of env_steps.
+
+    Args:
+        progress: of this process; ``report`` has that of earlier ones.
+        learned: by the wrappers of the environments.
+        callbacks: their states, as JSON.
+        complete: false: without what only resuming needs.
+    """
+    record = connection.record
+    return_mean, return_count = report.newest()
+    counts = [] if record is None else [list(count) for count in record.counts if count[:2] != (record.rank, record.incarnation)]
+    if record is not None:  # the proxy knows this process's env_steps as of the last snapshot; here they are exact
+        counts.append([record.rank, record.incarnation, progress.env_steps])
+    state = {
+        "finish_reason": reason,
+        "env_steps": report.env_steps(progress.env_steps),
+        "cluster_env_steps": connection.view.other_env_steps + progress.env_steps,
+        "updates": report.updates(progress.updates),
+        "version": connection.version,
+        "optimizer_steps": connection.optimizer_steps,
+        "drained": connection.drained or "",
+        "return_mean": return_mean,
+        "return_count": return_count,
+        "report": report.state(time.monotonic()),
+        "run": {"nonce": "" if record is None else record.nonce.hex(), "counts": counts, "decision": connection.decision},
+        "callbacks": callbacks,
+        "network": parts.network,
+        "config": config.to_toml(),
+    }
+    model = {name: _copied(view) for name, view in parts.flat.named_parameters().items()}
+    if not complete:
+        return Content(model, {}, state, learned=learned)
+    local = parts.algorithm.local_state()
+    return Content(
+        model=model,
+        optimizer={slot: _copied(vector) for slot, vector in parts.algorithm.optimizer.state.items()},
+        state=state,
+        local={name: _copied(tensor) for name, tensor in local.items()},
+        learned=learned,
+        replay={name: tensor.numpy() for name, tensor in parts.algorithm.replay_state().items()},
+    )
+
+
+def _copied(tensor: Tensor) -> Any:
+    return tensor.detach().cpu().clone().numpy()
+
+
+def find_checkpoint(run: Path, node: str, resume: str) -> Checkpoint | None:
+    """The checkpoint from which ``node`` resumes; None without one.
+
+    Args:
+        resume: "never", "auto" (if there is one) or "must".
+    Raises:
+        RunDirectoryError: there is no checkpoint and ``resume`` is "must", or none can be read.
+    """
+    path = node_path(run, node)
+    if resume == "never" or (resume == "auto" and not checkpoint_paths(path / "checkpoints")):
+        return None
+    return load_checkpoint(path, complete=True)
+
+
+def restore(checkpoint: Checkpoint, config: Config, parts: Parts, report: Report) -> Resumed:
+    """Loads ``checkpoint`` into a new node, and logs the settings that have changed.
+
+    Raises:
+        UsageError: the checkpoint is of another network or algorithm.
+    """
+    changed = changed_settings(str(checkpoint.state["config"]), config)
+    for name in ("algorithm.name", "algorithm.optimizer"):
+        if name in changed:
+            before, now = changed[name]
+            raise UsageError(f"{checkpoint.path}: {name} can't change when resuming: it was {before!r} and is now {now!r}.")
+    try:
+        parts.flat.load({name: torch.from_numpy(array) for name, array in checkpoint.model.items()})
+        for slot, vector in parts.algorithm.optimizer.state.items():
+            vector.copy_(torch.from_numpy(checkpoint.optimizer[slot]))
+        parts.algorithm.load_local_state({name: torch.from_numpy(array) for name, array in checkpoint.local.items()})
+        parts.algorithm.load_replay_state({name: torch.from_numpy(array) for name, array in checkpoint.replay.items()})
+        parts.algorithm.optimizer.steps = int(checkpoint.state["optimizer_steps"])
+        report.load_state(checkpoint.state["report"], int(checkpoint.state["env_steps"]), int(checkpoint.state["updates"]))
+        run = checkpoint.state["run"]
+        counts = tuple((a, b, c) for a, b, c in run["counts"])
+        decision = Decision(*run.get("decision", ()))
+        record = RunRecord(nonce=bytes.fromhex(run["nonce"]), rank=0, incarnation=0, counts=counts, decision=decision)
+        resumed = Resumed(int(checkpoint.state["version"]), parts.algorithm.optimizer.steps, record)
+    except (ValueError, KeyError, TypeError, RuntimeError) as error:
+        raise UsageError(f"{checkpoint.path}: the checkpoint doesn't match the settings ({error}). {_list(changed)}") from error
+    _log.info(
+        "resuming from %s: %s env_steps, %s updates", checkpoint.path, f"{checkpoint.state['env_steps']:,}", checkpoint.state["updates"]
+    )
+    if changed:
+        _log.info("%s", _list(changed))
+    return resumed
+
+
+def changed_settings(before: str, config: Config) -> dict[str, tuple[object, object]]:
+    """Settings of the run that differ between the checkpoint's configuration (TOML) and the present one: name -> (before, now)."""
+    old, new = (toml_source(text, "").values for text in (before, config.to_toml()))
+    names = sorted(name for name in old.keys() | new.keys() if _without_program(old.get(name)) != _without_program(new.get(name)))
+    return {name: (old.get(name), new.get(name)) for name in names if not name.startswith(_LOCAL_SETTINGS)}
+
+
+def _without_program(value: object) -> object:
+    """Equal for the same class of a notebook in two programs."""
+    return value if not isinstance(value, str) or has_file(value) else file_label(value)
+
+
+def _list(changed: Mapping[str, tuple[object, object]]) -> str:
+    """One sentence."""
+    changes = ", ".join(f"{name} {before!r} -> {now!r}" for name, (before, now) in changed.items())
+    return f"Changed since the checkpoint: {changes}." if changes else "No setting has changed since the checkpoint."

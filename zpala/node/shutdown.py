@@ -1,0 +1,151 @@
+"""How a node ends: signals, exit statuses, error messages, and a timeout for the end itself."""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+import sys
+import threading
+import time
+from contextlib import suppress
+from types import FrameType, TracebackType
+from typing import Any
+
+import torch
+
+from zpala.errors import ExitCode, Interrupted, NodeError
+from zpala.node.actor import ACTOR
+from zpala.node.callbacks import CallbackFailed
+from zpala.rl.environments.names import UnsupportedEnvironment
+from zpala.rl.environments.stepping import EnvironmentFailed
+from zpala.runs.directory import RunDirectoryError
+from zpala.system.signals import SAME_SIGNAL_S, ending_signals, signal_name, status_after
+from zpala.system.threads import WorkerFailed
+
+PREPARATION_LIMIT_S = 3.0
+EXIT_LIMIT_S = 6.0
+
+_log = logging.getLogger(__name__)
+
+
+class Ending:
+    """Use as a context manager around the life of a node, in the main thread. Handles signals and logs the exception that ends the node.
+
+    SIGINT, SIGTERM, SIGUSR1 and, unless nohup ignores it, SIGHUP set ``signal``, which every wait polls. A second Ctrl-C ends the process
+    at once, unless it comes within ``SAME_SIGNAL_S``. Other signals may be repeated, because
+    schedulers do so while the checkpoint is written.
+
+    Attributes:
+        signal: the first signal received.
+        preparing: true before training starts. A signal then raises ``KeyboardInterrupt``, because the main thread may be in the
+            constructor of an environment, and the process ends within ``PREPARATION_LIMIT_S`` seconds.
+        exit_code: as known so far.
+        abandoned: a thread hangs in an environment, so the interpreter can't end in order.
+    """
+
+    def __init__(self) -> None:
+        self.signal: int | None = None
+        self.preparing = False
+        self.exit_code = int(ExitCode.UNEXPECTED)
+        self.abandoned = False
+        self._signalled_at = 0.0
+        self._timer: threading.Timer | None = None
+        self._handlers: dict[int, Any] = {}
+
+    def __enter__(self) -> Ending:
+        self._handlers = {number: signal.signal(number, self._handle) for number in ending_signals()}
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> bool:
+        self.take(kind, error, trace)
+        if isinstance(error, Exception) and not isinstance(error, RunDirectoryError | Interrupted):
+            log_error(error)
+        elif error is not None and self.signal is not None:
+            _log.warning("received %s before the run started", signal_name(self.signal))
+        if self.abandoned:
+            for stream in (sys.stdout, sys.stderr):
+                with suppress(OSError, ValueError, AttributeError):
+                    stream.flush()
+            os._exit(self.exit_code)
+        if self._timer is not None:
+            self._timer.cancel()
+        for number, handler in self._handlers.items():
+            signal.signal(number, handler)
+        return error is not None and not isinstance(error, RunDirectoryError)
+
+    def take(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        """Takes the exit status from an exception, if there is one."""
+        if isinstance(error, KeyboardInterrupt | Interrupted):
+            self.exit_code = self.signal_status or int(ExitCode.MEMORY)
+        elif error is not None:
+            self.exit_code = exit_code_of(error)
+
+    @property
+    def signal_status(self) -> int:
+        """Exit status of a process that ends because of the signal; 0 without one."""
+        return 0 if self.signal is None else status_after(self.signal)
+
+    def wait_for_signal(self, limit_s: float) -> bool:
+        """Whether a signal has come, or comes within ``limit_s`` seconds. Ctrl-C also reaches the processes that environments have started,
+        and their failure may be noticed first."""
+        deadline = time.monotonic() + limit_s
+        while self.signal is None and time.monotonic() < deadline:
+            time.sleep(0.02)
+        return self.signal is not None
+
+    def end_within(self, seconds: float = EXIT_LIMIT_S) -> None:
+        """Ends the process after ``seconds``, even if a thread hangs."""
+        self._timer = threading.Timer(seconds, lambda: os._exit(self.exit_code))
+        self._timer.daemon = True
+        self._timer.start()
+
+    def _handle(self, number: int, frame: FrameType | None) -> None:
+        now = time.monotonic()
+        if self.signal is None:
+            self.signal, self._signalled_at = number, now
+            if self.preparing:
+                self.exit_code = self.signal_status
+                self.end_within(PREPARATION_LIMIT_S)
+                raise KeyboardInterrupt
+        elif number == signal.SIGINT and now - self._signalled_at > SAME_SIGNAL_S:
+            os._exit(128 + number)
+
+
+def exit_code_of(error: BaseException) -> int:
+    """The exit status for ``error``."""
+    match error:
+        case NodeError():
+            return error.exit_code
+        case WorkerFailed(__cause__=NodeError() as cause):
+            return cause.exit_code
+        case WorkerFailed(__cause__=UnsupportedEnvironment()):
+            return ExitCode.USAGE
+        case WorkerFailed() if error.name.startswith(ACTOR):
+            return ExitCode.ACTORS
+        case torch.OutOfMemoryError() | torch.AcceleratorError():
+            return ExitCode.CUDA
+        case RunDirectoryError():
+            return ExitCode.USAGE
+        case _:
+            return ExitCode.UNEXPECTED
+
+
+def log_error(error: Exception) -> None:
+    """Logs one paragraph for errors that the user can correct, and a traceback for errors in code."""
+    match error:
+        case CallbackFailed():
+            _log.error("%s", error.text, exc_info=error.__cause__)
+        case NodeError():
+            _log.error("%s", error.text)
+        case WorkerFailed():
+            cause = error.__cause__
+            if isinstance(cause, EnvironmentFailed | UnsupportedEnvironment):
+                cause = cause.__cause__  # what the environment's own code raised, if it did
+            _log.error("%s", error, exc_info=None if isinstance(cause, NodeError) else cause)
+        case torch.OutOfMemoryError():
+            _log.error("CUDA is out of memory: %s Reduce --num-envs, or use --device cpu.", error)
+        case torch.AcceleratorError():
+            _log.error("the CUDA device failed: %s", error)
+        case _:
+            _log.error("unexpected error: %s: %s", type(error).__name__, error, exc_info=error)

@@ -1,0 +1,47 @@
+"""``zpala node``: checks the input, reads hosts.txt and runs the node."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+
+from zpala.config.loading import Config, ConfigError
+from zpala.network.discovery import hosts_at_start, is_file, own_name
+from zpala.network.topology_files import load_topology
+from zpala.system.child_process import die_with_parent
+from zpala.system.signals import end_on_signals
+
+
+def start_node(config: Config, *, peers: Path, resume: str = "never", environ: Mapping[str, str] = os.environ) -> int:
+    """Runs one node of the hosts in ``peers`` to its end; returns the exit status. ``resume``: see ``run_node``.
+
+    Raises: ConfigError, HostsError, TopologyError, RunDirectoryError for invalid input (exit status 2), NetworkError (3).
+    """
+    end_on_signals()
+    die_with_parent(environ)
+    if resume in ("auto", "must") and config.run.directory is None:
+        raise ConfigError(f"--resume {resume}: give the run's directory with --run-dir, so that its checkpoints are found.")
+    check_wandb(config)
+    text, hosts = hosts_at_start(peers, config.gossip.wait_for, config.gossip.start_timeout_s, environ)
+    load_topology(config.gossip.topology, len(hosts))
+    from zpala.node.node import run_node  # slow to import, so only after the checks
+
+    read_weights = None
+    if config.run.init_from is not None:
+        from zpala.node.init_from import weights
+
+        read_weights = partial(weights, config.run.init_from)
+    name = config.node.name or own_name(peers, environ)
+    file = peers.absolute() if is_file(peers) else None  # an environment may change the working directory
+    return run_node(
+        config, hosts=hosts, hosts_text=text, hosts_source=peers, hosts_file=file, name=name, resume=resume, read_weights=read_weights
+    )
+
+
+def check_wandb(config: Config) -> None:
+    """Raises ConfigError where ``run.wandb`` can't work."""
+    if config.run.wandb is not None and importlib.util.find_spec("wandb") is None:
+        raise ConfigError("run.wandb needs wandb. Install it: pip install 'zpala[wandb]'.")

@@ -1,0 +1,1 @@
+"""Uses a trained run: evaluation, the policy, ONNX export, videos and plots."""

@@ -1,0 +1,296 @@
+"""``zpala eval``: evaluates the final agent of every node and their average, and measures the distance between the nodes.
+
+Reads run directories, writes nothing. All agents get the same episodes, with other seeds than in training. Each environment runs a fixed
+number of episodes, so that short ones, which end first, don't count more often than long ones.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from types import MappingProxyType
+from typing import Any
+
+import numpy as np
+import torch
+from rich import box
+from rich.table import Table
+
+from zpala.config.loading import Config, ConfigError
+from zpala.config.sections import EnvironmentConfig
+from zpala.errors import UsageError
+from zpala.node.build import network_lock, specification
+from zpala.rl.environments.episode_metrics import MetricFilter, metric_means
+from zpala.rl.environments.make import make_environments
+from zpala.rl.environments.stepping import EnvironmentSpec, Episode
+from zpala.rl.environments.wrapper_state import Learned
+from zpala.rl.learning.algorithm import Algorithm
+from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
+from zpala.rl.models.flat_parameters import FlatParameters
+from zpala.rl.models.networks import build_network
+from zpala.rl.models.normalizer import STATISTICS
+from zpala.rl.registry import AlgorithmError, build_algorithm, find_algorithm
+from zpala.rl.rollout import Rollout
+from zpala.runs.directory import RunDirectoryError
+from zpala.runs.metrics_log import format_return
+from zpala.runs.trained_models import (
+    Parameters,
+    agents,
+    learned_of,
+    load_checkpoints,
+    mean_parameters,
+    settings_of,
+)
+from zpala.system.cgroups import available_cores
+from zpala.system.global_state import torch_threads
+from zpala.system.terminal import METRICS_SHOWN, progress, text_of
+from zpala.system.user_code.files import file_label
+
+MEAN = "average"
+ENVIRONMENTS_MAX = 16  # parallel episodes, without workers
+STEPS_MAX = 1_000_000  # env_steps of one environment, for episodes that never end
+_PURPOSE = 0x6576616C  # makes the seeds of evaluation differ from those of training
+
+
+@dataclass(frozen=True, slots=True)
+class Score:
+    """One agent's episodes. Returns are raw; ``distance`` = ||x - mean|| / ||mean||, 0 for the average itself; ``metrics``: means of the
+    environment's own, such as env/is_success."""
+
+    node: str
+    episodes: int
+    mean: float
+    median: float
+    std: float
+    minimum: float
+    maximum: float
+    length: float
+    distance: float
+    metrics: Mapping[str, float]
+
+
+@dataclass(frozen=True, slots=True)
+class Evaluation:
+    """The scores of all agents, the average (if any) last. ``missing``: why nodes could not be evaluated, a sentence each."""
+
+    environment: str
+    greedy: bool
+    scores: tuple[Score, ...]
+    missing: tuple[str, ...] = ()
+
+    @property
+    def max_distance(self) -> float:
+        """The largest relative distance of a node from the mean."""
+        return max(score.distance for score in self.scores)
+
+    def json(self) -> str:
+        """All numbers as one JSON document."""
+        document: dict[str, Any] = {"environment": self.environment, "greedy": self.greedy, "max_distance": self.max_distance}
+        return json.dumps({**document, "scores": [asdict(score) for score in self.scores], "missing": self.missing}, indent=2)
+
+    def __repr__(self) -> str:
+        """The table, as a notebook shows it."""
+        return self.table()
+
+    def table(self) -> str:
+        """One row per agent."""
+        title = f"{file_label(self.environment)}, {'greedy' if self.greedy else 'sampled'} actions"
+        metrics = list(dict.fromkeys(name for score in self.scores for name in score.metrics))
+        returns = ("mean return", "median", "std", "min", "max", "length")
+        columns = ("agent", "episodes", *returns, *metrics[:METRICS_SHOWN], "distance from average")
+        used = len(columns) - (len(self.scores) == 1)  # one agent has no distance
+        table = Table(*columns[:used], box=box.SIMPLE_HEAD, pad_edge=False, title=title, title_justify="left")
+        for column in table.columns[1:]:
+            column.justify = "right"
+        for score in self.scores:
+            values = (score.mean, score.median, score.std, score.minimum, score.maximum, score.length)
+            own = (f"{score.metrics[name]:.4g}" if name in score.metrics else "-" for name in metrics[:METRICS_SHOWN])
+            cells = (score.node, str(score.episodes), *(format_return(value) for value in values), *own, f"{score.distance:.2e}")
+            table.add_row(*cells[:used])
+        further = [f"--json also shows {', '.join(metrics[METRICS_SHOWN:])}"] if metrics[METRICS_SHOWN:] else []
+        return "\n".join([text_of(table), *further, *(f"missing: {reason}" for reason in self.missing)])
+
+
+def evaluate_runs(
+    runs: Sequence[Path],
+    *,
+    episodes: int,
+    node: str | None = None,
+    checkpoint: str | None = None,
+    stochastic: bool = False,
+    seed: int = 0,
+    device: str = "cpu",
+    overrides: Mapping[str, object] = MappingProxyType({}),
+) -> Evaluation:
+    """Plays ``episodes`` episodes with every node of ``runs`` that has a checkpoint, and with their mean parameters.
+
+    Args:
+        runs, checkpoint: see ``agents``.
+        node: only this node's agent, named as in hosts.txt or as its directory; distances are 0 then.
+        stochastic: sample from the policy instead of taking its most probable action.
+        overrides: settings that differ from the run's: dotted name -> value.
+
+    Raises:
+        RunDirectoryError: no node has a checkpoint that can be read, or their networks differ.
+        ConfigError: there is no such node or device.
+    """
+    try:
+        wanted_device = torch.device(device)
+    except RuntimeError:
+        raise ConfigError(f"--device {device}: no such device. Use cpu, cuda or cuda:1.") from None
+    if wanted_device.type == "cuda" and (wanted_device.index or 0) >= torch.cuda.device_count():
+        raise ConfigError(f"--device {device}: this machine shows {torch.cuda.device_count()} CUDA device(s). Use --device cpu.")
+    checkpoints, missing = load_checkpoints(agents(runs, node, checkpoint))
+    config = settings_of(checkpoints[0], overrides)
+    mean = mean_parameters(checkpoints)
+    players: list[tuple[str, Parameters, Sequence[Learned]]] = [(each.node, each.model, each.learned) for each in checkpoints]
+    if len(players) > 1:
+        players.append((MEAN, mean, learned_of(checkpoints)))
+    scores = []
+    finite = MetricFilter()
+    total = episodes * len(players)
+    with progress(f"evaluating {config.environment.label}") as advance:
+        for index, (name, parameters, learned) in enumerate(players):
+
+            def played(count: int, before: int = index * episodes) -> None:
+                advance((before + count) / total)
+
+            games = play(config, parameters, learned, episodes=episodes, stochastic=stochastic, seed=seed, device=device, played=played)
+            scores.append(_score(name, games, relative_distance(parameters, mean), finite))
+    return Evaluation(config.environment.id, not stochastic, tuple(scores), tuple(missing))
+
+
+def relative_distance(parameters: Parameters, mean: Parameters) -> float:
+    """||x - mean|| / ||mean|| over all parameters together, without running statistics, in double precision."""
+    names = [name for name in mean if not name.startswith(STATISTICS)]
+    difference = sum(float(np.sum(np.square(parameters[name].astype(np.float64) - mean[name]))) for name in names)
+    norm = sum(float(np.sum(np.square(mean[name].astype(np.float64)))) for name in names)
+    return float(np.sqrt(difference / norm)) if norm > 0 else 0.0
+
+
+@torch.no_grad()
+def play(
+    config: Config,
+    parameters: Parameters,
+    learned: Sequence[Learned] = (),
+    *,
+    episodes: int,
+    stochastic: bool = False,
+    seed: int = 0,
+    device: str = "cpu",
+    played: Callable[[int], None] = lambda count: None,
+    parallel: int | None = None,
+) -> list[Episode]:
+    """Plays exactly ``episodes`` whole episodes with one agent, a fixed share of them in each environment.
+
+    Args:
+        learned: by the wrappers of environments in training. Their running statistics stay as they are.
+        played: called with the number of episodes that have ended.
+        parallel: at most so many environments, without workers; by default ENVIRONMENTS_MAX.
+    """
+    spec = specification_here(config.environment)
+    # Small networks gain nothing from a second thread, and would wait for it on a busy machine.
+    with torch_threads(1 if len(spec.observation_shape) <= 1 else min(torch.get_num_threads(), available_cores())):
+        return _play(
+            config, spec, parameters, learned, episodes, stochastic, seed, torch.device(device), played, parallel or ENVIRONMENTS_MAX
+        )
+
+
+def _play(
+    config: Config,
+    spec: EnvironmentSpec,
+    parameters: Parameters,
+    learned: Sequence[Learned],
+    episodes: int,
+    stochastic: bool,
+    seed: int,
+    device: torch.device,
+    played: Callable[[int], None],
+    parallel: int,
+) -> list[Episode]:
+    settings = config.environment
+    count = min(episodes, settings.num_envs if settings.workers else parallel)
+    quota = [episodes // count + (index < episodes % count) for index in range(count)]
+    state = np.random.SeedSequence([_PURPOSE, seed]).generate_state(count + 1)
+    seeds = [int(word) & 0x7FFFFFFF for word in state[:count]]
+    sampler = torch.Generator().manual_seed(int(state[count]))
+    agent = load_agent(config, spec, parameters, device)
+    rollout = Rollout(spec, 1, count)
+    try:
+        environments = make_environments(
+            settings.id,
+            count,
+            seeds=seeds,
+            num_threads=torch.get_num_threads(),
+            action_masks=spec.masked is not None,
+            **settings.options(),
+        )
+    except Exception:
+        if count == 1 or settings.workers:
+            raise
+        # Some emulators work only once in a process.
+        return _play(config, spec, parameters, learned, episodes, stochastic, seed, device, played, parallel=1)
+    games: list[Episode] = []
+    try:
+        environments.load_learned(learned, fixed=True)
+        environments.reset(rollout.observation(0, 0, count))
+        begins = torch.ones(count, dtype=torch.bool)
+        for _ in range(STEPS_MAX):
+            actions = agent.choose(torch.from_numpy(rollout.observation(0, 0, count)), begins, sampler if stochastic else None)
+            for game in environments.step(actions.numpy(), rollout.row(0, 0, count)):
+                if quota[game.environment] > 0:
+                    quota[game.environment] -= 1
+                    games.append(game)
+                    played(len(games))
+            if not any(quota):
+                return games
+            begins = (rollout.terminated | rollout.truncated | ~rollout.valid)[0]
+            rollout.carry()
+    finally:
+        environments.close()
+    raise ConfigError(
+        f"{settings.id}: {episodes} episodes did not end within {STEPS_MAX:,} env_steps per environment. Give the environment a time limit."
+    )
+
+
+def specification_here(config: EnvironmentConfig) -> EnvironmentSpec:
+    """The spec of a trained run's environment. Raises ConfigError if this machine can't create it, such as without its package."""
+    try:
+        return specification(config, lambda create, limit_s: create())
+    except UsageError as error:
+        raise ConfigError(error.text) from None
+
+
+def load_agent(config: Config, spec: EnvironmentSpec, parameters: Parameters, device: torch.device) -> Algorithm:
+    """The algorithm of the run with these parameters, to ask for actions only: its optimiser never steps."""
+    heads = find_algorithm(config.algorithm.name).HEADS
+    try:
+        with network_lock:
+            network = build_network(spec, channels_last=False, seed=config.run.seed, heads=heads, **config.network.values())
+        flat = FlatParameters(network, device)
+        flat.load({name: torch.from_numpy(np.ascontiguousarray(array)) for name, array in parameters.items()})
+    except (RuntimeError, ValueError) as error:
+        raise RunDirectoryError(f"the checkpoint does not fit the network of its config.toml: {error}") from None
+    optimizer = build_optimizer(OptimizerSettings(), flat.numel, device)
+    try:
+        return build_algorithm(config.algorithm, network, flat, optimizer, seed=0)
+    except AlgorithmError as error:
+        raise ConfigError(f"algorithm: {error}.") from None
+
+
+def _score(name: str, games: Sequence[Episode], distance: float, finite: MetricFilter) -> Score:
+    returns = np.array([game.return_ for game in games])
+    return Score(
+        node=name,
+        episodes=len(games),
+        mean=float(returns.mean()),
+        median=float(np.median(returns)),
+        std=float(returns.std()),
+        minimum=float(returns.min()),
+        maximum=float(returns.max()),
+        length=float(np.mean([game.length for game in games])),
+        distance=distance,
+        metrics=metric_means(finite(game.metrics) for game in games),
+    )

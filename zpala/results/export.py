@@ -1,0 +1,259 @@
+"""``zpala export``: writes the trained policy as an ONNX file, which needs neither zpala nor PyTorch.
+
+The file takes observations as the environment returns them and gives actions for its ``step``. Before it is written to its final name, its
+results are compared with those of ``zpala.load_policy``.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+import warnings
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from gymnasium import spaces
+from gymnasium.vector import VectorEnv
+from numpy.typing import NDArray
+from torch import Tensor, nn
+from torch.onnx.errors import OnnxExporterError
+
+from zpala.config.loading import ConfigError
+from zpala.results.evaluate import load_agent, specification_here
+from zpala.results.policy import Policy
+from zpala.rl.environments.action_spaces import sizes, starts
+from zpala.rl.environments.observations import Choices, Leaf, Numbers, Packing
+from zpala.rl.environments.simulators import plain_environment, vector_environment
+from zpala.rl.environments.stepping import MASK, mask_of
+from zpala.rl.learning.algorithm import Algorithm
+from zpala.rl.models.networks import ILLEGAL, ActionValues, ActorCritic
+from zpala.runs.directory import RunDirectoryError, create_folder_of
+from zpala.runs.trained_models import trained
+from zpala.system.global_state import torch_threads
+
+OBSERVATIONS = 200  # number of observations for the comparison with PyTorch
+STEPPING_S = 20.0  # slow environments return fewer observations within this time
+TOLERANCE = 1e-4  # absolute below 1, relative above
+
+
+class Graph(nn.Module):
+    """The computation in the file.
+
+    Args:
+        agent: its network is modified, so don't use it elsewhere.
+        space: of the environment's actions.
+        masked: the environment has action masks.
+    Attributes:
+        outputs: their names, in order.
+        state_size: S, floats of an LSTM's state; 0 without one.
+    """
+
+    def __init__(self, agent: Algorithm, packing: Packing, space: spaces.Space[Any], masked: bool) -> None:
+        super().__init__()
+        self._network: Any = agent.network
+        self._network.inputs.masked = None  # masks are an input of their own here
+        self._packing, self._space, self._masked = packing, space, masked
+        self.state_size = agent.network.state_size if isinstance(agent.network, ActorCritic) else 0
+        self.outputs = ["action", "policy", "next_state"] if self.state_size else ["action", "policy"]
+
+    def forward(self, *inputs: Tensor) -> tuple[Tensor, ...]:
+        """The arrays [B, ...] of observations, action masks i8[B, A] if there are any, and the state f32[B, S] of an LSTM -> ``outputs``.
+
+        "policy" f32[B, P] has logits, action values, or means and logarithms of standard deviations.
+        """
+        given = list(inputs)
+        state = given.pop() if self.state_size else None
+        mask = given.pop() if self._masked else None
+        parts = {leaf.name: stored(leaf, array) for leaf, array in zip(self._packing.leaves, given, strict=True)}
+        observation: Any = parts if self._packing.parts else parts[""]
+        after = []
+        if state is not None:
+            policy, _, next_state = self._network.step(observation, torch.zeros_like(state[:, 0], dtype=torch.bool), state)
+            after = [next_state]
+        elif isinstance(self._network, ActionValues):
+            policy = self._network(observation)
+        else:
+            policy = self._network.policies(observation)
+        if mask is not None:
+            choices = torch.split(mask != 0, list(sizes(self._space)), dim=-1)
+            legal = [choice | ~choice.any(dim=-1, keepdim=True) for choice in choices]  # as ``Environments.pack_mask``
+            policy = torch.where(torch.cat(legal, dim=-1), policy, ILLEGAL)
+        return self.decide(policy), policy, *after
+
+    def decide(self, policy: Tensor) -> Tensor:
+        """The best actions, in the environment's shape and type."""
+        space, dtype = self._space, np.dtype(self._space.dtype)
+        if isinstance(self._network, ActionValues):
+            actions = policy.argmax(dim=-1)
+        else:
+            actions = self._network.distribution.actions(self._network.distribution.mode(policy))
+        if isinstance(space, spaces.Box):
+            between = np.result_type(np.float32, dtype)  # as ``action_spaces.for_simulator`` clips
+            low, high = (torch.from_numpy(ends.reshape(-1).astype(between)) for ends in (space.low, space.high))
+            actions = actions.to(low.dtype).clamp(low, high)
+            actions = actions.round() if dtype.kind in "iu" else actions
+        else:
+            start = torch.from_numpy(starts(space))
+            actions = actions.reshape(-1, len(start)) + start
+        return actions.to(getattr(torch, dtype.name)).reshape(-1, *(space.shape or ()))
+
+
+def stored(leaf: Leaf, values: Tensor) -> Tensor:
+    """``leaf.write`` in PyTorch: an array [B, ...] of observations -> [B, *shape]."""
+    if isinstance(leaf, Choices):
+        columns = values.reshape(-1, math.prod(leaf.given))[:, torch.from_numpy(leaf.number)]
+        return (columns == torch.from_numpy(leaf.value)).to(torch.float32)
+    if isinstance(leaf, Numbers) and leaf.order is not None:
+        values = values.permute(0, *(axis + 1 for axis in leaf.order))
+    values = values.reshape(-1, *leaf.shape)
+    if isinstance(leaf, Numbers) and leaf.divisor:
+        exact = np.result_type(leaf.given_dtype, np.float32)  # as NumPy divides
+        values = values.to(getattr(torch, exact.name)) / torch.from_numpy(leaf.divisors)
+    return values.to(getattr(torch, leaf.dtype.name))
+
+
+class Sample(NamedTuple):
+    """One step of ``zpala.load_policy`` in the environment."""
+
+    inputs: dict[str, NDArray[Any]]  # of the file, by name, [1, ...] each
+    action: Any
+    begins: bool  # an episode
+
+
+@torch.no_grad()
+@torch_threads(1)  # one observation at a time gains nothing from a second thread
+def export(run: Path, out: Path, checkpoint: str | None = None) -> str:
+    """Writes the averaged agent of ``run``, or the agent of one node or checkpoint, to ``out``; returns the text to print.
+
+    Raises:
+        ConfigError: the extra is missing, ONNX lacks an operation of the network, or the file's results are not PyTorch's.
+        RunDirectoryError: ``run`` has no checkpoint, or ``out`` can't be written.
+    """
+    try:
+        import onnxruntime  # noqa: F401
+        import onnxscript  # noqa: F401 - torch.onnx needs it
+    except ImportError as error:
+        raise ConfigError(f"zpala export needs onnxruntime and onnxscript ({error}). Install it: pip install 'zpala[onnx]'.") from None
+    config, parameters, learned = trained(run, checkpoint=checkpoint)
+    settings = config.environment
+    spec = specification_here(settings)
+    masked, policy = spec.masked is not None, Policy(config, parameters, learned)
+    env: Any = plain_environment(settings.id, settings.args, settings.max_episode_steps, settings.wrappers)
+    if env is None:
+        env = vector_environment(settings.id, 1, args=settings.args, atari=settings.atari_settings())
+    try:
+        single = "single_" if isinstance(env, VectorEnv) else ""
+        packing, space = Packing(getattr(env, f"{single}observation_space")), getattr(env, f"{single}action_space")
+        graph = Graph(load_agent(config, spec, parameters, torch.device("cpu")), packing, space, masked).eval()
+        policy.restore(env)
+        steps = list(islice(_steps(env, policy, packing, masked), OBSERVATIONS))
+    finally:
+        env.close()
+    partial = out.with_name(f".{out.name}.tmp")
+    try:
+        create_folder_of(out)  # PyTorch's exporter needs temporary files
+        state = {"state": np.zeros((1, graph.state_size), np.float32)} if graph.state_size else {}
+        example = {**steps[0].inputs, **state}
+        _write(graph, example, partial)
+        difference, results = _compare(graph, state, steps, partial)
+        if not difference <= TOLERANCE:
+            raise ConfigError(f"{out}: not written, because its results differ by {difference:.1e} from those of PyTorch.")
+        partial.replace(out)
+    except OnnxExporterError as error:
+        raise ConfigError(f"{settings.label}: the network can't be exported to ONNX: {error.__cause__ or error}") from error
+    except OSError as error:
+        raise RunDirectoryError(f"{out}: can't be written ({error.strerror}). Choose another --out.") from None
+    finally:
+        with suppress(OSError):
+            partial.unlink()
+    advice = "train with --set network.normalize_observations=true instead"
+    missing = f"\nnot in the file: {', '.join(policy.statistics)}. Apply them to observations, or {advice}" if policy.statistics else ""
+    return (
+        f"{out}: policy for {' in '.join([settings.label, *settings.wrappers])}\n"
+        f"inputs:  {_described(example)}\n"
+        f"outputs: {_described(results)}\n"
+        f"largest difference from PyTorch on {len(steps)} observations: {difference:.1e}{missing}"
+    )
+
+
+def _steps(env: Any, policy: Policy, packing: Packing, masked: bool) -> Iterator[Sample]:
+    """Steps ``env``, a single environment or a vector environment with one, for ``STEPPING_S``."""
+    deadline = time.monotonic() + STEPPING_S
+    vector = isinstance(env, VectorEnv)
+    observation, info = env.reset(seed=0)
+    begins = True
+    while begins or time.monotonic() < deadline:
+        mask = np.hstack(info[MASK][0] if vector else mask_of(env, observation, info)) if masked else None
+        action = policy(observation, mask)
+        inputs = {}
+        for leaf in packing.leaves:
+            name = f"observation.{leaf.name}" if leaf.name else "observation"
+            inputs[name] = leaf.read(observation, 1).astype(leaf.given_dtype)  # a copy: simulators use their arrays again
+        yield Sample(inputs if mask is None else {**inputs, MASK: mask[np.newaxis].astype(np.int8)}, action, begins)
+        observation, _, terminated, truncated, info = env.step(np.expand_dims(action, 0) if vector else action)
+        begins = bool(np.any(terminated) or np.any(truncated))
+        if begins:
+            observation, info = env.reset()
+            policy.reset()
+
+
+def _write(graph: Graph, example: dict[str, NDArray[Any]], path: Path) -> None:
+    """Writes ``graph`` for inputs like ``example`` with any number of rows."""
+    rows = [torch.from_numpy(np.repeat(array, 2, axis=0)) for array in example.values()]  # torch takes a size of 1 for a constant
+    logger = logging.getLogger("torch.onnx")
+    level = logger.level
+    logger.setLevel(logging.ERROR)  # it names libraries that are not installed
+    try:
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # of torch's own code
+            torch.onnx.export(
+                graph,
+                tuple(rows),
+                path,
+                input_names=list(example),
+                output_names=graph.outputs,
+                dynamic_shapes=(tuple({0: torch.export.Dim("batch")} for _ in rows),),
+                external_data=False,
+                verbose=False,
+            )
+    finally:
+        logger.setLevel(level)
+
+
+def _compare(graph: Graph, state: dict[str, NDArray[Any]], steps: Sequence[Sample], path: Path) -> tuple[float, dict[str, NDArray[Any]]]:
+    """The largest difference of the file's results from PyTorch's, and the last results by name.
+
+    Rounding can change the choice between two equally good actions. So the file's action is compared with the best one of the file's own
+    ``policy``, and ``policy`` with PyTorch's.
+    """
+    import onnxruntime
+
+    options = onnxruntime.SessionOptions()
+    options.intra_op_num_threads = 1
+    session = onnxruntime.InferenceSession(path, options, providers=["CPUExecutionProvider"])
+    difference, before, found = 0.0, state, []
+    for step in steps:
+        inputs = {**step.inputs, **(state if step.begins else before)}
+        expected = [tensor.numpy() for tensor in graph(*map(torch.from_numpy, inputs.values()))]
+        found = session.run(graph.outputs, inputs)
+        decided = graph.decide(torch.from_numpy(found[1])).numpy()
+        pairs = [(expected[0][0], step.action), (found[0], decided), *zip(found[1:], expected[1:], strict=True)]
+        difference = max(difference, *(_difference(*pair) for pair in pairs))
+        before = {"state": expected[2]} if state else {}
+    return difference, dict(zip(graph.outputs, found, strict=True))
+
+
+def _difference(found: NDArray[Any], expected: Any) -> float:
+    found, expected = np.asarray(found, np.float64), np.asarray(expected, np.float64)
+    return float(np.max(np.abs(found - expected) / np.maximum(1.0, np.abs(expected))))
+
+
+def _described(arrays: dict[str, NDArray[Any]]) -> str:
+    """``observation float32[batch, 4]``."""
+    return ", ".join(f"{name} {array.dtype}[{', '.join(['batch', *map(str, array.shape[1:])])}]" for name, array in arrays.items())

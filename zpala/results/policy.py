@@ -1,0 +1,77 @@
+"""A trained policy as a function from observations to actions."""
+
+from __future__ import annotations
+
+import re
+import warnings
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+
+from zpala.config.loading import Config
+from zpala.results.evaluate import load_agent, specification_here
+from zpala.rl.environments.make import make_environments
+from zpala.rl.environments.stepping import MASK
+from zpala.rl.environments.wrapper_state import Learned, load_learned
+from zpala.runs.trained_models import Parameters
+
+
+class Policy:
+    """A trained policy: call it with an observation of the environment, and it returns the action for ``step``.
+
+    Call ``reset`` at the start of an episode if the network has an LSTM. For Atari, an observation has the last four frames,
+    grey, of 84 x 84 pixels, uint8[4, 84, 84], as Gymnasium's ``AtariPreprocessing`` and ``FrameStackObservation`` return them.
+    If the run had ``environment.wrappers``, observations and actions are those of the wrapped environment.
+    An environment with action masks needs the mask, too, unless it is a part of the observation:
+    ``policy(observation, info["action_mask"])``.
+
+    Attributes:
+        module: the network with the trained parameters.
+        statistics: names of running statistics that the environment's wrappers have learned and that may change observations: see
+            ``restore``.
+    """
+
+    def __init__(
+        self, config: Config, parameters: Parameters, learned: Sequence[Learned] = (), *, stochastic: bool = False, seed: int = 0
+    ) -> None:
+        self._learned = learned
+        self.statistics = [name for name in (learned[0] if learned else ()) if not re.search("reward|return", name, re.IGNORECASE)]
+        self._restored = not self.statistics
+        settings = config.environment
+        spec = specification_here(settings)
+        masked = spec.masked is not None
+        self._environments = make_environments(settings.id, 1, seeds=[0], action_masks=masked, stepped=False, **settings.options())
+        self._environments.close()
+        self._agent = load_agent(config, spec, parameters, torch.device("cpu"))
+        self.module: torch.nn.Module = self._agent.network
+        self._stored = np.zeros((1, *spec.observation_shape), spec.observation_dtype)
+        self._sampler = torch.Generator().manual_seed(seed) if stochastic else None
+        self.reset()
+
+    def reset(self) -> None:
+        """The next observation begins an episode."""
+        self._begins = torch.ones(1, dtype=torch.bool)
+
+    def restore(self, env: Any) -> None:
+        """Gives the wrappers of ``env``, such as ``NormalizeObservation``, the running statistics that they had after training, and fixes
+        them. Call it before ``env.reset``, with an environment as in training, wrappers included."""
+        if self._learned:
+            load_learned(env, self._learned[0], fixed=True)
+        self._restored = True
+
+    @torch.no_grad()
+    def __call__(self, observation: Any, action_mask: Any = None) -> Any:
+        """The action for one ``observation``. Raises UnsupportedEnvironment if it or the mask doesn't match the environment's spaces."""
+        if not self._restored:
+            text = f"in training, the environment had learned {', '.join(self.statistics)}. Call policy.restore(env) before env.reset()"
+            warnings.warn(text, stacklevel=3)  # no_grad adds a call
+            self._restored = True
+        self._environments.pack(observation, self._stored)
+        if action_mask is None and isinstance(observation, Mapping):
+            action_mask = observation.get(MASK)
+        self._environments.pack_mask(self._stored[0], action_mask)
+        actions = self._agent.choose(torch.from_numpy(self._stored), self._begins, self._sampler)
+        self._begins = torch.zeros(1, dtype=torch.bool)
+        return self._environments.for_simulator(actions.numpy())[0]

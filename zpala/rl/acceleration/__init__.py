@@ -1,1 +1,0 @@
-"""Optional accelerations, which don't change results."""

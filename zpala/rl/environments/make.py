@@ -1,0 +1,167 @@
+"""Creates the environments of an actor by name, and describes their spaces."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict
+from typing import Any
+
+import gymnasium
+import numpy as np
+from gymnasium import spaces
+from gymnasium.vector import AutoresetMode, SyncVectorEnv
+
+from zpala.rl.environments.action_spaces import CHOICES_MAX, action_space
+from zpala.rl.environments.atari import AtariEnvironments, AtariSettings
+from zpala.rl.environments.names import AtariGame, Factory, UnsupportedEnvironment, resolve
+from zpala.rl.environments.observations import ONE_HOT_MAX, Packing
+from zpala.rl.environments.simulators import plain_environment, vector_environment
+from zpala.rl.environments.stepping import (
+    Environments,
+    EnvironmentSpec,
+    PlainEnvironments,
+    VectorEnvironments,
+)
+from zpala.rl.environments.workers import WorkerEnvironments
+from zpala.rl.environments.wrappers import wrapper_label
+from zpala.system.global_state import own_settings_kept
+
+
+def make_environments(
+    env_id: str,
+    num_envs: int,
+    *,
+    seeds: list[int],
+    num_threads: int = 1,
+    args: Mapping[str, object] | None = None,
+    atari: AtariSettings | None = None,
+    max_episode_steps: int | None = None,
+    action_masks: bool = False,
+    wrappers: Sequence[str] = (),
+    workers: int = 0,
+    stepped: bool = True,
+    alive: Callable[[], None] = lambda: None,
+) -> Environments:
+    """Creates ``num_envs`` environments. Call it in the thread that steps them.
+
+    Args:
+        env_id: see ``names``.
+        seeds: one in [0, 2**31) for each environment; a native vector environment that takes only one uses the first.
+        num_threads: Atari: threads of the C++ stepper, at least 1.
+        args: keyword arguments of the constructor or factory (not for Atari).
+        atari: protocol of Atari games.
+        max_episode_steps: an episode is truncated after so many env_steps, at least 1. It replaces the limit that a Gymnasium id is
+            registered with, is added to an Atari game's limit in frames and to limits of a factory's environments, and is an argument of a
+            factory for vector environments.
+        action_masks: store them with the observations: ``environment_spec`` finds out whether there are any.
+        wrappers: see ``wrappers``; for plain environments. Returns of episodes stay those of the environment below them.
+        workers: processes that step plain environments; 0: the calling thread does.
+        stepped: False: only the spaces are needed, so no worker starts.
+        alive: called whenever a simulator has been created, reset or stepped, so that the caller can detect hanging ones.
+    Raises:
+        UnknownEnvironment, UnsupportedEnvironment: the text has the fix.
+    """
+    if num_envs < 1 or len(seeds) != num_envs:
+        raise ValueError(f"{num_envs} environments need as many seeds, not {len(seeds)}")
+    named, args, atari = resolve(env_id), args or {}, atari or AtariSettings()
+    is_atari = isinstance(named, AtariGame)
+    if isinstance(named, AtariGame):
+        words = ["atari", named.rom, *(f"{name}={value}" for name, value in asdict(atari).items())]
+    else:
+        words = [named.name if isinstance(named, Factory) else named, *(f"{key}={args[key]!r}" for key in sorted(args))]
+    if max_episode_steps is not None:
+        words.append(f"max_episode_steps={max_episode_steps}")
+    words += map(wrapper_label, wrappers)
+
+    def spec_of(observation: spaces.Space[Any], action: spaces.Space[Any]) -> EnvironmentSpec:
+        packing, actions = _packing(env_id, observation), action_space(action)
+        if actions is None:
+            raise UnsupportedEnvironment(
+                f"environment {env_id!r}: the action space is {action}; zpala supports Box, and up to {CHOICES_MAX:,} choices of Discrete, "
+                "MultiDiscrete and MultiBinary. A factory can convert it with gymnasium.wrappers.TransformAction(env, function, space)."
+            )
+        stored = packing.shape, packing.dtype
+        frame_skip = atari.frame_skip if is_atari else 1
+        spec = EnvironmentSpec(env_id, *stored, actions, frame_skip, is_atari, " ".join(words), packing.parts, packing.divisor)
+        return spec.with_masks() if action_masks else spec
+
+    making: dict[str, Any] = {"args": args, "max_episode_steps": max_episode_steps}
+    single = "environment.wrappers" if wrappers else "environment.workers" if workers else ""
+    vector = vector_environment(env_id, num_envs, num_threads=num_threads, atari=atari, single=single, **making)
+    if vector is None and workers and stepped:
+        return WorkerEnvironments(env_id, seeds, workers, alive, wrappers=wrappers, atari=atari, action_masks=action_masks, **making)
+    if vector is None:
+        envs: list[gymnasium.Env[Any, Any]] = []
+        try:
+            for _ in range(num_envs):
+                env = plain_environment(env_id, wrappers=wrappers, **making)
+                if env is not None:  # it is only where there is a vector environment
+                    envs.append(env)
+                alive()
+        except BaseException:
+            for env in envs:
+                with suppress(Exception):
+                    env.close()
+            raise
+        return PlainEnvironments(envs, spec_of(envs[0].observation_space, envs[0].action_space), seeds, alive)
+    alive()
+    spec = spec_of(vector.single_observation_space, vector.single_action_space)
+    if is_atari:
+        return AtariEnvironments(vector, spec, np.array(seeds), atari.life_loss, max_episode_steps, alive)
+    if type(vector) is SyncVectorEnv and vector.observation_mode == "same" and vector.autoreset_mode == AutoresetMode.SAME_STEP:
+        # Its own loop returns the last observation of an episode only after the reset, which may have written into the same array.
+        return PlainEnvironments(vector.envs, spec, seeds, alive)
+    return VectorEnvironments(vector, spec, seeds[0], alive)
+
+
+def environment_spec(
+    env_id: str,
+    args: Mapping[str, object] | None = None,
+    atari: AtariSettings | None = None,
+    max_episode_steps: int | None = None,
+    wrappers: Sequence[str] = (),
+    workers: int = 0,
+) -> EnvironmentSpec:
+    """The spec of an environment. Creates, resets and closes one. Raises the exceptions of ``make_environments``.
+
+    The reset shows whether there are action masks; Atari games and Box actions have none.
+    """
+    environments = make_environments(
+        env_id, 1, seeds=[0], args=args, atari=atari, max_episode_steps=max_episode_steps, wrappers=wrappers, workers=workers, stepped=False
+    )
+    spec = environments.spec
+    try:
+        with own_settings_kept():
+            environments.learned()  # raises if a checkpoint couldn't have it
+            return spec.with_masks() if not spec.atari and environments.offers_masks(seed=0) else spec
+    finally:
+        environments.close()
+
+
+def _packing(env_id: str, space: spaces.Space[Any]) -> Packing:
+    """How observations of ``space`` are stored."""
+    try:
+        return Packing(space)
+    except ValueError as error:
+        advice = " or ".join(f'--wrapper "{wrapper}"' for wrapper in helpful_wrappers(space))
+        raise UnsupportedEnvironment(
+            f"environment {env_id!r}: {error}; zpala supports Box, Discrete, MultiDiscrete, MultiBinary, and Dict and Tuple of these. "
+            + (f"Use {advice}" if advice else "Write a gymnasium.ObservationWrapper and name it: --wrapper path/to/file.py:Class")
+        ) from None
+
+
+def helpful_wrappers(space: spaces.Space[Any]) -> list[str]:
+    """Wrappers that convert unsupported observations of ``space`` to supported ones."""
+    kept = [key for key, inner in space.spaces.items() if _can_be_stored(inner)] if isinstance(space, spaces.Dict) else []
+    found = [f"FilterObservation({kept})"] if kept else []
+    with suppress(NotImplementedError):  # a space of the user's own
+        if space.is_np_flattenable and spaces.flatdim(space) <= ONE_HOT_MAX and _can_be_stored(spaces.flatten_space(space)):
+            found.append("FlattenObservation")
+    return found
+
+
+def _can_be_stored(space: spaces.Space[Any]) -> bool:
+    with suppress(ValueError):
+        return bool(Packing(space).leaves)
+    return False

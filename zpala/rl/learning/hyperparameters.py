@@ -1,0 +1,105 @@
+"""What the settings of all algorithms have in common: their type, schedules, and the fields that every algorithm has.
+
+An algorithm declares its settings with their defaults in its own file, as a subclass of ``AlgorithmSettings``.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Annotated, Literal, get_args
+
+from pydantic import AfterValidator, Field
+
+from zpala.settings_base import Section
+from zpala.system.user_code.files import absolute_file, file_label
+from zpala.system.user_code.objects import function_named
+
+
+def _check_schedule(schedule: float | tuple[float, ...] | str, least: str = "exceed 0") -> float | tuple[float, ...] | str:
+    forms = "a number, [start, end], [start, end, fraction of the run] or path/to/mine.py:function"
+    if isinstance(schedule, str):
+        if ":" not in schedule:
+            raise ValueError(f"expected {forms}")
+        return absolute_file(schedule)  # ``check_functions`` calls it: who evaluates a run doesn't need it
+    if isinstance(schedule, tuple) and len(schedule) not in (2, 3):
+        raise ValueError(f"expected {forms}")
+    start, end, fraction = schedule_points(schedule)
+    if start < 0 or (start == 0 and least == "exceed 0") or end < 0 or not 0 < fraction <= 1:
+        raise ValueError(f"the start must {least}, the end be 0 or more, and the fraction of the run be between 0 and 1")
+    return schedule
+
+
+def _check_weight(schedule: float | tuple[float, ...] | str) -> float | tuple[float, ...] | str:
+    return _check_schedule(schedule, "be 0 or more")
+
+
+# A number, or (start, end): it changes linearly over the run; or (start, end, fraction): over this fraction of the run, then it stays. Or
+# the name of a function of the run's progress, from 0 to 1: ``path/to/mine.py:function``. ``Weight`` may also start with 0.
+Schedule = Annotated[float | tuple[float, ...] | str, AfterValidator(_check_schedule)]
+Weight = Annotated[float | tuple[float, ...] | str, AfterValidator(_check_weight)]
+
+
+def value_at(schedule: Schedule, progress: float) -> float:
+    """The value of ``schedule`` when the cluster has made the fraction ``progress`` of its run.
+
+    Raises ValueError if a function raises, or returns anything but a finite number of 0 or more.
+    """
+    if isinstance(schedule, str):
+        try:
+            found = function_named(schedule)(min(max(progress, 0.0), 1.0))
+            value = float(found)
+        except (Exception, SystemExit) as error:  # of the user's code
+            raise ValueError(f"{file_label(schedule)} raised {type(error).__name__} for the progress {progress:g}: {error}") from error
+        if not 0 <= value < math.inf:
+            raise ValueError(f"{file_label(schedule)} returned {found!r} for the progress {progress:g}, not a finite number of 0 or more")
+        return value
+    start, end, fraction = schedule_points(schedule)
+    return end + (start - end) * (1.0 - min(max(progress, 0.0) / fraction, 1.0))
+
+
+def check_functions(settings: AlgorithmSettings) -> None:
+    """Calls the functions in ``settings`` for 101 points of the run. Raises ValueError, which names the setting, as ``value_at`` does."""
+    for name, field in type(settings).model_fields.items():
+        schedule = getattr(settings, name)
+        if field.annotation == get_args(Schedule)[0] and isinstance(schedule, str):
+            for percent in range(101):
+                try:
+                    value_at(schedule, percent / 100)
+                except ValueError as error:
+                    raise ValueError(f"algorithm.{name}: {error}") from error
+
+
+def schedule_points(schedule: float | tuple[float, ...]) -> tuple[float, float, float]:
+    """Start, end and fraction of the run."""
+    if not isinstance(schedule, tuple):
+        return schedule, schedule, 1.0
+    start, end, *fraction = schedule
+    return start, end, fraction[0] if fraction else 1.0
+
+
+OptimizerName = Literal["adam", "rmsprop", "rmsprop_tf"]
+
+
+class AlgorithmSettings(Section):
+    """Settings of every algorithm, your own included. Subclasses add theirs and change defaults: ``lr: Schedule = 1e-3``."""
+
+    name: str = Field("", description="a2c, ppo, nstep_q, dqn, sac, or your own: path/to/mine.py:Class or module:Class. By default a2c.")
+    num_steps: int = Field(ge=1, le=65_536, description="Rollout length: env_steps per environment and update.")
+    gamma: float = Field(0.99, gt=0, le=1, description="Discount per env_step.")
+    clip_rewards: bool = Field(False, description="Clip rewards to [-1, 1] for learning. Reported returns stay raw.")
+    optimizer: OptimizerName = Field(
+        "adam", description="Optimiser; each node has its own state. rmsprop_tf: as in TensorFlow 1, with epsilon inside the root."
+    )
+    lr: Schedule = Field(
+        description="Learning rate of a single node: a number, or [start, end] to change it linearly over the run, or "
+        "path/to/mine.py:function, which gets the progress of the run, 0 to 1. "
+        "A number in place of a schedule changes its start."
+    )
+    optimizer_epsilon: float = Field(1e-5, gt=0, description="Term that the optimiser adds to the denominator.")
+    initial_square_average: float = Field(1.0, ge=0, description="rmsprop_tf: initial mean square of the gradients.")
+    max_grad_norm: float = Field(0.5, gt=0, description="Clip gradients to this global L2 norm.")
+
+    @property
+    def label(self) -> str:
+        """The name without a file's folder, so that it is equal on every machine."""
+        return file_label(self.name)

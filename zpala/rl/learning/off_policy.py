@@ -1,0 +1,176 @@
+"""Base of the algorithms that learn from a replay buffer: timing of optimiser steps, and checkpoints."""
+
+from __future__ import annotations
+
+import logging
+import time
+from abc import abstractmethod
+from collections.abc import Callable, Mapping
+from typing import Any, ClassVar
+
+import torch
+from numpy.typing import NDArray
+from pydantic import Field
+from torch import Tensor
+
+from zpala.rl.environments.stepping import EnvironmentSpec
+from zpala.rl.learning.algorithm import Algorithm, Statistics
+from zpala.rl.learning.hyperparameters import AlgorithmSettings
+from zpala.rl.learning.optimizers import Optimizer
+from zpala.rl.learning.replay_buffer import Replay, Transitions, bytes_needed
+from zpala.rl.models.flat_parameters import FlatParameters
+from zpala.rl.models.networks import Network
+from zpala.rl.rollout import Rollout
+
+_log = logging.getLogger(__name__)
+
+
+class ReplaySettings(AlgorithmSettings):
+    """Settings that DQN and SAC share."""
+
+    capacity: int = Field(100_000, ge=1, description="Size of each node's replay buffer in env_steps, steps that only reset included.")
+    batch_size: int = Field(32, ge=1, description="Transitions per optimiser step.")
+    train_frequency: float = Field(4.0, gt=0, description="env_steps of a node per optimiser step.")
+    min_train_frequency: float = Field(
+        1.0,
+        gt=0,
+        description="While slow environments step, the node makes more optimiser steps, down to this many env_steps per step. "
+        "With run.deterministic it makes none.",
+    )
+    learning_starts: int = Field(1_000, ge=0, description="env_steps that a node stores before its first optimiser step.")
+    keep_replay: bool = Field(False, description="Save the replay buffer in checkpoints.")
+    scale_with_nodes: bool = Field(True, description="Increase lr with the number of live nodes.")
+
+
+class OffPolicy(Algorithm):
+    """Stores every rollout, and makes at least one optimiser step per ``train_frequency`` env_steps. Subclasses define ``_learn``.
+
+    Optimiser steps that are due run while the environments step, if they can. If there is time left, more follow, up to one per
+    ``min_train_frequency`` env_steps: with slow environments, SAC then needs fewer env_steps (Chen et al. 2021, arXiv 2101.05982).
+
+    A checkpoint has the replay buffer only with ``keep_replay``; without it a resumed node fills a new one first.
+
+    Attributes:
+        NUMBERS: names of the statistics that ``_learn`` returns.
+    """
+
+    LEARNS_MEANWHILE = True
+    NUMBERS: ClassVar[tuple[str, ...]]
+
+    def __init__(self, network: Network, flat: FlatParameters, optimizer: Optimizer, settings: Any, *, seed: int) -> None:
+        super().__init__(network, flat, optimizer, settings, seed=seed)
+        self.replay: Replay | None = None  # created with the first rollout, because evaluation needs none
+        # For batches: independent of exploration, and always of the CPU.
+        self._draws = self._streams["draws"] = torch.Generator().manual_seed(seed ^ 0x5265706C6179)
+        self._env_steps = 0  # stored since the start
+        self._owed = 0.0  # optimiser steps that are due
+        self._steps = 0  # optimiser steps since the last ``update``
+        self._step_s = 0.0  # mean duration of an optimiser step
+        self._means = [0.0] * len(self.NUMBERS)  # of the last update with an optimiser step
+        self._batch: Transitions | None = None  # the newest one
+        self._saved: Mapping[str, Tensor] = {}  # replay buffer from a checkpoint, loaded with the first rollout
+
+    @classmethod
+    def check_memory(cls, settings: Any, spec: EnvironmentSpec, num_envs: int, available_bytes: int) -> None:
+        """Checks the size of the full replay buffer, which is allocated at the start. See ``Algorithm``."""
+        needed = bytes_needed(spec, settings.capacity, num_envs, priority_alpha=cls._priority_alpha(settings))
+        if needed > available_bytes:
+            fits = int(0.95 * settings.capacity * available_bytes / needed)  # memory is nearly proportional to the capacity
+            raise ValueError(
+                f"algorithm.capacity = {settings.capacity:,} env_steps of {spec.id} need {needed / 1e9:.1f} GB of memory, but this "
+                f"node may use {available_bytes / 1e9:.1f} GB. Use at most about {fits:,}"
+            )
+
+    def learn_meanwhile(self, env_steps: int, learning_rate: float, progress: float, time_left: Callable[[], float]) -> bool:
+        if self.replay is None or not self._learns(self.replay):
+            return True
+        settings = self.settings
+        while self._owed + env_steps / settings.train_frequency >= self._steps + 1 or (
+            env_steps / settings.min_train_frequency >= self._steps + 1 and time_left() >= self._step_s
+        ):
+            if not self._step_once(self.replay, learning_rate, progress):
+                return False
+        return True
+
+    def update(self, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
+        """Stores the rollout, then makes the optimiser steps that are still due, none before ``learning_starts``.
+
+        Statistics are means over the steps since the last update; without a step, those of the last update that had one. ``replay_fill``
+        is the fraction of the replay buffer that can be sampled, ``replay_ratio`` the number of optimiser steps per env_step.
+        """
+        replay = self._replay_for(rollout)
+        replay.add(rollout)
+        self._env_steps += (env_steps := rollout.valid_steps())
+        finite = True
+        if self._learns(replay):
+            self._owed += env_steps / self.settings.train_frequency
+            while finite and self._owed >= self._steps + 1:
+                finite = self._step_once(replay, learning_rate, progress)
+            self._owed = max(0.0, self._owed - self._steps)  # steps beyond those that were due don't replace later ones
+        if finite:
+            self._update_statistics(rollout)
+        ratio, self._steps = self._steps / max(env_steps, 1), 0
+        shown = {"replay_fill": len(replay) / replay.capacity, "replay_ratio": ratio}
+        return Statistics(finite, {**dict(zip(self.NUMBERS, self._means, strict=True)), **shown})
+
+    def last_batch(self, rollout: Rollout) -> Mapping[str, NDArray[Any]]:
+        return {} if self._batch is None else {name: tensor.numpy() for name, tensor in self._batch._asdict().items()}
+
+    def restarted(self) -> None:
+        """The newest transitions end their episodes."""
+        if self.replay is not None:
+            self.replay.interrupt()
+
+    def replay_state(self) -> Mapping[str, Tensor]:
+        if self.replay is None or not self.settings.keep_replay:
+            return {}
+        progress = torch.tensor([self._env_steps, self._owed, *self._means], dtype=torch.float64)
+        return {**self.replay.state(), "progress": progress}
+
+    def load_replay_state(self, state: Mapping[str, Tensor]) -> None:
+        self._saved = state
+
+    # -- for subclasses ----------------------------------------------------------------------------------------------------------------
+
+    @abstractmethod
+    def _learn(self, replay: Replay, learning_rate: float, progress: float) -> tuple[bool, list[float]]:
+        """One optimiser step from one batch; returns whether loss and gradient were finite, and the values of ``NUMBERS``."""
+
+    def _drawn(self, replay: Replay, **options: Any) -> Transitions:
+        """A batch; for ``options`` see ``Replay.sample``."""
+        settings = self.settings
+        self._batch = replay.sample(settings.batch_size, self._draws, gamma=settings.gamma, clip_rewards=settings.clip_rewards, **options)
+        return self._batch
+
+    @staticmethod
+    def _priority_alpha(settings: Any) -> float:
+        """See ``Replay``."""
+        return 0.0
+
+    def _learns(self, replay: Replay) -> bool:
+        return self._env_steps >= self.settings.learning_starts and len(replay) > 0
+
+    def _step_once(self, replay: Replay, learning_rate: float, progress: float) -> bool:
+        """One optimiser step, with its duration and statistics, then averages. False if loss or gradient was not finite."""
+        began = time.perf_counter()
+        finite, numbers = self._learn(replay, learning_rate, progress)
+        took_s = time.perf_counter() - began
+        self._step_s += (took_s - self._step_s) * (0.1 if self._step_s else 1.0)
+        self._steps += 1
+        self._means = [mean + (number - mean) / self._steps for mean, number in zip(self._means, numbers, strict=True)]
+        if finite:
+            self.average()
+        return finite
+
+    def _replay_for(self, rollout: Rollout) -> Replay:
+        if self.replay is None:
+            alpha, pinned = self._priority_alpha(self.settings), self.device.type == "cuda"
+            self.replay = Replay(rollout.spec, self.settings.capacity, rollout.num_envs, priority_alpha=alpha, pinned=pinned)
+            saved, self._saved = self._saved, {}
+            if saved and self.replay.load_state(saved):
+                self._env_steps, self._owed, *self._means = saved["progress"].tolist()
+                self._env_steps = int(self._env_steps)
+            elif saved:
+                text = "algorithm.capacity or environment.num_envs has changed since the checkpoint: starting with an empty replay buffer"
+                _log.warning(text)
+        return self.replay

@@ -1,0 +1,1 @@
+"""Neural networks: from observations to distributions over actions, values and action values."""

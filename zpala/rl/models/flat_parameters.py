@@ -1,0 +1,153 @@
+"""All parameters of a network as views of one flat vector, all gradients as views of another.
+
+An optimiser step, a snapshot and averaging are then one operation each. The layout is the same on every node: ``named_parameters`` order,
+each tensor contiguous at a multiple of 64 bytes, padding 0. Writing ``parameters`` in place changes the network.
+
+``requires_grad_(False)`` freezes a parameter, at any time: neither the optimiser nor averaging changes it until it learns again. Only a
+copy of another node's whole state does.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Sequence
+from fnmatch import fnmatchcase
+from typing import NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from zpala.rl.models.normalizer import STATISTICS
+
+ALIGNMENT = 16  # floats: 64 bytes, a cache line and an AVX-512 register
+
+
+class FlatEntry(NamedTuple):
+    """Position of one named parameter: ``size`` floats from float ``offset`` on."""
+
+    name: str
+    shape: tuple[int, ...]
+    offset: int
+    size: int
+
+
+def matching(names: Sequence[str], patterns: Sequence[str]) -> list[str]:
+    """The ``names`` of parameters that match one of the ``patterns``: a glob of the parameter or of a module that has it, such as "trunk".
+
+    Statistics of observations are useless apart, so "*.weight" doesn't match that of the normaliser.
+
+    Raises:
+        ValueError: a pattern matches nothing; the text lists the names.
+    """
+    found: set[str] = set()
+    for pattern in patterns:
+        matched = [name for name in names if fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}.*")]
+        if not matched:
+            raise ValueError(f"{pattern!r} matches no parameter. The network has {', '.join(names)}.")
+        found.update(matched)
+    statistics = {name for name in names if name.startswith(STATISTICS)}
+    return [name for name in names if name in found and (name not in statistics or statistics <= found)]
+
+
+def _padded(size: int) -> int:
+    return -(-size // ALIGNMENT) * ALIGNMENT
+
+
+class FlatParameters:
+    """Moves the parameters of ``module`` (f32) into one vector on ``device`` and makes them views of it, their gradients of another.
+
+    Buffers move to ``device`` as they are.
+
+    Attributes:
+        parameters, gradients: f32[numel].
+        entries: one per parameter, in order.
+        numel: length of both vectors, padding included, a multiple of 16.
+        learnt_from: offset of the first parameter that is no running statistic of observations.
+    Raises:
+        TypeError: a parameter is not float32.
+        ValueError: two names share one parameter, or there is none.
+    """
+
+    def __init__(self, module: nn.Module, device: torch.device | str = "cpu") -> None:
+        named = list(module.to(device).named_parameters(remove_duplicate=False))
+        if not named or len({id(parameter) for _, parameter in named}) != len(named):
+            raise ValueError("a flat vector needs at least one parameter, and every name its own")
+        entries: list[FlatEntry] = []
+        offset = 0
+        for name, parameter in named:
+            if parameter.dtype is not torch.float32:
+                raise TypeError(f"parameter {name} is {parameter.dtype}, only float32 can be flattened")
+            entries.append(FlatEntry(name, tuple(parameter.shape), offset, parameter.numel()))
+            offset += _padded(parameter.numel())
+        self.entries = tuple(entries)
+        self.numel = offset
+        self.learnt_from = next((entry.offset for entry in entries if not entry.name.startswith(STATISTICS)), offset)
+        self.parameters = torch.zeros(offset, dtype=torch.float32, device=device)
+        self.gradients = torch.zeros(offset, dtype=torch.float32, device=device)
+        self._parameter_views = self.views(self.parameters)
+        self._owned: list[nn.Parameter] = []  # those of the module
+        for (name, old), view, gradient in zip(named, self._parameter_views.values(), self.views(self.gradients).values(), strict=True):
+            view.copy_(old.detach())
+            # A new Parameter on the view, not ``old.data = view``: then autograd raises if the flat vector changes between
+            # the forward and the backward pass, instead of returning wrong gradients.
+            parameter = nn.Parameter(view, requires_grad=old.requires_grad)
+            parameter.grad = gradient
+            owner, _, leaf = name.rpartition(".")
+            module.get_submodule(owner).register_parameter(leaf, parameter)
+            self._owned.append(parameter)
+        for layer in module.modules():
+            if isinstance(layer, nn.RNNBase):  # on a GPU, its forward pass would move the parameters out of the vector
+                layer.flatten_parameters = lambda: None  # type: ignore[method-assign]
+                warnings.filterwarnings("ignore", "RNN module weights are not part of single contiguous chunk")  # cuDNN copies them
+
+    def views(self, vector: Tensor) -> dict[str, Tensor]:
+        """Cuts any f32[numel] vector of this layout into its named tensors, without copying."""
+        if vector.shape != (self.numel,):
+            raise ValueError(f"expected a vector of {self.numel} floats, not of shape {tuple(vector.shape)}")
+        return {entry.name: vector[entry.offset : entry.offset + entry.size].view(entry.shape) for entry in self.entries}
+
+    def named_parameters(self) -> dict[str, Tensor]:
+        """The live parameters by name, as views."""
+        return dict(self._parameter_views)
+
+    def learning(self) -> list[slice]:
+        """The parts of the vectors that the optimiser changes: all parameters with ``requires_grad``."""
+        return self._parts([parameter.requires_grad for parameter in self._owned])
+
+    def averaged(self) -> list[slice]:
+        """The parts of ``parameters`` that averaging changes: ``learning``, and running statistics."""
+        return self._parts(
+            [parameter.requires_grad or e.name.startswith(STATISTICS) for parameter, e in zip(self._owned, self.entries, strict=True)]
+        )
+
+    def _parts(self, chosen: list[bool]) -> list[slice]:
+        """The chosen entries with their padding, neighbours together."""
+        if all(chosen):
+            return [slice(0, self.numel)]
+        parts: list[slice] = []
+        for entry, wanted in zip(self.entries, chosen, strict=True):
+            if wanted:
+                joined = parts and parts[-1].stop == entry.offset
+                start = parts.pop().start if joined else entry.offset
+                parts.append(slice(start, entry.offset + _padded(entry.size)))
+        return parts
+
+    @torch.no_grad()
+    def load(self, tensors: dict[str, Tensor]) -> None:
+        """Copies ``tensors`` into the live parameters.
+
+        Raises:
+            ValueError: a name is missing, unknown or of another shape; nothing was changed.
+        """
+        for entry in self.entries:
+            if entry.name not in tensors or tuple(tensors[entry.name].shape) != entry.shape:
+                found = tuple(tensors[entry.name].shape) if entry.name in tensors else "nothing"
+                raise ValueError(f"parameter {entry.name}: expected shape {entry.shape}, found {found}")
+        if unknown := sorted(tensors.keys() - self._parameter_views.keys()):
+            raise ValueError(f"unknown parameters: {', '.join(unknown)}")
+        for name, view in self._parameter_views.items():
+            view.copy_(tensors[name])
+
+    def zero_gradients(self) -> None:
+        """Sets every gradient to 0 and keeps it a view (never use ``zero_grad``, which drops it)."""
+        self.gradients.zero_()

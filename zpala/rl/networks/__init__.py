@@ -1,1 +1,0 @@
-"""Networks: from observations to distributions over actions, values and action values."""

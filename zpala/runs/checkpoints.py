@@ -1,0 +1,363 @@
+"""Checkpoints of one node: written atomically and verified when read. Old ones are removed.
+
+    checkpoints/000012/     one folder per checkpoint, numbered in the order of writing
+    checkpoints/final/      the last one of a process that ended in order
+    checkpoints/best/       the model with the best evaluation during training (evaluation.json), without the files for resuming
+        manifest.json       size and xxh3 digest of every other file
+        state.json          counters, episode statistics and the configuration
+        model.safetensors   the network's parameters by name
+        learned.json        what wrappers of the environments have learned, such as NormalizeReward; missing if they learn nothing
+        optimizer.safetensors, local.safetensors, replay.safetensors
+
+A checkpoint is written to a hidden folder, synchronised to the disk and renamed. If the process is killed meanwhile, the old checkpoints
+stay, and the next process removes the hidden folder. A checkpoint that can't be read is skipped with a warning, and the one before it is
+used.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import secrets
+import shutil
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import xxhash
+from numpy.typing import NDArray
+from safetensors import SafetensorError
+from safetensors.numpy import load_file, save, save_file
+
+from zpala.runs.directory import RunDirectoryError
+from zpala.version import __version__
+
+FORMAT_VERSION = 2
+FINAL = "final"
+BEST = "best"
+EVALUATION = "evaluation.json"  # output of ``zpala eval --json``, beside the model that it is about
+KEPT = 3  # newest checkpoints; besides them ``best_checkpoint``, and one every few hours
+_CHUNK = 1 << 22  # bytes per read when a file is verified
+_MANIFEST, _STATE, _MODEL, _LEARNED, _OPTIMIZER, _LOCAL, _REPLAY = (
+    "manifest.json",
+    "state.json",
+    "model.safetensors",
+    "learned.json",
+    "optimizer.safetensors",
+    "local.safetensors",
+    "replay.safetensors",
+)
+
+Tensors = Mapping[str, NDArray[Any]]
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Content:
+    """Content of a checkpoint.
+
+    Attributes:
+        model: parameters by name, f32.
+        optimizer: the optimiser's vectors by name, f32[numel].
+        state: must be JSON: counters, episode statistics, ``config`` as TOML.
+        local: other state of the algorithm: random generators, a target network.
+        replay: the replay buffer; empty unless ``keep_replay`` is set.
+        learned: JSON for each environment: what its wrappers have learned. Empty if they learn nothing.
+    """
+
+    model: Tensors
+    optimizer: Tensors
+    state: Mapping[str, Any]
+    local: Tensors = field(default_factory=dict)
+    replay: Tensors = field(default_factory=dict)
+    learned: Sequence[Any] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Checkpoint(Content):
+    """A checkpoint that was read from ``path``. ``node``: the name of the node that wrote it."""
+
+    node: str = ""
+    path: Path = Path()
+
+
+class CheckpointFolder:
+    """The folder ``checkpoints`` of one node. One thread writes at a time.
+
+    Args:
+        path: may be missing.
+        node: name of the node, for the files.
+        keep_every_s: besides the newest and the best, one checkpoint per interval of this many seconds of training is kept.
+    """
+
+    def __init__(self, path: Path, node: str, keep_every_s: float) -> None:
+        self._path = path
+        self._node = node
+        self._keep_every_s = keep_every_s
+
+    def prepare(self) -> None:
+        """Call before the first ``write``: removes partial checkpoints of a killed process."""
+        for left in self._path.glob(".*.tmp"):
+            shutil.rmtree(left, ignore_errors=True)
+
+    def write(self, content: Content, *, final: bool = False) -> Path:
+        """Writes one checkpoint and removes those that are no longer needed; returns its folder.
+
+        If the disk is full, ``final`` writes the model without the rest and logs a warning.
+
+        Raises:
+            OSError: nothing was written; earlier checkpoints are as they were.
+        """
+        partial = self._path / f".{secrets.token_hex(4)}.tmp"
+        try:
+            partial.mkdir(parents=True)
+            _write_files(partial, content, self._node, allow_partial=final)
+            if (self._path / FINAL).exists():  # of an earlier process: ``final`` is always the newest
+                os.rename(self._path / FINAL, self._path / self._next_name())
+            target = self._path / (FINAL if final else self._next_name())
+            os.rename(partial, target)
+            _sync(self._path)
+        except BaseException:
+            shutil.rmtree(partial, ignore_errors=True)
+            raise
+        self._remove_superseded()
+        return target
+
+    def write_model(self, content: Content) -> Path:
+        """Writes a checkpoint that is no part of the folder until ``keep_as_best``. It may be removed. Raises OSError."""
+        path = self._path / f".{secrets.token_hex(4)}.tmp"
+        try:
+            path.mkdir(parents=True)
+            _write_files(path, content, self._node, allow_partial=False)
+        except BaseException:
+            shutil.rmtree(path, ignore_errors=True)
+            raise
+        return path
+
+    def keep_as_best(self, path: Path) -> None:
+        """Replaces the best model with that of ``write_model``, which has been evaluated. Raises OSError."""
+        before = self._path / f".{secrets.token_hex(4)}.tmp"
+        if (self._path / BEST).exists():
+            os.rename(self._path / BEST, before)
+        os.rename(path, self._path / BEST)
+        _sync(self._path)
+        shutil.rmtree(before, ignore_errors=True)
+
+    def _next_name(self) -> str:
+        numbers = [int(path.name) for path in self._path.glob("[0-9]*") if path.name.isdecimal()] if self._path.is_dir() else []
+        return f"{max(numbers, default=0) + 1:06d}"
+
+    def _remove_superseded(self) -> None:
+        """Never raises: a checkpoint that can't be removed stays."""
+        found = checkpoint_paths(self._path)
+        states = {path: _read_state(path) for path in found}
+        complete = [path for path in found if states[path] is not None]
+        keep = {*complete[-KEPT:], *found[-1:]}  # the newest may have only its model
+        if (best := best_checkpoint([self._path.parent])) is not None:
+            keep.add(best)
+        if len(complete) < KEPT:
+            return
+        interval = -1
+        for path in complete:
+            trained_s = float((states[path] or {}).get("report", {}).get("time_s", 0.0))  # the machine's clock may jump
+            if int(trained_s // self._keep_every_s) != interval:
+                interval = int(trained_s // self._keep_every_s)
+                keep.add(path)
+        for path in found:
+            if path not in keep:
+                gone = path.with_name(f".{path.name}-{secrets.token_hex(4)}.tmp")
+                try:
+                    os.rename(path, gone)
+                except OSError:
+                    continue
+                shutil.rmtree(gone, ignore_errors=True)
+
+
+def checkpoint_paths(folder: Path) -> list[Path]:
+    """The checkpoints in ``folder``, oldest first; ``final`` is always the newest."""
+    numbered = sorted((path for path in folder.glob("[0-9]*") if path.name.isdecimal()), key=lambda path: int(path.name))
+    return [*numbered, *([folder / FINAL] if (folder / FINAL).is_dir() else [])]
+
+
+def best_checkpoint(nodes: Iterable[Path]) -> Path | None:
+    """The model of ``nodes`` (their directories) with the highest return in evaluations, or, if there were none, in training."""
+    folders = [node / "checkpoints" for node in nodes]
+    evaluated = {folder / BEST: found for folder in folders if (found := evaluated_return(folder / BEST)) is not None}
+    if evaluated:
+        return max(evaluated, key=lambda path: evaluated[path])
+    states = {path: _read_state(path) for folder in folders for path in reversed(checkpoint_paths(folder))}
+    return max((path for path in states if states[path] is not None), key=lambda path: _return_of(states[path]), default=None)
+
+
+def evaluated_return(path: Path) -> float | None:
+    """Mean return of the checkpoint ``path`` in its evaluation during training; None if there was none."""
+    try:
+        return float(json.loads((path / EVALUATION).read_text(encoding="utf-8"))["scores"][0]["mean"])
+    except (OSError, ValueError, KeyError, TypeError, IndexError):
+        return None
+
+
+def is_checkpoint(path: Path) -> bool:
+    """Whether ``path`` is the folder of one checkpoint."""
+    return (path / _MANIFEST).exists()
+
+
+def named_folder(path: Path) -> Path:
+    """The folder of a run, node or checkpoint; ``path`` can also be a file in it, or its folder ``nodes`` or ``checkpoints``."""
+    folder = path.parent if path.is_file() else path
+    return folder.parent if folder.name in ("nodes", "checkpoints") and folder.is_dir() else folder
+
+
+def result_path(run: Path, name: str) -> Path:
+    """Where a file made from ``run`` (see ``named_folder``) goes by default: into it, or, if it is a checkpoint, which is removed later,
+    into the directory of its node."""
+    folder = named_folder(run)
+    if not is_checkpoint(folder):
+        return folder / name
+    folder = folder.resolve()
+    return (folder.parents[1] if folder.parent.name == "checkpoints" else folder.parent) / f"{folder.name}-{name}"
+
+
+def load_checkpoint(directory: Path, *, complete: bool = False) -> Checkpoint:
+    """Reads the newest intact checkpoint of a node, or a given one.
+
+    Args:
+        directory: ``RUN/nodes/NAME``, or the folder of one checkpoint below it.
+        complete: also read the files that only resuming needs.
+    Raises:
+        RunDirectoryError: there is no checkpoint, or none can be read.
+    """
+    if is_checkpoint(directory):
+        return _read(directory, complete)
+    first_error: RunDirectoryError | None = None
+    for path in reversed(checkpoint_paths(directory / "checkpoints")):
+        try:
+            return _read(path, complete)
+        except RunDirectoryError as error:
+            _log.warning("%s; trying the previous checkpoint", error)
+            first_error = first_error or error
+    if first_error is not None:
+        raise first_error
+    raise RunDirectoryError(
+        f"{directory / 'checkpoints'}: no checkpoint yet. A node saves one every run.checkpoint_interval_s seconds and when it ends. "
+        f"See {directory / 'log.txt'}."
+    )
+
+
+def _read(path: Path, complete: bool) -> Checkpoint:
+    """Reads one checkpoint and verifies its digests; raises RunDirectoryError."""
+    file = path / _MANIFEST
+    needed = [_STATE, _MODEL, *([_LEARNED] if (path / _LEARNED).exists() else [])]  # if the disk was full, it is missing
+    try:
+        manifest = json.loads(file.read_text(encoding="utf-8"))
+        if int(manifest["format_version"]) > FORMAT_VERSION:
+            raise RunDirectoryError(
+                f"{file}: format_version {manifest['format_version']}; this zpala reads up to {FORMAT_VERSION}. Update zpala."
+            )
+        digests: Mapping[str, str] = {name: digest for name, digest in manifest["files"].items() if complete or name in needed}
+        if missing := [name for name in digests if not (path / name).exists()]:
+            raise RunDirectoryError(f"{path}: incomplete: missing {', '.join(missing)}")
+        parts: dict[str, Any] = {}
+        for name, digest in digests.items():
+            file = path / name
+            if _digest_of(file) != digest:
+                raise RunDirectoryError(f"{file}: damaged: its checksum differs from {_MANIFEST}")
+            parts[name] = json.loads(file.read_text(encoding="utf-8")) if name.endswith(".json") else load_file(file)
+    except (OSError, ValueError, KeyError, TypeError, AttributeError, SafetensorError) as error:
+        raise RunDirectoryError(f"{file}: can't be read ({error})") from error
+    state = parts[_STATE]
+    return Checkpoint(
+        model=parts[_MODEL],
+        optimizer=parts.get(_OPTIMIZER, {}),
+        state=state,
+        local=parts.get(_LOCAL, {}),
+        replay=parts.get(_REPLAY, {}),
+        learned=parts.get(_LEARNED, ()),
+        node=str(state.get("node", path.parent.parent.name)),
+        path=path,
+    )
+
+
+def _write_files(folder: Path, content: Content, node: str, *, allow_partial: bool) -> None:
+    """Writes the most useful files first, in case the disk is full."""
+    digests: dict[str, str] = {}
+    if content.replay:
+        digests.update(_write_replay(folder, content.replay))
+    document = {"node": node, "zpala_version": __version__, "saved_at": time.time(), **content.state}
+    lines = ",\n".join(f"{json.dumps(name)}: {json.dumps(value, allow_nan=False)}" for name, value in document.items())
+    files = {_STATE: f"{{\n{lines}\n}}\n".encode(), _MODEL: _packed(content.model)}
+    if content.learned:
+        files[_LEARNED] = json.dumps(content.learned).encode()
+    files |= {_OPTIMIZER: _packed(content.optimizer), _LOCAL: _packed(content.local)}
+    digests |= {name: xxhash.xxh3_128_hexdigest(data) for name, data in files.items()}
+    manifest = json.dumps({"format_version": FORMAT_VERSION, "files": digests}, indent=2).encode() + b"\n"
+    for name, data in {_MANIFEST: manifest, **files}.items():
+        file = folder / name
+        try:
+            file.write_bytes(data)
+            _sync(file)
+        except OSError as error:
+            file.unlink(missing_ok=True)
+            if not allow_partial or name in (_MANIFEST, _STATE, _MODEL):
+                raise
+            _log.error(
+                "%s can't be written (%s): this checkpoint contains only the model: zpala eval works, resuming doesn't",
+                name,
+                error.strerror or error,
+            )
+            return
+
+
+def _write_replay(folder: Path, replay: Tensors) -> dict[str, str]:
+    """Writes the replay buffer without copying it. If the disk is full, it is left out with a warning."""
+    file = folder / _REPLAY
+    try:
+        save_file({name: np.asarray(array, order="C") for name, array in replay.items()}, file)
+        _sync(file)
+    except (OSError, SafetensorError) as error:
+        file.unlink(missing_ok=True)
+        _log.warning("the replay buffer can't be written (%s): the checkpoint doesn't contain it", error)
+        return {}
+    return {_REPLAY: _digest_of(file)}
+
+
+def _packed(arrays: Tensors) -> bytes:
+    return save({name: np.asarray(array, order="C") for name, array in arrays.items()})
+
+
+def _digest_of(file: Path) -> str:
+    digest = xxhash.xxh3_128()
+    with file.open("rb") as stream:
+        while chunk := stream.read(_CHUNK):
+            digest.update(chunk)
+    return digest.hexdigest()
+
+
+def _read_state(path: Path) -> dict[str, Any] | None:
+    """``state.json`` of a complete checkpoint; None if a file is missing."""
+    try:
+        names = json.loads((path / _MANIFEST).read_text(encoding="utf-8"))["files"]
+        state = json.loads((path / _STATE).read_text(encoding="utf-8"))
+        return state if isinstance(state, dict) and all((path / name).exists() for name in names) else None
+    except (OSError, ValueError, KeyError, TypeError):
+        return None
+
+
+def _return_of(state: Mapping[str, Any] | None) -> float:
+    """Mean return at the time of the checkpoint; -inf if it is of too few episodes."""
+    if not state or int(state.get("return_count", 0)) < 10:
+        return float("-inf")
+    return float(state.get("return_mean", float("-inf")))
+
+
+def _sync(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

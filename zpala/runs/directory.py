@@ -1,0 +1,301 @@
+"""Layout of a run directory, and atomic writes. Never overwrites or deletes files of another run.
+
+RUN/
+  run.json config.toml hosts.txt      written by the first node (or by launch)
+  nodes/<name>/
+    run.json config.toml              this node's command, versions, host, start, end, exit status; its resolved configuration
+    metrics.jsonl  tb/  log.txt
+    checkpoints/                      see ``zpala.runs.checkpoints``
+
+A node directory that exists is an error unless the node resumes. Files are written to a temporary name and renamed, so they are never
+partial.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import logging
+import os
+import platform
+import re
+import secrets
+import subprocess
+import sys
+import tempfile
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from importlib import metadata
+from pathlib import Path
+
+from zpala.version import __version__
+
+FORMAT_VERSION = 1
+RECORDED_VARIABLES = ("CUDA_VISIBLE_DEVICES", "OMP_NUM_THREADS", "SLURM_JOB_ID", "SLURM_PROCID")  # others may be secret
+_log = logging.getLogger(__name__)
+_PACKAGES = ("torch", "numpy", "pyzmq", "msgpack", "gymnasium", "ale-py")
+
+
+class RunDirectoryError(Exception):
+    """A run directory can't be used: it exists already, has no nodes, or a file is damaged (exit status 2)."""
+
+
+@dataclass(frozen=True, slots=True)
+class NodeDirectory:
+    """The directory of one node of one run, created by ``create_node_directory``.
+
+    ``earlier_config``, ``earlier_checkpoints``: of the process before, if resumed.
+    """
+
+    run: Path
+    path: Path
+    node: str
+    earlier_config: str | None = None
+    earlier_checkpoints: frozenset[str] = frozenset()
+
+    @property
+    def log_path(self) -> Path:
+        return self.path / "log.txt"
+
+    @property
+    def faults_path(self) -> Path:
+        return self.path / "faults"
+
+    @property
+    def checkpoints_path(self) -> Path:
+        return self.path / "checkpoints"
+
+    def finish(self, exit_code: int, **facts: object) -> None:
+        """Records the end time and exit status in this node's run.json. Never raises."""
+        try:
+            if self.earlier_config is not None and _checkpoint_names(self.path) == self.earlier_checkpoints:
+                write_atomically(self.path / "config.toml", self.earlier_config)  # all checkpoints have these settings
+            document = json.loads((self.path / "run.json").read_text(encoding="utf-8"))
+            document.update(finished=_now(), exit_code=int(exit_code), **facts)
+            write_atomically(self.path / "run.json", json.dumps(document, indent=2) + "\n")
+        except (OSError, ValueError) as error:
+            _log.warning("%s: can't record the end of this node (%s)", self.path / "run.json", error)
+
+
+def default_run_directory(environment: str, preset: str | None, seed: int) -> Path:
+    """A new name: ``runs/<environment>__<preset>__s<seed>__<UTC time>__<6 hex digits>``."""
+    parts = [
+        directory_name(environment),
+        preset or "default",
+        f"s{seed}",
+        datetime.now(UTC).strftime("%Y%m%d-%H%M%S"),
+        secrets.token_hex(3),
+    ]
+    return Path("runs") / "__".join(parts)
+
+
+def create_node_directory(
+    run: Path, node: str, *, config_toml: str, hosts_text: str, command: list[str] | None = None, resume: bool = False
+) -> NodeDirectory:
+    """Creates ``run/nodes/<node>``, and the run's shared files unless they exist.
+
+    Args:
+        resume: reuse an existing directory: logs and metrics continue, ``run.json`` lists the earlier processes.
+    Raises:
+        RunDirectoryError: the node's directory exists already and ``resume`` is false, or it can't be created.
+    """
+    run = run.resolve()  # an environment may change the working directory, and a new run changes runs/latest
+    path = node_path(run, node)
+    facts: dict[str, object] = {"node": node, **process_facts(command)}
+    config = path / "config.toml"
+    earlier_config, earlier_checkpoints = None, _checkpoint_names(path)
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        if resume and path.is_dir():
+            facts["earlier"] = _earlier(path / "run.json")
+            earlier_config = config.read_text(encoding="utf-8") if config.exists() else None
+        else:
+            path.mkdir()  # fails for the second of two nodes with the same name
+            if resume and (others := sorted({found.parts[-3] for found in path.parent.glob("*/checkpoints/*")})):
+                _log.info(
+                    "%s has no checkpoint of %s, only of %s: starting without one. A node finds its own by its name in hosts.txt.",
+                    run,
+                    node,
+                    ", ".join(others[:4]) + " and others" * (len(others) > 4),
+                )
+        lock(path)
+        write_run_files(run, config_toml=config_toml, hosts_text=hosts_text, command=command)
+        # zpala status reads the addresses there. Lines may be appended during a run, also since this node has read the file.
+        before = (run / "hosts.txt").read_text(encoding="utf-8")
+        if not before.startswith(hosts_text) and (resume or hosts_text.startswith(before)):
+            write_atomically(run / "hosts.txt", hosts_text)
+        write_atomically(config, config_toml)
+        write_atomically(path / "run.json", json.dumps(facts, indent=2) + "\n")
+    except FileExistsError:
+        raise RunDirectoryError(
+            f"{path} exists already, and zpala never overwrites a run. Resume it with --resume auto, choose another "
+            "--run-dir, or move it away."
+        ) from None
+    except OSError as error:
+        raise RunDirectoryError(
+            f"{error.filename or path}: can't write the run directory ({error.strerror}). Solve this, or start anew with another --run-dir."
+        ) from None
+    return NodeDirectory(run, path, node, earlier_config, earlier_checkpoints)
+
+
+def _checkpoint_names(path: Path) -> frozenset[str]:
+    """The checkpoints in the directory of a node. Each new one changes them: it gets the next number, or the last ``final`` does."""
+    return frozenset(found.name for found in (path / "checkpoints").glob("[!.]*"))
+
+
+def node_path(run: Path, node: str) -> Path:
+    """The directory of the node called ``node``."""
+    return run / "nodes" / directory_name(node)
+
+
+def lock(path: Path) -> int:
+    """Locks the directory of a node until the returned descriptor is closed. Does nothing if the file system has no locks.
+
+    Raises:
+        RunDirectoryError: a node is running in it.
+    """
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        os.close(descriptor)
+        raise RunDirectoryError(f"{path}: this node is still running. Stop it, or choose another --run-dir.") from None
+    except OSError:
+        pass
+    return descriptor
+
+
+def _earlier(file: Path) -> list[dict[str, object]]:
+    """Start, end and exit status of the earlier processes of this node, oldest first."""
+    try:
+        last = json.loads(file.read_text(encoding="utf-8"))
+        told = {key: last.get(key) for key in ("started", "finished", "exit_code", "host", "commit")}
+        return [*last.get("earlier", []), told]
+    except (OSError, ValueError, AttributeError, TypeError):
+        return []
+
+
+def write_run_files(run: Path, *, config_toml: str, hosts_text: str, command: list[str] | None = None, resume: bool = False) -> None:
+    """Writes the files that the nodes of a run share, unless they exist. ``resume``: replaces them."""
+    run.mkdir(parents=True, exist_ok=True)
+    if resume:
+        write_atomically(run / "config.toml", config_toml)
+        write_atomically(run / "hosts.txt", hosts_text)
+    _write_once(run / "config.toml", config_toml)
+    _write_once(run / "hosts.txt", hosts_text)
+    _write_once(run / "run.json", json.dumps(process_facts(command), indent=2) + "\n")
+    if run.parent.name == "runs":
+        _point_latest(run)
+
+
+def node_directories(run: Path) -> list[Path]:
+    """The nodes' directories under ``run``, in the order of their names.
+
+    Raises:
+        RunDirectoryError: there is none.
+    """
+    nodes = sorted(path for path in (run / "nodes").glob("*") if path.is_dir()) if (run / "nodes").is_dir() else []
+    if not nodes:
+        raise RunDirectoryError(
+            f"{run} is not a run directory: {run / 'nodes'} is missing or empty. Name the directory that the run printed."
+        )
+    return nodes
+
+
+def write_atomically(path: Path, content: str | bytes) -> None:
+    """Writes ``content`` to ``path``, which never has partial content."""
+    partial = path.with_name(f".{path.name}-{secrets.token_hex(4)}.tmp")
+    try:
+        partial.write_bytes(content if isinstance(content, bytes) else content.encode())
+        _sync(partial)
+        os.replace(partial, path)
+    except OSError:
+        partial.unlink(missing_ok=True)
+        raise
+
+
+def directory_name(name: str) -> str:
+    """A node's or an environment's name as one portable path component."""
+    return re.sub(r"[^A-Za-z0-9._-]+", "_", name).strip("._") or "_"
+
+
+def _write_once(path: Path, text: str) -> None:
+    if path.exists():
+        return
+    partial = path.with_name(f".{path.name}-{secrets.token_hex(4)}.tmp")
+    partial.write_text(text, encoding="utf-8")
+    try:
+        os.link(partial, path)  # fails where os.replace would overwrite
+    except FileExistsError:
+        pass
+    except OSError:  # a file system without hard links
+        with suppress(FileExistsError), path.open("x", encoding="utf-8") as file:
+            file.write(text)
+    finally:
+        partial.unlink()
+
+
+def _point_latest(run: Path) -> None:
+    """Points ``runs/latest`` at the newest run, if the file system supports links."""
+    link = run.parent / "latest"
+    partial = run.parent / f".latest-{secrets.token_hex(4)}.tmp"
+    try:
+        if link.is_symlink() or not link.exists():
+            partial.symlink_to(run.name)
+            os.replace(partial, link)
+    except OSError:
+        partial.unlink(missing_ok=True)
+
+
+def create_folder_of(out: Path) -> None:
+    """Creates the folder of the result ``out``. Libraries use it for temporary files where the system has no folder for them."""
+    out.parent.mkdir(parents=True, exist_ok=True)
+    try:
+        tempfile.gettempdir()
+    except FileNotFoundError:  # a container that can't write /tmp
+        tempfile.tempdir = str(out.parent.resolve())
+
+
+def _sync(path: Path) -> None:
+    with path.open("rb") as file:
+        os.fsync(file.fileno())
+
+
+def _now() -> str:
+    return datetime.now(UTC).isoformat(timespec="seconds")
+
+
+def process_facts(command: list[str] | None = None) -> dict[str, object]:
+    """Facts about this process for run.json: command, commit, versions, machine, variables and start time."""
+    return {
+        "format_version": FORMAT_VERSION,
+        "command": sys.orig_argv if command is None else command,
+        "commit": _commit(),
+        "versions": {"zpala": __version__, "python": platform.python_version(), **{name: _version(name) for name in _PACKAGES}},
+        "host": platform.node(),
+        "platform": platform.platform(),
+        "cores": os.cpu_count(),
+        "variables": {name: os.environ[name] for name in RECORDED_VARIABLES if name in os.environ},
+        "started": _now(),
+    }
+
+
+def _version(package: str) -> str:
+    try:
+        return metadata.version(package)
+    except metadata.PackageNotFoundError:
+        return "not installed"
+
+
+def _commit() -> str | None:
+    """The git commit of the checkout that this code runs from, with "-dirty" if files differ; None when it is no checkout."""
+    checkout = Path(__file__).resolve().parents[2]
+    if not (checkout / ".git").exists():
+        return None
+    command = ["git", "-C", str(checkout), "describe", "--always", "--dirty", "--abbrev=40", "--exclude=*"]
+    try:
+        done = subprocess.run(command, capture_output=True, text=True, timeout=5, check=False)
+    except (OSError, subprocess.TimeoutExpired):
+        return None
+    return done.stdout.strip() or None

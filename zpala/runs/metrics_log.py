@@ -1,0 +1,210 @@
+"""Writes metrics: each row becomes a line of metrics.jsonl, scalars for TensorBoard and Weights & Biases, and one line on the console.
+
+To add a metric, see ``node/report.py``, which computes the rows. Statistics of a loss belong to their algorithm.
+
+Only one thread may use the writer. The keys of a row are the same in metrics.jsonl and TensorBoard, such as ``charts/SPS``. A full disk
+or an error of TensorBoard never ends a run: only the first failure is logged.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import os
+import subprocess
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from torch.utils.tensorboard import SummaryWriter
+
+Value = float | int | str
+Row = Mapping[str, Value]
+
+UPLOAD_CLOSE_S = 3.0  # time that the node waits for the end of the upload
+
+LOG = logging.getLogger(__name__)
+
+
+class MetricsLog:
+    """Writes the rows of one node to ``node_directory``.
+
+    Args:
+        tensorboard: write TensorBoard events under ``tb/`` too, if the tb extra is installed.
+        hyperparameters: the resolved run file, shown as text in TensorBoard.
+        env_steps: of the checkpoint that the node resumes from; TensorBoard discards later points.
+        wandb: project to upload to.
+    """
+
+    def __init__(
+        self, node_directory: Path, *, tensorboard: bool, hyperparameters: str = "", env_steps: int = 0, wandb: str | None = None
+    ) -> None:
+        self._path = node_directory / "metrics.jsonl"
+        self._file: int | None = None
+        self._torn = False  # the last line was cut by a full disk
+        self._told: set[str] = set()
+        self._writer = self._open_tensorboard(node_directory / "tb", hyperparameters, env_steps) if tensorboard else None
+        self._upload = None if wandb is None else Upload(node_directory, wandb)
+
+    def log(self, row: Row) -> None:
+        """Adds one row. Never raises."""
+        try:
+            self._append(row)
+        except (OSError, ValueError, TypeError) as error:
+            self._tell("metrics.jsonl", error)
+        if self._writer is not None:
+            try:
+                step = int(row.get("env_steps", 0))
+                for tag, value in scalars(row).items():
+                    self._writer.add_scalar(tag, value, step)
+            except Exception as error:  # of the writer's thread
+                self._tell("TensorBoard", error)
+        if self._upload is not None:
+            self._upload.check()
+
+    def close(self) -> None:
+        """Flushes and closes everything; a second call does nothing."""
+        if self._file is not None:
+            os.close(self._file)
+            self._file = None
+        writer, self._writer = self._writer, None
+        if writer is not None:
+            try:
+                writer.close()
+            except Exception as error:
+                self._tell("TensorBoard", error)
+        if self._upload is not None:
+            self._upload.close()
+
+    def __enter__(self) -> MetricsLog:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def _append(self, row: Row) -> None:
+        line = json.dumps(jsonable(row), allow_nan=False).encode() + b"\n"
+        if self._file is None:
+            self._file = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
+        data = b"\n" + line if self._torn else line
+        self._torn = True
+        if os.write(self._file, data) != len(data):
+            raise OSError(f"{self._path}: only a part of the line was written")
+        self._torn = False
+
+    def _tell(self, what: str, error: Exception) -> None:
+        if what not in self._told:
+            self._told.add(what)
+            LOG.warning("can't write %s (%s); training continues without it", what, error)
+
+    def _open_tensorboard(self, directory: Path, hyperparameters: str, env_steps: int) -> SummaryWriter | None:
+        try:
+            from torch.utils.tensorboard import SummaryWriter
+        except ImportError:
+            return None
+        try:
+            writer = SummaryWriter(str(directory), purge_step=env_steps or None)
+            if hyperparameters:
+                writer.add_text("hyperparameters", "    " + hyperparameters.replace("\n", "\n    "))
+        except OSError as error:
+            self._tell("TensorBoard", error)
+            return None
+        return writer
+
+
+class Upload:
+    """The process ``zpala.runs.wandb_upload`` of one node. Its output is in wandb/upload.txt in ``node_directory``."""
+
+    def __init__(self, node_directory: Path, project: str) -> None:
+        self._log = node_directory / "wandb" / "upload.txt"
+        self._log.parent.mkdir(exist_ok=True)
+        self._told = False
+        command = [sys.executable, "-P", "-m", "zpala.runs.wandb_upload", str(node_directory), project]
+        with self._log.open("wb") as log:
+            self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=log, stderr=log, start_new_session=True)
+
+    def check(self) -> None:
+        """Logs a warning, once, if the upload has failed."""
+        if self._process.poll() and not self._told:
+            self._told = True
+            lines = self._log.read_text(encoding="utf-8", errors="replace").strip().splitlines()
+            reason = lines[-1] if lines else "no message"
+            LOG.warning("can't write to Weights & Biases (%s); training continues without it. See %s", reason, self._log)
+
+    def close(self) -> None:
+        """Uploads the last rows."""
+        if self._process.stdin is not None:
+            self._process.stdin.close()
+        with suppress(subprocess.TimeoutExpired):
+            self._process.wait(UPLOAD_CLOSE_S)
+        self.check()
+
+
+def scalars(row: Row) -> dict[str, float]:
+    """The numbers of a row by their tags in TensorBoard and Weights & Biases."""
+    tagged = {tag: value for tag, value in row.items() if "/" in tag}
+    tagged |= {f"charts/{name}": row[name] for name in ("env_steps", "frames", "cluster_env_steps") if name in row}
+    return {tag: value for tag, value in tagged.items() if isinstance(value, int | float)}
+
+
+def read_rows(path: Path) -> Iterator[dict[str, Any]]:
+    """The rows of a metrics.jsonl, in order."""
+    with path.open(encoding="utf-8", errors="replace") as file:
+        yield from parse_rows(file)
+
+
+def parse_rows(lines: Iterable[str]) -> Iterator[dict[str, Any]]:
+    """The rows in ``lines``, without incomplete ones, which a crash or a full disk leaves."""
+    for line in lines:
+        try:
+            row = json.loads(line)
+        except json.JSONDecodeError:
+            continue
+        if isinstance(row, dict):
+            yield row
+
+
+def jsonable(row: Row) -> dict[str, Value | None]:
+    """``row`` with None for NaN and infinity, which JSON doesn't have."""
+    return {key: None if isinstance(value, float) and not math.isfinite(value) else value for key, value in row.items()}
+
+
+def format_line(row: Row) -> str:
+    """One line for the console. Missing values are shown as "-"."""
+    parts = [
+        f"[{row['node']}]" if "node" in row else "",
+        f"env_steps {format_number(row, 'env_steps')} (cluster {format_number(row, 'cluster_env_steps')})",
+        f"SPS {format_number(row, 'charts/SPS')}",
+        f"return {format_return(row.get('charts/episodic_return'))}",
+        averaged_with(row),
+    ]
+    phase = str(row.get("phase", "running")).lower()
+    if phase != "running":
+        parts.append(phase)
+    return "  ".join(part for part in parts if part)
+
+
+def averaged_with(row: Row) -> str:
+    """``averaged with 3/3 peers``: peers averaged with in the last 30 s / live peers that can be averaged with."""
+    return f"averaged with {format_number(row, 'gossip/averaged')}/{format_number(row, 'gossip/live')} peers"
+
+
+def format_number(row: Row, key: str, form: str = ",.0f") -> str:
+    value = row.get(key)
+    return format(value, form) if isinstance(value, int | float) else "-"
+
+
+def format_return(value: object) -> str:
+    """One decimal, but two below 10: many tasks have returns from 0 to 1. ``-`` without a number."""
+    if not isinstance(value, int | float) or math.isnan(value):
+        return "-"
+    return f"{value:.{1 if abs(value) >= 10 else 2}f}"
+
+
+def format_percent(row: Row, key: str) -> str:
+    value = row.get(key)
+    return f"{100 * value:.1f} %" if isinstance(value, int | float) else "-"

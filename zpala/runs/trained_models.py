@@ -1,0 +1,178 @@
+"""Finds the trained models in a run directory, and averages those of its nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from types import MappingProxyType
+
+import numpy as np
+from numpy.typing import NDArray
+
+from zpala.config.loading import Config, ConfigError, load_config
+from zpala.config.sections import RunConfig
+from zpala.config.sources import toml_source
+from zpala.gossip.hosts import HostsError
+from zpala.network.discovery import read_hosts
+from zpala.rl.environments.wrapper_state import Learned
+from zpala.runs.checkpoints import BEST, Checkpoint, best_checkpoint, checkpoint_paths, is_checkpoint, load_checkpoint, named_folder
+from zpala.runs.directory import RunDirectoryError, directory_name, node_directories
+
+LATE_S = 600.0  # running nodes write their checkpoints at most this much later than planned
+Parameters = Mapping[str, NDArray[np.float32]]
+
+
+def agents(runs: Sequence[Path], node: str | None = None, checkpoint: str | None = None) -> list[Path]:
+    """The folders of the agents in ``runs``, for ``load_checkpoints``.
+
+    Args:
+        runs: run directories, one per machine if the run had several; or the folder of one node or checkpoint.
+        node: only this one, named as in hosts.txt or as its directory.
+        checkpoint: instead of the newest: "best", which one of the nodes has (``best_checkpoint``), or the name of its folder.
+
+    Raises:
+        ConfigError: there is no such node or checkpoint.
+        RunDirectoryError: a run doesn't exist or has no nodes, or they are different runs.
+    """
+    found: dict[Path, tuple[str, Path]] = {}  # runs/latest is another name of a run
+    for run in runs:
+        found |= {directory.resolve(): (name, directory) for name, directory in _agents_in(named_folder(run))}
+    names = [name for name, _ in found.values()]
+    if len(set(names)) < len(names):
+        raise RunDirectoryError(
+            f"{' and '.join(map(str, runs))} have nodes with the same names, so they are different runs. Name one of them."
+        )
+    if node is not None and directory_name(node) not in names:
+        raise ConfigError(f"{runs[0]}: there is no node {node!r}. Its nodes are {', '.join(names)}.")
+    chosen = [directory for name, directory in found.values() if node is None or name == directory_name(node)]
+    if checkpoint is None:
+        return chosen
+    best = best_checkpoint(chosen) if checkpoint == BEST else None
+    named = [path for directory in chosen if is_checkpoint(path := directory / "checkpoints" / checkpoint)]
+    if best is None and not named:
+        names = sorted({path.name for directory in chosen for path in checkpoint_paths(directory / "checkpoints")})
+        raise ConfigError(f"{runs[0]}: there is no checkpoint {checkpoint!r}. It has {', '.join([BEST, *names]) if names else 'none'}.")
+    return named if best is None else [best]
+
+
+def _agents_in(folder: Path) -> list[tuple[str, Path]]:
+    """Name of the node and folder of every agent in the run, node or checkpoint ``folder``."""
+    place = folder.resolve()
+    if is_checkpoint(folder):
+        return [(place.parents[1].name if place.parent.name == "checkpoints" else place.name, folder)]
+    if place.parent.name == "checkpoints":
+        raise RunDirectoryError(f"{folder}: there is no such checkpoint. Of old ones, only one per run.checkpoint_keep_h hours is kept.")
+    if place.parent.name == "nodes" and place.parent.is_dir():
+        if not folder.is_dir():
+            others = ", ".join(path.name for path in node_directories(place.parents[1]))
+            raise ConfigError(f"{folder}: there is no such node. The run has {others}.")
+        return [(place.name, folder)]
+    return [(directory.name, directory) for directory in node_directories(folder)]
+
+
+def trained(
+    run: Path,
+    node: str | None = None,
+    checkpoint: str | None = None,
+    overrides: Mapping[str, object] = MappingProxyType({}),
+) -> tuple[Config, dict[str, NDArray[np.float32]], list[Learned]]:
+    """The settings of ``run``, the mean parameters of its nodes, and what the wrappers of their environments have learned; without nodes
+    that have no checkpoint.
+
+    Args:
+        run, node, checkpoint: see ``agents``.
+        overrides: settings that differ from the run's: dotted name -> value.
+
+    Raises:
+        ConfigError: ``run`` has no such node or checkpoint.
+        RunDirectoryError: ``run`` has no checkpoint.
+    """
+    checkpoints, _ = load_checkpoints(agents([run], node, checkpoint))
+    return settings_of(checkpoints[0], overrides), mean_parameters(checkpoints), learned_of(checkpoints)
+
+
+def load_checkpoints(directories: Sequence[Path]) -> tuple[list[Checkpoint], list[str]]:
+    """The newest checkpoint of every node, and why nodes are missing: killed before their first one or before the others ended, or left
+    out when the run was resumed.
+
+    Raises:
+        RunDirectoryError: none has one.
+    """
+    checkpoints, missing = [], []
+    for directory in directories:
+        if len(directories) > 1 and _left_out(directory):
+            missing.append(f"{directory}: the run's hosts.txt no longer has this node. --node {directory.name} evaluates it.")
+            continue
+        try:
+            checkpoints.append(load_checkpoint(directory))
+        except RunDirectoryError as error:
+            missing.append(str(error))
+    if not checkpoints:
+        raise RunDirectoryError(missing[0])
+
+    finished_at = max((_cluster_env_steps(checkpoint) for checkpoint in checkpoints if _finished(checkpoint)), default=-1)
+    newest = max(checkpoints, key=_cluster_env_steps)
+    file = _settings_file(newest)
+    text = str(newest.state.get("config", "")) if file is None else file.read_text(encoding="utf-8")
+    settings = toml_source(text, "").values  # without the user's modules, which may be missing
+    recent_s = float(str(settings.get("run.checkpoint_interval_s", RunConfig().checkpoint_interval_s))) + LATE_S
+    trained_s = max(float(checkpoint.state.get("report", {}).get("time_s", 0.0)) for checkpoint in checkpoints)
+    recent = []
+    for checkpoint in checkpoints:
+        behind = _cluster_env_steps(newest) - _cluster_env_steps(checkpoint)
+        if not _finished(checkpoint) and _cluster_env_steps(checkpoint) <= finished_at:
+            missing.append(f"{checkpoint.path}: saved before the run was finished. --node {checkpoint.node} evaluates it.")
+        elif behind * trained_s <= recent_s * _cluster_env_steps(newest):  # at the cluster's mean speed
+            recent.append(checkpoint)
+        else:
+            missing.append(
+                f"{checkpoint.path}: {behind:,} env_steps of the cluster older than the newest checkpoint. "
+                f"--node {checkpoint.node} evaluates it."
+            )
+    return recent, missing
+
+
+def _cluster_env_steps(checkpoint: Checkpoint) -> int:
+    """How far the run was. The clocks of two machines may differ, so times can't tell this."""
+    return int(checkpoint.state.get("cluster_env_steps", 0))
+
+
+def _finished(checkpoint: Checkpoint) -> bool:
+    return checkpoint.state.get("finish_reason") in ("budget", "target", "patience", "stop")
+
+
+def _left_out(directory: Path) -> bool:
+    """Whether the hosts.txt of the run no longer has the node of ``directory``."""
+    try:
+        _, hosts = read_hosts(directory.parents[1] / "hosts.txt")
+    except (ConfigError, HostsError):
+        return False
+    return directory.name not in {directory_name(host.name) for host in hosts}
+
+
+def settings_of(checkpoint: Checkpoint, overrides: Mapping[str, object]) -> Config:
+    """The settings of the node that wrote ``checkpoint``, with ``overrides``; if it was copied without its run, those in it."""
+    file = _settings_file(checkpoint)
+    own = {} if file else toml_source(str(checkpoint.state["config"]), "").values
+    return load_config(file, {**own, **overrides}, {})
+
+
+def _settings_file(checkpoint: Checkpoint) -> Path | None:
+    """That of the node; None if the checkpoint was copied without its run."""
+    folder = checkpoint.path.resolve().parent
+    return folder.parent / "config.toml" if folder.name == "checkpoints" else None
+
+
+def mean_parameters(checkpoints: Sequence[Checkpoint]) -> dict[str, NDArray[np.float32]]:
+    """The mean of every parameter over the nodes, name by name. Raises RunDirectoryError when names or shapes differ."""
+    shapes = [{name: array.shape for name, array in checkpoint.model.items()} for checkpoint in checkpoints]
+    for checkpoint, shape in zip(checkpoints, shapes, strict=True):
+        if shape != shapes[0]:
+            raise RunDirectoryError(f"{checkpoint.path}: its network differs from that of {checkpoints[0].path}. Evaluate one with --node.")
+    names = checkpoints[0].model
+    return {name: np.stack([c.model[name] for c in checkpoints]).mean(axis=0, dtype=np.float64).astype(np.float32) for name in names}
+
+
+def learned_of(checkpoints: Sequence[Checkpoint]) -> list[Learned]:
+    """What the wrappers have learned in the environments of all nodes."""
+    return [state for checkpoint in checkpoints for state in checkpoint.learned]

@@ -1,0 +1,36 @@
+"""Paths and text files as users write them: with ``~``, byte order marks and any line ending."""
+
+from __future__ import annotations
+
+import codecs
+import os
+from pathlib import Path
+
+
+class FileNameError(ValueError):
+    """The name of a file is invalid; the text has the reason and the fix."""
+
+
+def user_path(text: str | os.PathLike[str]) -> Path:
+    """``text`` as a path. Replaces a ``~`` at its beginning by the home directory, as in ``--run-dir=~/x`` and in run files.
+
+    Raises:
+        FileNameError: there is no home directory.
+    """
+    expanded = Path(os.path.expanduser(text))
+    if expanded.parts[:1] == ("~",):
+        raise FileNameError(f"{os.fspath(text)}: ~ needs the variable HOME, which is not set. Set it, or write the full path")
+    return expanded
+
+
+def decode_text(content: bytes) -> str:
+    """The text of a file in UTF-8, or in UTF-16 with a byte order mark. Removes the mark, and converts line endings to newlines.
+
+    Raises:
+        UnicodeDecodeError: the file has another encoding.
+    """
+    text = content.decode("utf-16" if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig")
+    if "\0" in text:
+        at = content.index(0)
+        raise UnicodeDecodeError("utf-8", content, at, at + 1, "a zero byte")
+    return text.replace("\r\n", "\n").replace("\r", "\n")

@@ -1,0 +1,172 @@
+"""Imports the user's Python files as modules.
+
+``/home/me/envs/mine.py`` becomes ``<digest of its folder>.mine`` below this module. So it never replaces an installed module, and
+files with the same name in two folders are different modules. Spawned processes find the file when they unpickle its objects, because they
+inherit ``sys.path``, which has the folder. A folder with an ``__init__.py`` is a package, so relative imports work.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import importlib
+import logging
+import os
+import re
+import sys
+import threading
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from importlib.abc import MetaPathFinder
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from pathlib import Path
+from types import ModuleType
+
+from zpala.system.paths import FileNameError, user_path
+
+OBJECTS = "zpala.system.user_code.objects"  # the module with objects that no file has
+SCRIPT = sys.modules["__main__"]  # of the program that imports zpala
+
+script_lock = threading.Lock()  # one thread at a time hides the script
+_importing = threading.local()
+_log = logging.getLogger(__name__)
+
+__path__: list[str] = []  # lets modules lie below this one; ``_Finder`` finds them
+
+
+class ImportStopped(BaseException):
+    """Ends the import of a script where it begins to train."""
+
+
+def file_label(name: str) -> str:
+    """``path/to/file.py:attribute`` without the folders; only the attribute of an object that no file has; other names unchanged."""
+    if name.startswith(f"{OBJECTS}:"):
+        return name.partition(":")[2].rpartition("_")[0]
+    return os.path.basename(name) if _names_file(name) else name
+
+
+def absolute_file(name: str) -> str:
+    """``path/to/file.py:attribute`` with an absolute path; other names unchanged.
+
+    A run may come from another machine. So a missing /a/b/file.py is searched as b/file.py and file.py in the working directory.
+    """
+    if not _names_file(name):
+        return name
+    file, _, attribute = os.fspath(user_path(name)).rpartition(":")
+    if os.path.isabs(file) and not os.path.exists(file):
+        parts = Path(file).parts
+        if found := next(filter(os.path.isfile, (os.path.join(*parts[i:]) for i in range(1, len(parts)))), None):
+            _log.warning("%s doesn't exist on this machine: using %s", file, os.path.abspath(found))
+            file = found
+    return f"{os.path.abspath(file)}:{attribute}"
+
+
+def file_digests(names: Iterable[str]) -> str:
+    """Name and digest of each file in ``names`` (``path/to/file.py:attribute``), such as "mine.py 1f0c2b3a", without a file's copies."""
+    files = {match[1] for name in names if (match := re.match(r"(.*\.py):", name))}
+    contents = {Path(file).name: Path(file).read_bytes().replace(b"\r\n", b"\n") for file in sorted(files) if Path(file).is_file()}
+    return " ".join(f"{name} {hashlib.sha256(content).hexdigest()[:8]}" for name, content in contents.items())
+
+
+def _names_file(name: str) -> bool:
+    return name.rpartition(":")[0].endswith(".py")
+
+
+def script_file() -> str | None:
+    """The file of the program that imports zpala; None in a notebook."""
+    file = getattr(SCRIPT, "__file__", None)
+    return None if file is None else os.path.realpath(file)
+
+
+def stop_import() -> None:
+    """Call this where a program begins to train. If this thread is only importing the program for one of its functions, the import ends
+    here, with all that was defined so far. So a script needs no ``if __name__ == "__main__"``."""
+    if getattr(_importing, "depth", 0):
+        raise ImportStopped
+
+
+def import_file(path: Path) -> ModuleType:
+    """Imports the Python file ``path``, once; the program's own script is not run again. Doesn't catch its exceptions.
+
+    Raises:
+        FileNotFoundError: the file doesn't exist.
+        FileNameError: the file's name can't be a module name.
+    """
+    path = path.resolve(strict=True)
+    if str(path) == script_file():
+        return SCRIPT
+    if "." in path.stem:
+        raise FileNameError(f"can't import {path.name}: a module name can't contain dots. Rename the file")
+    root = path.parent
+    while (root / "__init__.py").is_file() and "." not in root.name:
+        root = root.parent
+    if str(root) not in sys.path:
+        sys.path.append(str(root))
+    importlib.invalidate_caches()  # the file may be newer than the cached listing of its folder
+    return importlib.import_module(".".join([__name__, _digest(str(root)), *path.relative_to(root).with_suffix("").parts]))
+
+
+@contextmanager
+def searched_first(*folders: str) -> Iterator[None]:
+    """Within the block, ``folders`` and the working directory come first in ``sys.path``; afterwards last, so installed modules win."""
+    wanted = list(dict.fromkeys([*folders, os.getcwd()]))
+    sys.path.extend([folder for folder in wanted if folder not in sys.path])
+    sys.path[:0] = wanted
+    try:
+        yield
+    finally:
+        for folder in wanted:
+            if folder in sys.path:  # the imported code may have changed it
+                sys.path.remove(folder)
+
+
+@contextmanager
+def script_hidden() -> Iterator[None]:
+    """Processes that ``multiprocessing`` starts within the block don't run the user's script again, which may train."""
+    with script_lock:
+        script = sys.modules["__main__"]
+        sys.modules["__main__"] = ModuleType("__main__")
+        try:
+            yield
+        finally:
+            sys.modules["__main__"] = script
+
+
+class _Loader(SourceFileLoader):
+    """Runs a file that can import modules from its folder."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        _importing.depth = getattr(_importing, "depth", 0) + 1
+        arguments, sys.argv = sys.argv, [self.path]  # a script would not understand zpala's
+        try:
+            with searched_first(os.path.dirname(self.path)), suppress(ImportStopped):
+                super().exec_module(module)
+        finally:
+            sys.argv = arguments
+            _importing.depth -= 1
+
+
+class _Finder(MetaPathFinder):
+    """Finds modules named by ``import_file``, in this process and in those that inherit its ``sys.path``."""
+
+    def find_spec(self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if not fullname.startswith(f"{__name__}."):
+            return None
+        name = fullname.removeprefix(f"{__name__}.")
+        if "." not in name:
+            root = next((folder for folder in sys.path if _digest(folder) == name), None)
+            if root is None:
+                return None
+            spec = ModuleSpec(fullname, None, is_package=True)
+            spec.submodule_search_locations = [root]
+            return spec
+        found = PathFinder.find_spec(fullname, path, target)
+        if found is not None and isinstance(found.loader, SourceFileLoader):
+            found.loader = _Loader(fullname, found.loader.path)
+        return found
+
+
+def _digest(folder: str) -> str:
+    return f"f{hashlib.blake2b(os.fsencode(folder), digest_size=4).hexdigest()}"
+
+
+sys.meta_path.insert(0, _Finder())

@@ -1,1 +1,0 @@
-"""Implementation of the commands, such as launch, eval and plot."""
