@@ -22,7 +22,7 @@ import zpala
 from tests.results.test_evaluate import configure, parameters_of, save
 from tests.rl.connect_four import ConnectFour
 from zpala import A2C
-from zpala.config.loading import load_config
+from zpala.config.precedence import load_config
 from zpala.errors import ExitCode
 from zpala.system.user_code import objects as user_objects
 

@@ -17,7 +17,7 @@ if typing.TYPE_CHECKING:
     from zpala.api import Run, TrainingFailed, evaluate, load_policy, plot, train, video
     from zpala.averaging.training_loop import Gossip, rank
     from zpala.callback import Callback
-    from zpala.config.loading import ConfigError
+    from zpala.errors import ConfigError
     from zpala.results.evaluate import Evaluation
     from zpala.results.policy import Policy
     from zpala.rl.algorithms.a2c import A2C, A2CSettings
@@ -77,7 +77,7 @@ _NAMES_BY_MODULE = {
     "zpala.api": ["Run", "TrainingFailed", "evaluate", "load_policy", "plot", "train", "video"],
     "zpala.averaging.training_loop": ["Gossip", "rank"],
     "zpala.callback": ["Callback"],
-    "zpala.config.loading": ["ConfigError"],
+    "zpala.errors": ["ConfigError"],
     "zpala.results.evaluate": ["Evaluation"],
     "zpala.results.policy": ["Policy"],
     "zpala.rl.algorithms.a2c": ["A2C", "A2CSettings"],

@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 from typing import NoReturn
 
-from zpala.cli.main import main
+from zpala.cli.commands import main
 from zpala.system.stdio import end_process
 
 

@@ -10,8 +10,9 @@ from typing import Any
 
 from zpala.callback import Callback
 from zpala.cluster.launch import launch, nodes_before, run_to_resume
-from zpala.config.loading import OPTION_FIELDS, OTHER_NAMES, TABLES, ConfigError, load_config
-from zpala.errors import ExitCode, describe_status
+from zpala.config.options_and_variables import OPTION_FIELDS, OTHER_NAMES, TABLES
+from zpala.config.precedence import load_config
+from zpala.errors import ConfigError, ExitCode, describe_status
 from zpala.results.evaluate import Evaluation, evaluate_runs
 from zpala.results.plot import plot_runs
 from zpala.results.policy import Policy

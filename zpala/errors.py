@@ -64,6 +64,10 @@ def describe_status(status: int) -> str:
     return f"{text}: native code of the environment or a library crashed" if number in _CRASHES else text
 
 
+class ConfigError(Exception):
+    """A setting is invalid. The message names the source, line, field and fix. Exit status 2."""
+
+
 class NodeError(RuntimeError):
     """Ends the node with ``exit_code``. ``text`` is one paragraph for the user."""
 

@@ -20,7 +20,9 @@ from pathlib import Path
 from examples.benchmarks.pairs import orders, ratio
 from examples.benchmarks.slow_environments import CARTPOLE, SLOWNESS_VARIABLE
 from examples.benchmarks.speeds import LearnerSpeed, measure, measure_nodes
-from zpala.config.loading import Config, load_config, parse_assignment
+from zpala.config.options_and_variables import parse_assignment
+from zpala.config.precedence import load_config
+from zpala.config.sections import Config
 from zpala.diagnostics.bench import endless, machine, machine_text
 from zpala.system.child_process import Child
 from zpala.system.torch_variables import prepare_import

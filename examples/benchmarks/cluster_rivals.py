@@ -20,7 +20,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from examples.benchmarks.learner import Learner
-from zpala.config.loading import load_config
+from zpala.config.precedence import load_config
 from zpala.rl.learning import optimizers
 from zpala.system.child_process import begin
 

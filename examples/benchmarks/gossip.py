@@ -13,7 +13,8 @@ from statistics import fmean, median
 
 from examples.benchmarks.pairs import orders, ratio
 from examples.benchmarks.speeds import LearnerSpeed, measure_nodes
-from zpala.config.loading import load_config, parse_assignment
+from zpala.config.options_and_variables import parse_assignment
+from zpala.config.precedence import load_config
 from zpala.diagnostics.bench import machine, machine_text
 
 WARMUP_S = 3.0

@@ -28,7 +28,8 @@ from examples.benchmarks.learning import ROOT, source_commit
 from examples.benchmarks.new_rows import NewRows
 from examples.benchmarks.sb3 import check, train
 from tests.end_to_end.processes import Process, Processes
-from zpala.config.loading import load_config, parse_assignment
+from zpala.config.options_and_variables import parse_assignment
+from zpala.config.precedence import load_config
 
 MARK = 100_000  # env_steps
 EARLY = (100_000, 300_000)

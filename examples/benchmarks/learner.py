@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from zpala.config.loading import Config
+from zpala.config.sections import Config
 from zpala.node.build import build_parts, choose_device, specification, with_own_environments
 from zpala.node.metrics import Report
 from zpala.rl.environments.make import make_environments

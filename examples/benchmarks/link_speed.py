@@ -37,7 +37,8 @@ from examples.benchmarks.speeds import measure as measure_speeds
 from tests.end_to_end.processes import ZPALA, vector
 from tests.faults import namespaces
 from tests.faults.namespaces import Cable, Host
-from zpala.config.loading import Config, load_config
+from zpala.config.precedence import load_config
+from zpala.config.sections import Config
 from zpala.diagnostics.bench import endless, machine
 from zpala.node.logs import FORMAT_VARIABLE
 from zpala.system.child_process import Child

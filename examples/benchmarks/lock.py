@@ -45,7 +45,8 @@ from examples.benchmarks.learning import ROOT, source_commit
 from examples.benchmarks.new_rows import NewRows
 from examples.benchmarks.slow_environments import SLOWNESS_VARIABLE
 from tests.end_to_end.processes import Process, Processes, spread
-from zpala.config.loading import Config, load_config
+from zpala.config.precedence import load_config
+from zpala.config.sections import Config
 from zpala.gossip.settings import GossipSettings
 from zpala.results.evaluate import load_agent
 from zpala.rl.environments.make import environment_spec, make_environments

@@ -23,8 +23,11 @@ from typing import Any
 
 from examples.benchmarks.pairs import orders, ratio
 from examples.benchmarks.speeds import measure, measure_nodes
-from zpala.config.loading import Config, ConfigError, load_config, parse_assignment
+from zpala.config.options_and_variables import parse_assignment
+from zpala.config.precedence import load_config
+from zpala.config.sections import Config
 from zpala.diagnostics.bench import ENDLESS, ROW_INTERVAL_S, endless, machine, machine_text
+from zpala.errors import ConfigError
 from zpala.rl.algorithms.a2c import PolicyGradientSettings
 from zpala.rl.algorithms.ppo import PPOSettings
 from zpala.rl.environments.names import AtariGame, resolve

@@ -24,7 +24,7 @@ from pathlib import Path
 
 import torch
 
-from zpala.config.loading import load_config
+from zpala.config.precedence import load_config
 from zpala.results.evaluate import play
 from zpala.rl.learning.hyperparameters import value_at
 from zpala.runs.checkpoints import load_checkpoint

@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from zpala.cluster.launch import COMMAND
-from zpala.config.loading import Config
+from zpala.config.sections import Config
 from zpala.diagnostics import bench
 from zpala.diagnostics.bench import NodeSpeed, Row, endless, measured
 from zpala.errors import ExitCode

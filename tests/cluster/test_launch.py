@@ -17,8 +17,9 @@ import pytest
 
 from zpala.cluster import launch as launching
 from zpala.cluster.launch import launch, run_to_resume
-from zpala.config.loading import Config, ConfigError, load_config
-from zpala.errors import ExitCode
+from zpala.config.precedence import load_config
+from zpala.config.sections import Config
+from zpala.errors import ConfigError, ExitCode
 from zpala.network.binding import free_ports
 from zpala.runs.directory import RunDirectoryError, lock
 
@@ -155,7 +156,7 @@ def test_a_reader_that_has_gone_ends_nothing(tmp_path: Path) -> None:
 def test_children_end_when_launch_is_killed(tmp_path: Path) -> None:
     configure(tmp_path, n0="wait", n1="wait")
     code = (
-        "import sys; from zpala.config.loading import load_config; from zpala.cluster.launch import launch\n"
+        "import sys; from zpala.config.precedence import load_config; from zpala.cluster.launch import launch\n"
         f"launch(load_config(None, {{'run.directory': {str(tmp_path / 'run')!r}}}, {{}}), nodes=2, command=(sys.executable, {str(FAKE)!r}))"
     )
     process = subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True, env={**os.environ, "PYTHONUNBUFFERED": "1"})

@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from zpala.cluster.launch_display import Display
-from zpala.config.loading import Config, load_config
+from zpala.config.precedence import load_config
+from zpala.config.sections import Config
 from zpala.errors import ExitCode
 
 

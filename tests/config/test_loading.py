@@ -11,18 +11,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from zpala.config.loading import (
-    OPTION_FIELDS,
-    SECTIONS,
-    Config,
-    ConfigError,
-    fields,
-    load_config,
-    parse_argument,
-    parse_assignment,
-    preset_names,
-)
-from zpala.config.sources import key_lines, parse_value, toml_source
+from zpala.config.options_and_variables import OPTION_FIELDS, parse_argument, parse_assignment, parse_value
+from zpala.config.precedence import load_config
+from zpala.config.sections import SECTIONS, Config, fields
+from zpala.config.toml_files import key_lines, preset_names, toml_source
+from zpala.errors import ConfigError
 from zpala.rl.algorithms.a2c import A2CSettings
 from zpala.rl.algorithms.dqn import DQNSettings
 from zpala.rl.algorithms.sac import SACSettings

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from zpala.cli import main as cli
+from zpala.cli import commands as cli
 from zpala.diagnostics import bench
 from zpala.diagnostics.bench import measured, speed_of
 from zpala.errors import ExitCode

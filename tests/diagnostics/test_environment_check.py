@@ -12,10 +12,10 @@ import numpy as np
 import pytest
 
 from tests.diagnostics.broken_environments import Hangs, Walk
-from zpala.config.loading import ConfigError
 from zpala.config.sections import EnvironmentConfig
 from zpala.diagnostics.environment_check import examine
 from zpala.diagnostics.environment_report import Examination
+from zpala.errors import ConfigError
 from zpala.rl.environments.make import make_environments
 from zpala.rl.rollout import Rollout
 

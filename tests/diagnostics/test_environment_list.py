@@ -8,8 +8,8 @@ import gymnasium
 import pytest
 from ale_py import roms
 
-from zpala.config.loading import ConfigError
 from zpala.diagnostics.environment_list import listing
+from zpala.errors import ConfigError
 from zpala.rl.environments.make import environment_spec
 from zpala.rl.environments.names import AtariGame, resolve
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 
-from zpala.cli import main as cli
+from zpala.cli import commands as cli
 from zpala.rl.algorithms.a2c import A2C
 from zpala.rl.learning.algorithm import Statistics
 from zpala.rl.rollout import Rollout

@@ -13,7 +13,7 @@ import signal
 import sys
 from pathlib import Path
 
-from zpala.cli import main as cli
+from zpala.cli import commands as cli
 from zpala.rl.algorithms.a2c import A2C
 from zpala.rl.learning.algorithm import Statistics
 from zpala.rl.rollout import Rollout

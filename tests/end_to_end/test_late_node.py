@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from tests.end_to_end.processes import Process, Processes, column, spread, vector
-from zpala.config.loading import load_config
+from zpala.config.precedence import load_config
 from zpala.errors import ExitCode
 from zpala.node.build import specification
 from zpala.rl.models.networks import build_network

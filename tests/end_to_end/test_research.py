@@ -8,7 +8,7 @@ import torch
 import zpala
 from tests.end_to_end.processes import ZPALA, Processes
 from tests.examples.test_programs import EXAMPLES, command_in
-from zpala.config.loading import load_config
+from zpala.config.precedence import load_config
 
 pytestmark = [pytest.mark.cluster, pytest.mark.soak]
 

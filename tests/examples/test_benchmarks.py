@@ -13,7 +13,8 @@ import torch
 from examples.benchmarks import allreduce, cluster, exchange, sb3
 from examples.benchmarks.cluster_rivals import Ring
 from examples.benchmarks.pairs import orders, ratio
-from zpala.config.loading import load_config, parse_assignment
+from zpala.config.options_and_variables import parse_assignment
+from zpala.config.precedence import load_config
 
 TINY = ["environment.num_envs=2", "environment.args.step_s=0.001", "network.hidden_sizes=[8]", "node.device=cpu"]
 

@@ -8,8 +8,7 @@ import pytest
 import torch
 
 import zpala
-from zpala.config.loading import ConfigError
-from zpala.errors import NetworkError
+from zpala.errors import ConfigError, NetworkError
 from zpala.gossip.hosts import parse_hosts
 from zpala.network import discovery as peers_module
 from zpala.network import dns as resolver

@@ -12,7 +12,7 @@ import torch
 
 from tests.rl.rollouts import act_everywhere, fill_with_noise
 from zpala.callback import Callback
-from zpala.config.loading import load_config
+from zpala.config.precedence import load_config
 from zpala.errors import UsageError
 from zpala.gossip.hosts import parse_hosts
 from zpala.network.topology_files import load_topology

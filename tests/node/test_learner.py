@@ -14,7 +14,8 @@ import torch
 
 from tests.network.recording import Call, Recorder
 from zpala.averaging.connection import Connection
-from zpala.config.loading import Config, load_config
+from zpala.config.precedence import load_config
+from zpala.config.sections import Config
 from zpala.errors import Interrupted
 from zpala.gossip import state_transfer
 from zpala.gossip.hosts import HostList, parse_hosts

@@ -10,7 +10,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from zpala.config.loading import Config, load_config
+from zpala.config.precedence import load_config
+from zpala.config.sections import Config
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.gossip.messages import Condition, Status
 from zpala.network.status_client import Answer

@@ -8,8 +8,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Literal, get_args, get_origin
 
-from zpala.config import loading as config
-from zpala.config.sources import toml_value
+from zpala.config.options_and_variables import OPTION_FIELDS
+from zpala.config.sections import SECTIONS, fields
+from zpala.config.toml_files import toml_value
 from zpala.rl.registry import ALGORITHMS
 from zpala.system.stdio import print_result
 
@@ -24,23 +25,23 @@ This page is generated: `python -m tests.pages.settings_page > examples/settings
 def page() -> str:
     """The whole page as Markdown, one table per section, and one per algorithm."""
     lines = [HEAD]
-    fields = list(config.fields())
-    for section in ("", *config.SECTIONS):
+    common = list(fields())
+    for section in ("", *SECTIONS):
         if section == "algorithm":
             for name, kind in ALGORITHMS.items():
                 file = f"../zpala/rl/algorithms/{name}.py"
-                lines += _table(f'[algorithm] name = "{name}"', section, config.fields(kind.Settings))
+                lines += _table(f'[algorithm] name = "{name}"', section, fields(kind.Settings))
                 others = ", ".join(f"`{key} = {toml_value(value)}`" for key, value in kind.DEFAULTS.items())
                 lines += ["", f"Declared in [{name}.py]({file})." + (f" Other defaults with {name}: {others}." if others else "")]
         else:
-            lines += _table(f"[{section}]" if section else "Top of the file", section, fields)
+            lines += _table(f"[{section}]" if section else "Top of the file", section, common)
     return "\n".join(lines) + "\n"
 
 
-def _table(title: str, section: str, fields: Iterable[tuple[str, Any]]) -> list[str]:
-    options = {field: option.replace("_", "-") for option, field in config.OPTION_FIELDS.items()}
+def _table(title: str, section: str, settings: Iterable[tuple[str, Any]]) -> list[str]:
+    options = {field: option.replace("_", "-") for option, field in OPTION_FIELDS.items()}
     lines = ["", f"## {title}", "", "| field | default | option | meaning |", "|---|---|---|---|"]
-    for name, field in fields:
+    for name, field in settings:
         if name.rpartition(".")[0] == section:
             option = f"`--{options[name]}`" if name in options else ""
             lines.append(f"| `{name.rpartition('.')[2]}` | {_default(field)} | {option} | {_meaning(field)} |")

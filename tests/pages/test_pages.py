@@ -13,9 +13,10 @@ import pytest
 from typer.main import get_command
 
 from tests.pages.settings_page import page
-from zpala.cli.main import app
-from zpala.config.loading import load_config, preset_names
+from zpala.cli.commands import app
+from zpala.config.precedence import load_config
 from zpala.config.sections import NETWORK_NAMES
+from zpala.config.toml_files import preset_names
 from zpala.errors import ExitCode
 from zpala.gossip.hosts import parse_hosts
 from zpala.network.topology_files import shipped_topologies

@@ -15,8 +15,9 @@ import xxhash
 from gymnasium.wrappers import NormalizeReward
 from numpy.typing import NDArray
 
-from zpala.config.loading import Config, ConfigError, load_config
-from zpala.errors import UsageError
+from zpala.config.precedence import load_config
+from zpala.config.sections import Config
+from zpala.errors import ConfigError, UsageError
 from zpala.results import evaluate
 from zpala.results.evaluate import MEAN, evaluate_runs, play, relative_distance
 from zpala.rl.environments.make import environment_spec

@@ -13,7 +13,9 @@ from gymnasium import spaces
 from numpy.typing import NDArray
 
 from tests.results.test_evaluate import save
-from zpala.config.loading import Config, ConfigError, load_config
+from zpala.config.precedence import load_config
+from zpala.config.sections import Config
+from zpala.errors import ConfigError
 from zpala.results.evaluate import load_agent
 from zpala.results.export import export
 from zpala.rl.environments.action_spaces import sizes

@@ -14,8 +14,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from zpala.cli import main as cli
-from zpala.config.loading import ConfigError, load_config
+from zpala.cli import commands as cli
+from zpala.config.precedence import load_config
+from zpala.errors import ConfigError
 from zpala.results.curves import COLUMNS, POINTS_MAX, csv_text, curve, iqm_curve, mean_curve, read_runs, speed, title
 from zpala.results.plot import draw, plot_runs
 from zpala.runs.directory import RunDirectoryError, create_node_directory

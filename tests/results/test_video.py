@@ -14,8 +14,9 @@ from imageio_ffmpeg import count_frames_and_secs
 from typer.testing import CliRunner
 
 from tests.results.test_evaluate import LENGTHS, configure, parameters_of, save
-from zpala.cli.main import app
-from zpala.config.loading import ConfigError, load_config
+from zpala.cli.commands import app
+from zpala.config.precedence import load_config
+from zpala.errors import ConfigError
 from zpala.results.video import InColour, WithScore, _open, film
 from zpala.rl.environments.make import environment_spec
 

@@ -14,7 +14,7 @@ from examples.custom_algorithm import Reinforce, ReinforceSettings
 from tests.rl.learning.test_cuda_graphs import BOX, CASES, GROUPS, STEPS, Case, agent_of, learn
 from tests.rl.pretended_cuda import CPU, CUDA, PretendedCuda, install
 from tests.rl.rollouts import spec
-from zpala.config.loading import load_config
+from zpala.config.precedence import load_config
 from zpala.node.build import build_parts
 from zpala.results.evaluate import load_agent, specification_here
 from zpala.rl.environments.action_spaces import Box

@@ -13,7 +13,7 @@ from tests.rl.rollouts import assert_views
 from tests.sim.cluster import VirtualCluster
 from tests.sim.learner import Learner
 from tests.sim.node import SimulatedNode
-from zpala.config.loading import load_config
+from zpala.config.precedence import load_config
 from zpala.rl.environments.make import make_environments
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer

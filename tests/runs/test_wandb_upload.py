@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from tests.runs.test_metrics_log import ROW
-from zpala.config.loading import ConfigError, load_config
+from zpala.config.precedence import load_config
+from zpala.errors import ConfigError
 from zpala.node.start import check_wandb
 from zpala.runs.metrics_log import MetricsLog
 

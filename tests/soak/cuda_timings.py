@@ -16,7 +16,8 @@ from gymnasium.vector import AutoresetMode
 
 from examples.benchmarks.speeds import measure_nodes
 from tests.rl.tape import TapeRecorder
-from zpala.config.loading import Config, load_config
+from zpala.config.precedence import load_config
+from zpala.config.sections import Config
 from zpala.node.build import Parts, build_parts
 from zpala.rl.environments.action_spaces import Discrete
 from zpala.rl.environments.stepping import EnvironmentSpec

@@ -17,7 +17,8 @@ import warnings
 from pathlib import Path
 
 import zpala
-from zpala.config.loading import load_config, parse_argument, parse_assignment
+from zpala.config.options_and_variables import parse_argument, parse_assignment
+from zpala.config.precedence import load_config
 from zpala.diagnostics.environment_check import examine
 
 # What pip installs, the module that it brings, --env, and the other options that are needed.

@@ -11,7 +11,8 @@ import torch
 
 from zpala.cluster.fork_server import AVAILABLE, Copy, copies_can_train
 from zpala.cluster.launch import needs_copy
-from zpala.config.loading import ConfigError, load_config
+from zpala.config.precedence import load_config
+from zpala.errors import ConfigError
 from zpala.system.user_code import objects as user_objects
 from zpala.system.user_code.objects import name_of
 

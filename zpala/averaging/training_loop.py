@@ -21,8 +21,7 @@ from torch.optim import Optimizer
 from zpala.averaging.connection import JOIN_MARGIN_S, Connection, Progress
 from zpala.averaging.flat_model import FlatModel
 from zpala.averaging.optimizer_state import OptimizerStates
-from zpala.config.loading import ConfigError
-from zpala.errors import NodeError
+from zpala.errors import ConfigError, NodeError
 from zpala.gossip.codec import shortened
 from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.settings import GossipSettings

@@ -20,8 +20,7 @@ from typing import Any
 import numpy as np
 
 from zpala.cluster.status import look, node_state, record_of
-from zpala.config.loading import ConfigError
-from zpala.errors import NetworkError
+from zpala.errors import ConfigError, NetworkError
 from zpala.gossip.messages import PeerStatus
 from zpala.network.discovery import read_hosts
 from zpala.network.status_client import Answer

@@ -27,8 +27,8 @@ from typing import IO
 
 from zpala.cluster.fork_server import AVAILABLE, ForkedProcess, ForkServer, copies_can_train
 from zpala.cluster.launch_display import Display, ShownNode
-from zpala.config.loading import Config, ConfigError
-from zpala.errors import ExitCode, describe_status
+from zpala.config.sections import Config
+from zpala.errors import ConfigError, ExitCode, describe_status
 from zpala.network.binding import free_ports
 from zpala.network.discovery import read_hosts
 from zpala.network.topology_files import load_topology

@@ -24,7 +24,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from zpala.config.loading import Config
+from zpala.config.sections import Config
 from zpala.errors import ExitCode
 from zpala.runs.checkpoints import checkpoint_paths
 from zpala.runs.metrics_log import format_number, format_percent, format_return

@@ -1,4 +1,4 @@
-"""The settings of a run with their defaults and descriptions: one class for each section of the run file.
+"""The settings of a run with their defaults and descriptions: one class for each section of the run file, and ``Config`` for all.
 
 ``[algorithm]`` has the settings of the algorithm that it names. Its class declares them, in ``zpala/rl/algorithms/``, as a subclass of
 ``zpala.rl.learning.hyperparameters.AlgorithmSettings``. Those of ``[gossip]`` are in ``zpala/gossip/settings.py``.
@@ -9,13 +9,17 @@ Names contain the unit: ``_s`` seconds, ``env_steps`` agent decisions. ``example
 from __future__ import annotations
 
 import difflib
-from collections.abc import Mapping
+import os
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
-from pydantic import AfterValidator, BeforeValidator, Field, field_validator, model_validator
+from pydantic import AfterValidator, BeforeValidator, Field, SerializeAsAny, field_validator, model_validator
 
+from zpala.config.toml_files import toml_value
 from zpala.gossip.messages import METRICS_MAX
+from zpala.gossip.settings import GossipSettings
+from zpala.rl.learning.hyperparameters import AlgorithmSettings
 from zpala.settings_base import Section
 from zpala.system.paths import user_path
 from zpala.system.user_code.files import absolute_file, file_label
@@ -306,3 +310,90 @@ def _shipped_or_own(network: str) -> str:
         hint = f' (did you mean "{close[0]}"?)' if close else ""
         raise ValueError(f"expected {', '.join(NETWORK_NAMES)}, path/to/mine.py:Class or module:Class{hint}")
     return absolute_file(network)
+
+
+def _default_algorithm() -> AlgorithmSettings:
+    from zpala.rl.algorithms.a2c import A2CSettings
+
+    return A2CSettings()
+
+
+class Config(Section):
+    """All settings of one node of one run."""
+
+    preset: str | None = Field(None, description="Name of a preset: settings for one task. zpala config presets lists them.")
+    run: RunConfig = RunConfig()
+    environment: EnvironmentConfig = EnvironmentConfig()
+    network: NetworkConfig = NetworkConfig()
+    algorithm: SerializeAsAny[AlgorithmSettings] = Field(default_factory=_default_algorithm)
+    gossip: GossipSettings = GossipSettings()
+    node: NodeConfig = NodeConfig()
+
+    @field_validator("algorithm", mode="before")
+    @classmethod
+    def _settings_by_name(cls, algorithm: object) -> object:
+        """``{"name": "ppo", "epochs": 4}`` becomes ``PPOSettings``."""
+        if not isinstance(algorithm, Mapping):
+            return algorithm
+        from zpala.rl.registry import find_algorithm
+
+        return find_algorithm(str(algorithm.get("name", "a2c"))).Settings.model_validate(algorithm)
+
+    @field_validator("gossip")
+    @classmethod
+    def _absolute(cls, gossip: GossipSettings) -> GossipSettings:
+        """With the absolute path of a topology's file, so that a run can be resumed in any working directory."""
+        if not gossip.topology.endswith((".py", ".edges")):
+            return gossip
+        return gossip.model_copy(update={"topology": os.path.abspath(user_path(gossip.topology))})
+
+    @model_validator(mode="after")
+    def _check(self) -> Config:
+        rollout, capacity = self.algorithm.num_steps * self.environment.num_envs, getattr(self.algorithm, "capacity", None)
+        if capacity is not None and capacity < rollout:
+            raise ValueError(
+                f"algorithm.capacity = {capacity} is less than one rollout, algorithm.num_steps x environment.num_envs = {rollout}. "
+                f"Set algorithm.capacity to at least {rollout}"
+            )
+        return self
+
+    def own_names(self) -> list[str]:
+        """The settings that may name functions or classes of the user."""
+        called = [text.partition("(")[0] for text in (*self.environment.wrappers, *self.run.callbacks)]
+        of_algorithm = [value for value in dict(self.algorithm).values() if isinstance(value, str) and ":" in value]
+        return [self.environment.id, self.network.name, *of_algorithm, *called]
+
+    def to_toml(self, *, everything: bool = True) -> str:
+        """A run file that loads to this configuration. Fields that are None are left out.
+
+        Args:
+            everything: also the settings that no source has set, except for those of the algorithm, which are always there.
+        """
+        lines = ["# All settings of a zpala run." if everything else "# Settings of this run. All others have their defaults."]
+        if self.preset is not None:
+            lines.append(f"preset = {toml_value(self.preset)}")
+        for name in SECTIONS:
+            section = getattr(self, name)
+            shown = [
+                field
+                for field in type(section).model_fields
+                if everything or name == "algorithm" or field in section.model_fields_set or f"{name}.{field}" in _ALWAYS
+            ]
+            # TOML has neither the enumerations nor the sets that the user's own settings may be.
+            written = section.model_dump(mode="json") if name == "algorithm" else dict(section)
+            values = [f"{field} = {toml_value(written[field])}" for field in shown if written[field] is not None]
+            lines += ["", f"[{name}]", *values] if values else []
+        return "\n".join(lines) + "\n"
+
+
+SECTIONS: tuple[str, ...] = tuple(name for name in Config.model_fields if name != "preset")
+_ALWAYS = ("run.seed", "run.total_env_steps", "environment.id", "environment.num_envs")
+
+
+def fields(algorithm: type[AlgorithmSettings] = AlgorithmSettings) -> Iterator[tuple[str, Any]]:
+    """(dotted name, pydantic field) of every setting. ``algorithm``: settings of which one; by default those that all have."""
+    yield "preset", Config.model_fields["preset"]
+    for section in SECTIONS:
+        model: Any = algorithm if section == "algorithm" else Config.model_fields[section].annotation
+        for name, field in model.model_fields.items():
+            yield f"{section}.{name}", field

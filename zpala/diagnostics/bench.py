@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 from zpala.cluster.launch import COMMAND
-from zpala.config.loading import Config
+from zpala.config.sections import Config
 from zpala.errors import ExitCode, NodeError, describe_status
 from zpala.network.binding import free_ports
 from zpala.runs.directory import process_facts

@@ -24,11 +24,10 @@ import numpy as np
 from gymnasium.utils.env_checker import check_env
 from numpy.typing import NDArray
 
-from zpala.config.loading import Config, ConfigError
-from zpala.config.sections import EnvironmentConfig
-from zpala.config.sources import toml_source
+from zpala.config.sections import Config, EnvironmentConfig
+from zpala.config.toml_files import toml_source
 from zpala.diagnostics.environment_report import CHECKING, CREATING, DONE, REPEATING, STEPPING, Examination
-from zpala.errors import UsageError
+from zpala.errors import ConfigError, UsageError
 from zpala.node.build import check_parts, specification
 from zpala.rl.environments.action_spaces import ActionSpace, Box
 from zpala.rl.environments.make import helpful_wrappers, make_environments

@@ -11,8 +11,7 @@ import ale_py
 import gymnasium
 from ale_py import roms
 
-from zpala.config.loading import ConfigError
-from zpala.errors import closest
+from zpala.errors import ConfigError, closest
 from zpala.rl.environments.make import environment_spec
 from zpala.rl.environments.names import PACKAGE_EXAMPLE, UnsupportedEnvironment
 from zpala.rl.environments.simulators import plain_environment

@@ -8,9 +8,8 @@ import time
 from dataclasses import asdict, dataclass, field
 from typing import Final
 
-from zpala.config.loading import Config, ConfigError
-from zpala.config.sections import EnvironmentConfig
-from zpala.errors import describe_status
+from zpala.config.sections import Config, EnvironmentConfig
+from zpala.errors import ConfigError, describe_status
 from zpala.system.child_process import Child, ChildFailed, ChildHangs
 from zpala.system.stdio import print_error
 

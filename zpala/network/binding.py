@@ -14,8 +14,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 
-from zpala.config.loading import ConfigError
-from zpala.errors import NetworkError, SecurityRefused, UsageError
+from zpala.errors import ConfigError, NetworkError, SecurityRefused, UsageError
 from zpala.gossip.hosts import Host, HostList
 from zpala.network import sockets
 from zpala.network.dns import is_numeric, look_up_all

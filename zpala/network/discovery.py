@@ -13,7 +13,7 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Literal
 
-from zpala.config.loading import ConfigError
+from zpala.errors import ConfigError
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.system.paths import decode_text
 

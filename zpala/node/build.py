@@ -15,8 +15,7 @@ from typing import Any
 
 import torch
 
-from zpala.config.loading import Config
-from zpala.config.sections import NETWORK_NAMES, EnvironmentConfig, NodeConfig
+from zpala.config.sections import NETWORK_NAMES, Config, EnvironmentConfig, NodeConfig
 from zpala.errors import ExitCode, NodeError, UsageError
 from zpala.gossip.codec import shortened
 from zpala.gossip.hosts import HostList

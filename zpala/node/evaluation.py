@@ -21,7 +21,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from zpala.config.sections import RunConfig
-from zpala.config.sources import toml_source, toml_value
+from zpala.config.toml_files import toml_source, toml_value
 from zpala.node.metrics import Row
 from zpala.runs.checkpoints import EVALUATION, CheckpointFolder, Content, best_checkpoint, evaluated_return, load_checkpoint
 from zpala.runs.directory import RunDirectoryError

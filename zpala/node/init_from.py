@@ -11,8 +11,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from zpala.config.loading import ConfigError
-from zpala.errors import UsageError
+from zpala.errors import ConfigError, UsageError
 from zpala.rl.environments.wrapper_state import Learned
 from zpala.rl.models.flat_parameters import matching
 from zpala.rl.models.networks import Network

@@ -13,7 +13,7 @@ from safetensors import SafetensorError
 from safetensors.numpy import save_file
 
 from zpala.averaging.connection import Connection, Progress
-from zpala.config.loading import Config
+from zpala.config.sections import Config
 from zpala.errors import ExitCode, NodeError
 from zpala.gossip.step_factor import StepFactor
 from zpala.node.actor import ActorGroup

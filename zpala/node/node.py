@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from zpala.averaging.connection import JOIN_MARGIN_S, Connection, Progress
-from zpala.config.loading import Config
+from zpala.config.sections import Config
 from zpala.errors import ExitCode, Interrupted, NodeError
 from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.settings import DRAIN_S

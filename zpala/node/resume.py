@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from zpala.config.loading import Config
+from zpala.config.sections import Config
 from zpala.gossip.hosts import HostList, HostsError, parse_hosts
 from zpala.network.keys import SecretKey
 from zpala.network.status_client import ask

@@ -18,8 +18,8 @@ import torch
 from torch import Tensor
 
 from zpala.averaging.connection import Connection, Progress, Resumed
-from zpala.config.loading import Config
-from zpala.config.sources import toml_source
+from zpala.config.sections import Config
+from zpala.config.toml_files import toml_source
 from zpala.errors import UsageError
 from zpala.gossip.events import RunRecord
 from zpala.gossip.messages import Decision

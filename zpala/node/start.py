@@ -8,7 +8,8 @@ from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 
-from zpala.config.loading import Config, ConfigError
+from zpala.config.sections import Config
+from zpala.errors import ConfigError
 from zpala.network.discovery import hosts_at_start, is_file, own_name
 from zpala.network.topology_files import load_topology
 from zpala.system.child_process import die_with_parent

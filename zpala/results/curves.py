@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from zpala.config.loading import ConfigError
+from zpala.errors import ConfigError
 from zpala.runs.directory import RunDirectoryError, node_directories
 from zpala.runs.metrics_log import read_rows
 from zpala.system.paths import decode_text

@@ -18,9 +18,8 @@ import torch
 from rich import box
 from rich.table import Table
 
-from zpala.config.loading import Config, ConfigError
-from zpala.config.sections import EnvironmentConfig
-from zpala.errors import UsageError
+from zpala.config.sections import Config, EnvironmentConfig
+from zpala.errors import ConfigError, UsageError
 from zpala.node.build import network_lock, specification
 from zpala.rl.environments.episode_metrics import MetricFilter, metric_means
 from zpala.rl.environments.make import make_environments

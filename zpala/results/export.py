@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.onnx.errors import OnnxExporterError
 
-from zpala.config.loading import ConfigError
+from zpala.errors import ConfigError
 from zpala.results.evaluate import load_agent, specification_here
 from zpala.results.policy import Policy
 from zpala.rl.environments.action_spaces import sizes, starts

@@ -16,7 +16,7 @@ import numpy as np
 from rich import box
 from rich.table import Table
 
-from zpala.config.loading import ConfigError
+from zpala.errors import ConfigError
 from zpala.results.curves import Curve, RunCurves, Vector, csv_text, iqm_curve, mean_curve, metric_names, read_runs, title
 from zpala.runs.directory import RunDirectoryError, create_folder_of, write_atomically
 from zpala.runs.metrics_log import format_return

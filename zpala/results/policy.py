@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from zpala.config.loading import Config
+from zpala.config.sections import Config
 from zpala.results.evaluate import load_agent, specification_here
 from zpala.rl.environments.make import make_environments
 from zpala.rl.environments.stepping import MASK

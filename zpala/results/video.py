@@ -14,7 +14,8 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from zpala.config.loading import Config, ConfigError
+from zpala.config.sections import Config
+from zpala.errors import ConfigError
 from zpala.results.evaluate import load_agent, specification_here
 from zpala.rl.environments.atari import atari_vector
 from zpala.rl.environments.make import make_environments

@@ -9,9 +9,10 @@ from types import MappingProxyType
 import numpy as np
 from numpy.typing import NDArray
 
-from zpala.config.loading import Config, ConfigError, load_config
-from zpala.config.sections import RunConfig
-from zpala.config.sources import toml_source
+from zpala.config.precedence import load_config
+from zpala.config.sections import Config, RunConfig
+from zpala.config.toml_files import toml_source
+from zpala.errors import ConfigError
 from zpala.gossip.hosts import HostsError
 from zpala.network.discovery import read_hosts
 from zpala.rl.environments.wrapper_state import Learned

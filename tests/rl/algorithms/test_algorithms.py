@@ -7,7 +7,8 @@ import pytest
 import torch
 
 from tests.rl.rollouts import assert_views
-from zpala.config.loading import Config, load_config
+from zpala.config.precedence import load_config
+from zpala.config.sections import Config
 from zpala.rl.environments.make import make_environments
 from zpala.rl.environments.stepping import Environments
 from zpala.rl.learning.algorithm import Algorithm

@@ -11,7 +11,8 @@ import pytest
 import torch
 
 from tests.rl.rollouts import agent_of, noisy_rollout
-from zpala.config.loading import ConfigError, load_config
+from zpala.config.precedence import load_config
+from zpala.errors import ConfigError
 from zpala.rl.algorithms.ppo import PPO, PPOSettings
 from zpala.rl.registry import ALGORITHMS, AlgorithmError, find_algorithm
 

@@ -1,66 +1,28 @@
-"""The command line. Each command turns its options into a configuration and calls one function, and imports heavy modules only if needed.
+"""Every command of ``zpala`` with its own options and its help.
 
-Options that set a field of the run file are generated from ``config.OPTION_FIELDS``.
+Each command turns its options into a configuration and calls one function. It imports heavy modules only when it runs.
 """
 
 from __future__ import annotations
 
-import errno
-import functools
-import inspect
 import os
 import signal
 import sys
-import traceback
-from collections.abc import Callable, Collection
-from difflib import get_close_matches
 from enum import Enum
 from pathlib import Path
-from typing import Annotated, Any, NoReturn, get_origin
+from typing import Annotated, NoReturn
 
 import typer
-from typer.core import TyperCommand, TyperGroup
 
-from zpala.config import loading as config
+from zpala.cli.error_handling import Command, Commands
+from zpala.cli.generated_options import WRAPPER_HELP, with_few_settings, with_settings
+from zpala.config.options_and_variables import parse_argument, parse_assignment
+from zpala.config.precedence import load_config
+from zpala.config.toml_files import preset_names
 from zpala.errors import ExitCode
 from zpala.system.paths import user_path
-from zpala.system.stdio import print_error, print_result, separate_output
+from zpala.system.stdio import print_error, print_result
 from zpala.version import __version__
-
-# Commands that people try first, and what does the same.
-INSTEAD = {
-    **dict.fromkeys(("train", "run", "start", "learn", "fit", "simulate"), "zpala launch"),
-    **dict.fromkeys(("resume", "continue"), "zpala launch RUN --resume"),
-    **dict.fromkeys(("join", "worker", "serve"), "zpala node"),
-    **dict.fromkeys(("test", "score", "evaluate"), "zpala eval"),
-    **dict.fromkeys(("play", "enjoy"), "zpala eval, or zpala video"),
-    **dict.fromkeys(("film", "record", "render", "watch"), "zpala video"),
-    **dict.fromkeys(("doctor", "check", "health", "info", "ps"), "zpala status"),
-    **dict.fromkeys(("halt", "kill", "end", "shutdown"), "zpala stop"),
-    **dict.fromkeys(("monitor", "tensorboard", "ui"), "zpala dashboard"),
-    **dict.fromkeys(("onnx", "save"), "zpala export"),
-    **dict.fromkeys(("profile", "speed"), "zpala bench"),
-    **dict.fromkeys(("settings", "show"), "zpala config show"),
-    **dict.fromkeys(("topology", "topologies"), "zpala launch --topology NAME; topologies/README.md has the names"),
-    "presets": "zpala config presets",
-    "version": "zpala --version",
-    "help": "zpala --help",
-}
-
-
-class Commands(TyperGroup):
-    """Names the right command for an unknown one. Typer does that only for misspelt ones."""
-
-    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        name = args[0]
-        if name not in self.commands and not ctx.resilient_parsing:
-            instead = f"zpala launch {name}" if name.endswith(".toml") else INSTEAD.get(name)
-            if instead and ctx.parent is None:
-                ctx.fail(f"No such command {name!r}. Use {instead}")
-            if not get_close_matches(name, self.commands):
-                ctx.fail(f"No such command {name!r}. The commands are {', '.join(self.commands)}.")
-        return super().resolve_command(ctx, args)
-
 
 app = typer.Typer(
     name="zpala",
@@ -82,17 +44,7 @@ EPILOG = (
     "A VALUE can be a number, true, none, \\[1, a] or {a = 1}. Everything else is text. Quotes force text: '\"12\"'."
 )
 BENCH_EPILOG = "The other settings of zpala node can be given too, for example --algorithm ppo."
-WRAPPER_HELP = "Wrapper of gymnasium.wrappers, or module:Class: 'FrameStackObservation(stack_size=4)'. Repeatable, innermost first."
-CALLBACK_HELP = "Your subclass of zpala.Callback, which runs during training: 'mine.py:Curriculum(step=0.1)'. Repeatable."
 AGENT_HELP = "Run directory, a node's folder in it, or one checkpoint."
-_PANELS = {
-    "preset": "Run",
-    "run": "Run",
-    "environment": "Environment",
-    "algorithm": "Learner",
-    "network": "Learner",
-    "gossip": "Gossip",
-}
 
 RunFile = Annotated[
     Path | None,
@@ -116,90 +68,6 @@ Resume = Enum("Resume", {"unfinished": "unfinished", "never": "never", "auto": "
 Over = Enum("Over", {"env_steps": "env_steps", "env_steps_per_node": "env_steps_per_node", "minutes": "minutes"})
 
 
-def _setting(option: str, field: str, hidden: bool) -> inspect.Parameter:
-    """The option of one setting. It accepts any text: ``config`` validates the values of all sources."""
-    model = dict(config.fields())[field]
-    flag = "--" + option.replace("_", "-")
-    default = "" if model.is_required() or model.default in (None, "", ()) else f" (default {model.default})"
-    text = f"{model.description}{default}".replace("[", "\\[")  # else rich reads it as markup
-    info: dict[str, Any] = {"help": text, "hidden": hidden, "show_default": False}
-    info["rich_help_panel"] = "Node" if field == "node.device" else _PANELS.get(field.partition(".")[0], "Network")
-    if model.annotation is bool:
-        names = flag if option == "insecure" else f"{flag}/--no-{flag[2:]}"
-        annotation: Any = Annotated[bool | None, typer.Option(names, **info)]
-    elif get_origin(model.annotation) is tuple:
-        info["help"] += " Repeatable."
-        annotation = Annotated[list[str] | None, typer.Option(flag, metavar="NAME", **info)]
-    else:
-        names = flag
-        annotation = Annotated[str | None, typer.Option(names, metavar=_metavar(model.annotation), **info)]
-    return inspect.Parameter(option, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation)
-
-
-def _metavar(annotation: object) -> str:
-    text = str(annotation)
-    if "all" in text:
-        return "all|N"
-    return "N" if text in ("<class 'int'>", "int | None") else "X" if "float" in text else "PATH" if "Path" in text else "TEXT"
-
-
-def _repeated(name: str, flag: str, metavar: str, text: str, panel: str, hidden: bool = False) -> inspect.Parameter:
-    info: dict[str, Any] = {"metavar": metavar, "help": text, "rich_help_panel": panel, "show_default": False, "hidden": hidden}
-    annotation = Annotated[list[str] | None, typer.Option(flag, **info)]
-    return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation)
-
-
-def _with_settings(command: Callable[..., None], shown: Collection[str] | None = None) -> Callable[..., None]:
-    """Add the options of all settings to ``command``, which receives them as ``overrides``.
-
-    ``shown``: options of single settings that its --help lists; None: all.
-    """
-    own = [parameter for name, parameter in inspect.signature(command, eval_str=True).parameters.items() if name != "overrides"]
-    settings = [_setting(option, field, hidden=shown is not None and option not in shown) for option, field in config.OPTION_FIELDS.items()]
-    settings += [_setting(alias, config.OPTION_FIELDS[option], hidden=True) for alias, option in config.OTHER_NAMES.items()]
-    few = shown is not None
-    text = "Stop when the mean of the cluster's last 100 episodes reaches X: return=475 or env/is_success=0.9. Repeatable."
-    settings.append(_repeated("target", "--target", "NAME=X", text, "Run", few))
-    settings.append(_repeated("env_arg", "--env-arg", "KEY=VALUE", "Keyword argument of the environment. Repeatable.", "Environment", few))
-    settings.append(_repeated("wrapper", "--wrapper", "NAME", WRAPPER_HELP, "Environment", few))
-    settings.append(_repeated("callback", "--callback", "NAME", CALLBACK_HELP, "Run", few))
-    text = "Argument of the environment that differs in evaluations. Repeatable."
-    settings.append(_repeated("eval_arg", "--eval-arg", "KEY=VALUE", text, "Run", few))
-    text = "Argument of your own network. Repeatable."
-    settings.append(_repeated("network_arg", "--network-arg", "KEY=VALUE", text, "Learner", few))
-    settings.append(_repeated("set_", "--set", "SECTION.FIELD=VALUE", "Any field of the run file. Repeatable.", "Run"))
-
-    @functools.wraps(command)
-    def wrapper(**values: Any) -> None:
-        given = {setting.name: values.pop(setting.name) for setting in settings}
-        command(**values, overrides=_overrides(given))
-
-    parameters = [*own, *settings]
-    wrapper.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
-    wrapper.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
-    return wrapper
-
-
-_with_few_settings = functools.partial(_with_settings, shown=("preset", "env", "num_envs"))
-
-
-def _overrides(given: dict[str, Any]) -> dict[str, object]:
-    """Given options as settings: dotted name -> value."""
-    overrides: dict[str, object] = {}
-    for option, value in given.items():
-        field = config.OPTION_FIELDS.get(config.OTHER_NAMES.get(option, option))
-        if field is not None and value not in (None, []):
-            overrides[field] = value if isinstance(value, bool) else config.option_value(field, value)
-    for table, option in config.TABLES.items():
-        overrides.update(config.parse_argument(table, text) for text in given[option.replace("-", "_")] or [])
-    for option, field in (("wrapper", "environment.wrappers"), ("callback", "run.callbacks")):
-        if given[option]:
-            overrides[field] = given[option]
-    for text in given["set_"] or []:
-        overrides.update([config.parse_assignment(text)])
-    return overrides
-
-
 @app.callback()
 def _root(
     version: Annotated[
@@ -213,7 +81,7 @@ def _root(
 
 
 @app.command(epilog=EPILOG)
-@_with_settings
+@with_settings
 def node(
     peers: Annotated[
         Path,
@@ -240,14 +108,14 @@ def node(
     overrides: dict[str, object],
 ) -> None:
     """Run one node. Start the same command on every machine: each node finds its own line in HOSTS.txt."""
-    settings = config.load_config(run_file, overrides, os.environ)
+    settings = load_config(run_file, overrides, os.environ)
     from zpala.node.start import start_node
 
     raise typer.Exit(start_node(settings, peers=peers, resume=resume.value))
 
 
 @app.command(epilog=EPILOG)
-@_with_settings
+@with_settings
 def launch(
     run_file: RunFile = None,
     nodes: Annotated[
@@ -280,7 +148,7 @@ def launch(
         nodes = nodes or nodes_before(run)
     end_on_signals((signal.SIGTERM, signal.SIGUSR1))  # until it has nodes; Ctrl-C restores the terminal
     with early_server() as server:
-        settings = config.load_config(run_file, overrides, os.environ)
+        settings = load_config(run_file, overrides, os.environ)
         raise typer.Exit(launch_nodes(settings, nodes=nodes or 4, resume=resume, verbose=verbose, server=server))
 
 
@@ -308,7 +176,7 @@ def evaluate(
     from zpala.system.terminal import progress
 
     die_with_parent(os.environ)  # of a node that evaluates during training
-    overrides = dict(config.parse_argument("environment.args", text) for text in env_arg or [])
+    overrides = dict(parse_argument("environment.args", text) for text in env_arg or [])
     with progress("loading PyTorch"):
         from zpala.results.evaluate import evaluate_runs
     evaluation = evaluate_runs(
@@ -369,7 +237,7 @@ def video(
     """Film the trained agent with its score."""
     from zpala.system.terminal import progress
 
-    overrides = dict(config.parse_argument("environment.args", text) for text in env_arg or [])
+    overrides = dict(parse_argument("environment.args", text) for text in env_arg or [])
     with progress("loading PyTorch"):
         from zpala.results.video import film
         from zpala.runs.checkpoints import result_path
@@ -505,10 +373,10 @@ def dashboard(
 
 
 @app.command(epilog=BENCH_EPILOG)
-@_with_few_settings
+@with_few_settings
 def bench(run_file: RunFile = None, as_json: Json = False, *, overrides: dict[str, object]) -> None:
     """Measure the speed of a node on this machine, and name what limits it. Takes half a minute."""
-    settings = config.load_config(run_file, overrides, os.environ)
+    settings = load_config(run_file, overrides, os.environ)
     from zpala.diagnostics.bench import bench as measure
 
     print_result(measure(settings, as_json=as_json))
@@ -548,9 +416,9 @@ def env_check(
     overrides: dict[str, object] = {"environment.id": name, "environment.num_envs": num_envs}
     if wrapper:
         overrides["environment.wrappers"] = wrapper
-    overrides.update(config.parse_argument("environment.args", text) for text in env_arg or [])
-    overrides.update(config.parse_assignment(text) for text in set_ or [])
-    settings = config.load_config(None, overrides, os.environ).environment
+    overrides.update(parse_argument("environment.args", text) for text in env_arg or [])
+    overrides.update(parse_assignment(text) for text in set_ or [])
+    settings = load_config(None, overrides, os.environ).environment
     from zpala.diagnostics.environment_report import examine_apart
 
     examination = examine_apart(settings, steps)
@@ -559,16 +427,16 @@ def env_check(
 
 
 @config_app.command("show", epilog=EPILOG)
-@_with_settings
+@with_settings
 def config_show(run_file: RunFile = None, *, overrides: dict[str, object]) -> None:
     """Print the settings of a run after merging their sources, as a run file: all of the algorithm's, and others without their default."""
-    print_result(config.load_config(run_file, overrides, os.environ).to_toml(everything=False).rstrip())
+    print_result(load_config(run_file, overrides, os.environ).to_toml(everything=False).rstrip())
 
 
 @config_app.command("presets")
 def config_presets() -> None:
     """List the presets."""
-    print_result("\n".join(config.preset_names()))
+    print_result("\n".join(preset_names()))
 
 
 @keys_app.command("new")
@@ -604,51 +472,6 @@ def keys_show(
     from zpala.cli.keys import show
 
     print_result(show(place, as_json=as_json))
-
-
-class Command(TyperCommand):
-    """Reserves stdout for zpala's results, and prints invalid input as one paragraph on stderr.
-
-    Prints other exceptions with their traceback, because typer hides some, such as EOFError and BrokenPipeError.
-    """
-
-    def invoke(self, ctx: typer.Context) -> Any:  # type: ignore[override]
-        from zpala.errors import NodeError
-        from zpala.gossip.hosts import HostsError
-        from zpala.network.topology_files import TopologyError
-        from zpala.runs.directory import RunDirectoryError
-        from zpala.system.torch_variables import prepare_import
-
-        separate_output()
-        prepare_import()  # before the settings are read: they import the algorithm, and with it PyTorch
-        os.environ.setdefault("SDL_NO_SIGNAL_HANDLERS", "1")  # pygame would ignore SIGTERM
-        try:
-            return super().invoke(ctx)
-        except (typer.Exit, typer.Abort, typer.BadParameter):
-            raise
-        except (config.ConfigError, HostsError, TopologyError, RunDirectoryError) as error:
-            print_error(f"zpala: {error}")
-            status = int(ExitCode.USAGE)
-        except NodeError as error:
-            print_error(f"zpala: {error}")
-            status = error.exit_code
-        except (Exception, SystemExit) as error:
-            from zpala.rl.environments.names import UnknownEnvironment, UnsupportedEnvironment
-            from zpala.rl.environments.stepping import EnvironmentFailed
-
-            if isinstance(error, EnvironmentFailed | UnknownEnvironment | UnsupportedEnvironment):  # the text has the place
-                print_error(f"zpala: {error}")
-                raise typer.Exit(int(ExitCode.ACTORS if isinstance(error, EnvironmentFailed) else ExitCode.USAGE)) from None
-            if isinstance(error, PermissionError) and error.filename is not None:
-                print_error(f"zpala: {error.filename}: permission denied. Ask its owner for access, or name another path.")
-                raise typer.Exit(int(ExitCode.USAGE)) from None
-            if isinstance(error, FileNotFoundError) and "temporary directory" in str(error):  # of ``tempfile``
-                print_error("zpala: there is no folder for temporary files. Set the variable TMPDIR to one that you can write.")
-                raise typer.Exit(int(ExitCode.USAGE)) from None
-            full = isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)
-            print_error("zpala: the disk is full. Free some space, then repeat the command." if full else traceback.format_exc().rstrip())
-            status = int(ExitCode.UNEXPECTED)
-        raise typer.Exit(status)
 
 
 for _commands in (app, env_app, config_app, keys_app):

@@ -19,9 +19,10 @@ import typer
 from typer.testing import CliRunner
 
 from zpala import __version__
-from zpala.cli import main as cli
+from zpala.cli import commands as cli
+from zpala.cli.error_handling import INSTEAD, Command
 from zpala.cluster import launch
-from zpala.config.loading import Config
+from zpala.config.sections import Config
 from zpala.errors import ExitCode
 from zpala.gossip.hosts import parse_hosts
 from zpala.node import start
@@ -247,7 +248,7 @@ def refused(run: Run, options: Sequence[str], words: Sequence[str], folder: Path
 def test_an_error_of_an_environment_is_never_taken_for_an_end_of_zpala(error: BaseException) -> None:
     app = typer.Typer()
 
-    @app.command(cls=cli.Command)
+    @app.command(cls=Command)
     def evaluate() -> None:
         raise error
 
@@ -259,7 +260,7 @@ def test_an_error_of_an_environment_is_never_taken_for_an_end_of_zpala(error: Ba
 def test_a_file_of_another_user_is_one_line_and_exit_2() -> None:
     app = typer.Typer()
 
-    @app.command(cls=cli.Command)
+    @app.command(cls=Command)
     def evaluate() -> None:
         raise PermissionError(errno.EACCES, "Permission denied", "runs/theirs/nodes")
 
@@ -371,8 +372,8 @@ def test_an_unknown_command_names_the_right_one(run: Run, arguments: list[str], 
 
 def test_commands_that_are_named_instead_exist() -> None:
     root: Any = typer.main.get_command(cli.app)
-    assert not set(cli.INSTEAD) & set(root.commands)
-    for instead in cli.INSTEAD.values():
+    assert not set(INSTEAD) & set(root.commands)
+    for instead in INSTEAD.values():
         for command in re.findall(r"zpala ([a-z]+)", instead):
             assert command in root.commands
 
@@ -395,7 +396,7 @@ def test_the_module_is_the_command() -> None:
 def test_help_and_configuration_errors_load_neither_torch_nor_zmq() -> None:
     code = (
         "import sys; sys.argv = ['zpala', 'config', 'show', '--set', 'gossip.max_stalness=3']\n"
-        "from zpala import cli\n"
+        "from zpala.cli import commands as cli\n"
         "try:\n    cli.main()\n"
         "except SystemExit as end:\n    assert end.code == 2\n"
         "assert not {'torch', 'zmq', 'gymnasium'} & set(sys.modules)\n"

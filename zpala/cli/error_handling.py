@@ -1,0 +1,94 @@
+"""What the user sees when a command fails or doesn't exist: a message and an exit status."""
+
+from __future__ import annotations
+
+import errno
+import os
+import traceback
+from difflib import get_close_matches
+from typing import Any
+
+import typer
+from typer.core import TyperCommand, TyperGroup
+
+from zpala.errors import ConfigError, ExitCode
+from zpala.system.stdio import print_error, separate_output
+
+# Commands that people try first, and what does the same.
+INSTEAD = {
+    **dict.fromkeys(("train", "run", "start", "learn", "fit", "simulate"), "zpala launch"),
+    **dict.fromkeys(("resume", "continue"), "zpala launch RUN --resume"),
+    **dict.fromkeys(("join", "worker", "serve"), "zpala node"),
+    **dict.fromkeys(("test", "score", "evaluate"), "zpala eval"),
+    **dict.fromkeys(("play", "enjoy"), "zpala eval, or zpala video"),
+    **dict.fromkeys(("film", "record", "render", "watch"), "zpala video"),
+    **dict.fromkeys(("doctor", "check", "health", "info", "ps"), "zpala status"),
+    **dict.fromkeys(("halt", "kill", "end", "shutdown"), "zpala stop"),
+    **dict.fromkeys(("monitor", "tensorboard", "ui"), "zpala dashboard"),
+    **dict.fromkeys(("onnx", "save"), "zpala export"),
+    **dict.fromkeys(("profile", "speed"), "zpala bench"),
+    **dict.fromkeys(("settings", "show"), "zpala config show"),
+    **dict.fromkeys(("topology", "topologies"), "zpala launch --topology NAME; topologies/README.md has the names"),
+    "presets": "zpala config presets",
+    "version": "zpala --version",
+    "help": "zpala --help",
+}
+
+
+class Commands(TyperGroup):
+    """Names the right command for an unknown one. Typer does that only for misspelt ones."""
+
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        name = args[0]
+        if name not in self.commands and not ctx.resilient_parsing:
+            instead = f"zpala launch {name}" if name.endswith(".toml") else INSTEAD.get(name)
+            if instead and ctx.parent is None:
+                ctx.fail(f"No such command {name!r}. Use {instead}")
+            if not get_close_matches(name, self.commands):
+                ctx.fail(f"No such command {name!r}. The commands are {', '.join(self.commands)}.")
+        return super().resolve_command(ctx, args)
+
+
+class Command(TyperCommand):
+    """Reserves stdout for zpala's results, and prints invalid input as one paragraph on stderr.
+
+    Prints other exceptions with their traceback, because typer hides some, such as EOFError and BrokenPipeError.
+    """
+
+    def invoke(self, ctx: typer.Context) -> Any:  # type: ignore[override]
+        from zpala.errors import NodeError
+        from zpala.gossip.hosts import HostsError
+        from zpala.network.topology_files import TopologyError
+        from zpala.runs.directory import RunDirectoryError
+        from zpala.system.torch_variables import prepare_import
+
+        separate_output()
+        prepare_import()  # before the settings are read: they import the algorithm, and with it PyTorch
+        os.environ.setdefault("SDL_NO_SIGNAL_HANDLERS", "1")  # pygame would ignore SIGTERM
+        try:
+            return super().invoke(ctx)
+        except (typer.Exit, typer.Abort, typer.BadParameter):
+            raise
+        except (ConfigError, HostsError, TopologyError, RunDirectoryError) as error:
+            print_error(f"zpala: {error}")
+            status = int(ExitCode.USAGE)
+        except NodeError as error:
+            print_error(f"zpala: {error}")
+            status = error.exit_code
+        except (Exception, SystemExit) as error:
+            from zpala.rl.environments.names import UnknownEnvironment, UnsupportedEnvironment
+            from zpala.rl.environments.stepping import EnvironmentFailed
+
+            if isinstance(error, EnvironmentFailed | UnknownEnvironment | UnsupportedEnvironment):  # the text has the place
+                print_error(f"zpala: {error}")
+                raise typer.Exit(int(ExitCode.ACTORS if isinstance(error, EnvironmentFailed) else ExitCode.USAGE)) from None
+            if isinstance(error, PermissionError) and error.filename is not None:
+                print_error(f"zpala: {error.filename}: permission denied. Ask its owner for access, or name another path.")
+                raise typer.Exit(int(ExitCode.USAGE)) from None
+            if isinstance(error, FileNotFoundError) and "temporary directory" in str(error):  # of ``tempfile``
+                print_error("zpala: there is no folder for temporary files. Set the variable TMPDIR to one that you can write.")
+                raise typer.Exit(int(ExitCode.USAGE)) from None
+            full = isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)
+            print_error("zpala: the disk is full. Free some space, then repeat the command." if full else traceback.format_exc().rstrip())
+            status = int(ExitCode.UNEXPECTED)
+        raise typer.Exit(status)

@@ -1,0 +1,125 @@
+"""Reads run files and presets, and writes TOML."""
+
+from __future__ import annotations
+
+import json
+import re
+import tomllib
+from collections.abc import Mapping
+from datetime import date, time
+from importlib import resources
+from importlib.resources.abc import Traversable
+from pathlib import Path
+from typing import Any
+
+from zpala.config.source import Source
+from zpala.errors import ConfigError, closest
+from zpala.system.paths import decode_text
+
+_KEY = r"""(?:[A-Za-z0-9_-]+|"[^"]*"|'[^']*')"""
+_HEADER = re.compile(r"\s*\[\s*([^\[\]]+?)\s*\]\s*(#.*)?$")
+_ASSIGNMENT = re.compile(rf"\s*({_KEY}(?:\s*\.\s*{_KEY})*)\s*=")
+
+
+def file_source(path: Path) -> Source:
+    try:
+        return _read_toml(decode_text(path.read_bytes()), str(path))
+    except OSError as error:
+        raise ConfigError(f"{path}: cannot read the run file ({error.strerror}). Name an existing TOML file.") from None
+    except UnicodeDecodeError:
+        raise ConfigError(f"{path}: the run file is not UTF-8 text. Save it as UTF-8.") from None
+
+
+def preset_source(name: object, asked_by: Source) -> Source:
+    names = preset_names()
+    if name not in names:
+        raise ConfigError(f"{asked_by.place('preset')}: unknown preset {name!r}. {closest(str(name), names)}")
+    return _read_toml(_presets().joinpath(f"{name}.toml").read_text(encoding="utf-8"), f"preset {name}")
+
+
+def preset_names() -> list[str]:
+    return sorted(entry.name.removesuffix(".toml") for entry in _presets().iterdir() if entry.name.endswith(".toml"))
+
+
+def toml_source(text: str, name: str) -> Source:
+    """The values of a TOML document, one level of tables deep. Raises ``tomllib.TOMLDecodeError``."""
+    values: dict[str, object] = {}
+    for key, value in tomllib.loads(text).items():
+        if isinstance(value, dict):
+            values.update({f"{key}.{field}": restore_none(entry) for field, entry in value.items()})
+        else:
+            values[key] = value
+    return Source(name, values, {key: f"line {number}" for key, number in key_lines(text).items()})
+
+
+def key_lines(text: str) -> dict[str, int]:
+    """Line numbers of all keys and table headers, for errors. ``text`` must be valid TOML."""
+    lines: dict[str, int] = {}
+    table = ""
+    for number, line in enumerate(text.split("\n"), start=1):
+        if header := _HEADER.match(line):
+            table = _dotted(header[1])
+            lines.setdefault(table, number)
+        elif assignment := _ASSIGNMENT.match(line):
+            key = _dotted(assignment[1])
+            lines.setdefault(f"{table}.{key}" if table else key, number)
+    return lines
+
+
+def toml_value(value: object) -> str:
+    """``value`` in TOML, so that ``toml_source`` reads the same. None becomes the table { none = true }, because TOML has no null.
+
+    Raises:
+        ValueError: TOML can't represent it; the text has the reason.
+    """
+    if value is None:
+        return "{none = true}"
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    if isinstance(value, int | float):
+        return repr(value)
+    if isinstance(value, date | time):
+        return value.isoformat()
+    if isinstance(value, list | tuple):
+        return "[" + ", ".join(toml_value(entry) for entry in value) + "]"
+    if isinstance(value, Mapping):
+        return "{" + ", ".join(f"{_toml_key(key)} = {toml_value(entry)}" for key, entry in value.items()) + "}"
+    return _toml_text(str(value))
+
+
+def restore_none(value: Any) -> Any:
+    """``value`` with None for every table { none = true }."""
+    if isinstance(value, list):
+        return [restore_none(entry) for entry in value]
+    if isinstance(value, dict):
+        return None if value == {"none": True} else {key: restore_none(entry) for key, entry in value.items()}
+    return value
+
+
+def _presets() -> Traversable:
+    return resources.files("zpala.config").joinpath("presets")
+
+
+def _read_toml(text: str, name: str) -> Source:
+    try:
+        return toml_source(text, name)
+    except ValueError as error:  # TOMLDecodeError, or a number of too many digits
+        raise ConfigError(f"{name}: invalid TOML: {error}. Write strings in quotes and sections in [brackets].") from None
+
+
+def _dotted(key: str) -> str:
+    return ".".join(part.strip().strip("\"'") for part in key.split("."))
+
+
+def _toml_key(key: object) -> str:
+    if not isinstance(key, str):
+        raise ValueError(f"the keys of a table must be strings, not {key!r}")
+    return _toml_text(key)
+
+
+def _toml_text(text: str) -> str:
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        raise ValueError(f"{text!r} is not valid UTF-8") from None
+    return json.dumps(text, ensure_ascii=False).replace("\x7f", "\\u007f")
