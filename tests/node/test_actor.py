@@ -21,7 +21,7 @@ from gymnasium.vector import AutoresetMode, SyncVectorEnv
 
 from tests.rl.environments.test_observations import Cockpit, apart, by_hand
 from zpala.errors import NodeError
-from zpala.node.actor import Actor, ActorGroup, shards
+from zpala.node.actor import Actor, shards
 from zpala.rl.environments.action_spaces import Discrete
 from zpala.rl.environments.make import environment_spec
 from zpala.rl.environments.stepping import Environments, EnvironmentSpec, Episode, StepRow, VectorEnvironments
@@ -78,41 +78,30 @@ def stop(*actors: Actor) -> None:
         actor.join(10)
 
 
-@pytest.mark.parametrize(("num_envs", "groups", "actors"), [(1, 1, 1), (7, 2, 2), (16, 2, 3), (5, 5, 1)])
-def test_shards_cover_every_environment_once(num_envs: int, groups: int, actors: int) -> None:
-    cut = shards(num_envs, groups, actors)
-    columns = [c for group in cut for shard in group for c in range(shard.start, shard.stop)]
-    assert columns == list(range(num_envs))
-    sizes = [shard.stop - shard.start for group in cut for shard in group]
-    assert max(sizes) - min(sizes) <= 1
-    assert [len(group) for group in cut] == [actors] * groups
+@pytest.mark.parametrize(("num_envs", "actors", "expected"), [(3, 1, [range(3)]), (7, 2, [range(3), range(3, 7)])])
+def test_shards_cover_every_environment_once(num_envs: int, actors: int, expected: list[range]) -> None:
+    assert shards(num_envs, actors) == expected
 
 
-def test_more_actors_than_environments_are_rejected() -> None:
-    with pytest.raises(ValueError, match="need at least as many environments"):
-        shards(3, 2, 2)
-
-
-def test_two_groups_fill_their_own_columns_of_one_slab(supervisor: Supervisor) -> None:
+def test_two_actors_fill_their_own_columns_of_one_slab(supervisor: Supervisor) -> None:
     rollout = Rollout(SPEC, 4, 5)
     made = [Counting(2), Counting(3)]
     actors = [
         Actor(supervisor, f"actor {i}", functools.partial(_given, env), rollout, shard)
         for i, (env, shard) in enumerate(zip(made, [range(2), range(2, 5)], strict=True))
     ]
-    groups = [ActorGroup([actor]) for actor in actors]
     for actor in actors:
         actor.start()
     games: list[Episode] = []
     try:
         for t in range(4):
-            for group in groups:
+            for actor in actors:
                 if t > 0:
-                    games += group.wait()
-                rollout.action(t, group.start, group.stop)[...] = t + 10 * group.start
-                group.send_actions(t)
-        for group in groups:
-            games += group.wait()
+                    games += actor.wait()
+                rollout.action(t, actor.columns.start, actor.columns.stop)[...] = t + 10 * actor.columns.start
+                actor.send_actions(t)
+        for actor in actors:
+            games += actor.wait()
     finally:
         stop(*actors)
     arrays = rollout.arrays()
@@ -166,14 +155,14 @@ def test_actions_and_observations_of_other_spaces_go_through_the_same_slab(super
     rollout = Rollout(spec, 2, 5)
     cut = [range(2), range(2, 5)]
     actors = [Actor(supervisor, f"actor {i}", functools.partial(make, shard), rollout, shard) for i, shard in enumerate(cut)]
-    group = ActorGroup(actors)
     for actor in actors:
         actor.start()
     try:
         for t in range(2):
             rollout.set_actions(t, 0, 5, torch.tensor([[n / 4, 5.0 * (t - 0.5)] for n in range(5)]))
-            group.send_actions(t)
-            group.wait()
+            for actor in actors:
+                actor.send_actions(t)
+                actor.wait()
     finally:
         stop(*actors)
     for t, row in enumerate(rollout.arrays()["observations"]):

@@ -22,7 +22,7 @@ from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.network.binding import claim_line, free_ports
 from zpala.network.topology_files import load_topology
 from zpala.node.actor import stop_actors
-from zpala.node.build import build_actor_groups, build_parts, specification
+from zpala.node.build import build_actors, build_parts, specification
 from zpala.node.learner import _save_batch, train
 from zpala.node.metrics import Report
 from zpala.rl.rollout import Rollout
@@ -69,7 +69,7 @@ class Node:
         def interrupted() -> bool:
             return all(event.is_set() for event in self.over) or time.monotonic() > deadline
 
-        groups = build_actor_groups(self.config, spec, supervisor, rollout, self.rank, 1, device, interrupted)
+        actors = build_actors(self.config, spec, supervisor, rollout, self.rank, 1, device, interrupted)
         connection = Connection(
             supervisor,
             claim=claim,
@@ -88,7 +88,7 @@ class Node:
                 self.over[self.rank].set()
 
         try:
-            for actor in (actor for group in groups for actor in group.actors):
+            for actor in actors:
                 actor.start()
             with connection as self.port:
                 self.port.join(30.0)
@@ -97,14 +97,14 @@ class Node:
                         self.config,
                         self.algorithm,
                         rollout,
-                        groups,
+                        actors,
                         self.port,
                         Report(1, 0.0, time.monotonic()),
                         log=log,
                         faults=self.folder,
                     )
         finally:
-            stop_actors(groups)
+            stop_actors(actors)
             claim.close()
         assert time.monotonic() < deadline, f"node {self.rank} never had enough"
 

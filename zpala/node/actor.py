@@ -38,18 +38,10 @@ _log = logging.getLogger(__name__)
 _numbers = itertools.count()
 
 
-def shards(num_envs: int, groups: int, actors_per_group: int) -> list[list[range]]:
-    """Divides ``num_envs`` columns into ``groups`` lists of ``actors_per_group`` ranges, whose sizes differ by at most one.
-
-    Raises:
-        ValueError: fewer environments than actors.
-    """
-    count = groups * actors_per_group
-    if not 1 <= count <= num_envs:
-        raise ValueError(f"{groups} x {actors_per_group} actors need at least as many environments, not {num_envs}")
-    edges = [num_envs * i // count for i in range(count + 1)]
-    cut = [range(a, b) for a, b in itertools.pairwise(edges)]
-    return [cut[g * actors_per_group : (g + 1) * actors_per_group] for g in range(groups)]
+def shards(num_envs: int, actors: int) -> list[range]:
+    """Divides ``num_envs`` columns into one range per actor. The sizes differ by at most one."""
+    edges = [num_envs * number // actors for number in range(actors + 1)]
+    return [range(start, stop) for start, stop in itertools.pairwise(edges)]
 
 
 class Actor:
@@ -255,35 +247,14 @@ def _set_args(environments: Environments, args: Mapping[str, Any]) -> str:
         return str(error)
 
 
-class ActorGroup:
-    """Actors that step together; the learner acts for one group while the environments of the others step."""
-
-    def __init__(self, actors: Sequence[Actor]) -> None:
-        self.actors = list(actors)
-        self.start, self.stop = actors[0].columns.start, actors[-1].columns.stop
-
-    def wait(self) -> list[Episode]:
-        """Waits for every actor of the group; see ``Actor.wait``."""
-        return [episode for actor in self.actors for episode in actor.wait()]
-
-    def time_left(self) -> float:
-        """See ``Actor.time_left``."""
-        return max(actor.time_left() for actor in self.actors)
-
-    def send_actions(self, t: int) -> None:
-        for actor in self.actors:
-            actor.send_actions(t)
-
-
-def learned_by(groups: Sequence[ActorGroup], limit_s: float) -> list[Learned]:
+def learned_by(actors: Sequence[Actor], limit_s: float) -> list[Learned]:
     """What the wrappers of all environments have learned, within ``limit_s`` seconds; see ``Actor.learned``."""
     deadline = time.monotonic() + limit_s
-    return [state for group in groups for actor in group.actors for state in actor.learned(deadline - time.monotonic())]
+    return [state for actor in actors for state in actor.learned(deadline - time.monotonic())]
 
 
-def stop_actors(groups: Sequence[ActorGroup]) -> bool:
+def stop_actors(actors: Sequence[Actor]) -> bool:
     """Returns False if an actor hangs in its environments for ``STOP_LIMIT_S``; its thread ends with the process."""
-    actors = [actor for group in groups for actor in group.actors]
     for actor in actors:
         actor.request_stop()
     deadline, ended = time.monotonic() + STOP_LIMIT_S, True

@@ -5,10 +5,12 @@ Also lists the settings that must be equal on all nodes.
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from threading import Lock
 from typing import Any
@@ -21,7 +23,7 @@ from zpala.gossip.codec import shortened
 from zpala.gossip.hosts import HostList
 from zpala.gossip.schema import Schema
 from zpala.gossip.topology import Topology
-from zpala.node.actor import ACTOR, Actor, ActorGroup, shards
+from zpala.node.actor import ACTOR, Actor, shards
 from zpala.rl.compatibility import refuse_combinations
 from zpala.rl.environments.make import environment_spec, make_environments
 from zpala.rl.environments.names import UnknownEnvironment, UnsupportedEnvironment, resolve
@@ -229,7 +231,7 @@ def check_memory(config: Config, spec: EnvironmentSpec, nodes_here: int, availab
         raise UsageError(f"{error}.") from error
 
 
-def build_actor_groups(
+def build_actors(
     config: Config,
     spec: EnvironmentSpec,
     supervisor: Supervisor,
@@ -241,41 +243,35 @@ def build_actor_groups(
     updates: int = 0,
     learned: Sequence[Learned] = (),
     args: Mapping[str, Any] | None = None,
-) -> list[ActorGroup]:
-    """One group on a CPU, where stepping and acting share the cores; two with an accelerator, so that they overlap.
+) -> list[Actor]:
+    """One actor on a CPU, where stepping and acting share the cores; two with an accelerator, so that they overlap.
 
     ``updates``: made before these environments start; their seeds depend on it, so that a resumed node gets new episodes.
     ``learned``: what wrappers had learned in earlier environments. If there are more environments now, states are used again.
     ``args``: attributes that callbacks have set.
     """
-    e = config.environment
-    groups = 2 if device.type == "cuda" and e.num_envs >= 2 else 1
-    per_actor = max(1, threads // groups)
-    workers = -(-e.workers // groups)
+    settings = config.environment
+    count = 2 if device.type == "cuda" and settings.num_envs >= 2 else 1
     seed_process(environment_seeds(config.run.seed, rank, 0, 1, updates)[0])
-    built: list[ActorGroup] = []
-    number = 0
-    for shard_group in shards(e.num_envs, groups, 1):
-        actors = []
-        for columns in shard_group:
-            seeds = environment_seeds(config.run.seed, rank, number, len(columns), updates)
 
-            def make(alive: Callable[[], None], seeds: list[int] = seeds) -> Environments:
-                return make_environments(
-                    e.id,
-                    len(seeds),
-                    seeds=seeds,
-                    num_threads=per_actor,
-                    action_masks=spec.masked is not None,
-                    alive=alive,
-                    **{**e.options(), "workers": workers},
-                )
+    def make(seeds: list[int], alive: Callable[[], None]) -> Environments:
+        return make_environments(
+            settings.id,
+            len(seeds),
+            seeds=seeds,
+            num_threads=max(1, threads // count),
+            action_masks=spec.masked is not None,
+            alive=alive,
+            **{**settings.options(), "workers": math.ceil(settings.workers / count)},
+        )
 
-            dealt = [learned[column % len(learned)] for column in columns] if learned else []
-            actors.append(Actor(supervisor, f"{ACTOR} {number}", make, rollout, columns, e.timeout_s, interrupted, dealt, args))
-            number += 1
-        built.append(ActorGroup(actors))
-    return built
+    actors = []
+    for number, columns in enumerate(shards(settings.num_envs, count)):
+        seeds = environment_seeds(config.run.seed, rank, number, len(columns), updates)
+        states = [learned[column % len(learned)] for column in columns] if learned else []
+        name = f"{ACTOR} {number}"
+        actors.append(Actor(supervisor, name, partial(make, seeds), rollout, columns, settings.timeout_s, interrupted, states, args))
+    return actors
 
 
 def _without_folder(value: object) -> object:

@@ -16,7 +16,7 @@ from zpala.averaging.connection import Connection
 from zpala.callback import Callback, FinishedEpisode
 from zpala.errors import ExitCode, Interrupted, NodeError, UsageError
 from zpala.gossip.messages import ARGUMENTS_MAX_BYTES
-from zpala.node.actor import ActorGroup
+from zpala.node.actor import Actor
 from zpala.rl.environments.wrapper_state import decoded, encoded
 from zpala.system.global_state import own_settings_kept
 from zpala.system.threads import WorkerFailed
@@ -87,7 +87,7 @@ class Callbacks:
         self.state: dict[str, list[Any]] = {}
         self._args = "{}"  # of the environments, as JSON
         self._connection: Connection
-        self._groups: Sequence[ActorGroup] = ()
+        self._actors: Sequence[Actor] = ()
         self._callbacks: list[tuple[Callback, str]] = []  # with their names
         for text in calls:
             create = find_callback(text)
@@ -103,9 +103,9 @@ class Callbacks:
             callback._run = self
             self._callbacks.append((callback, file_label(text)))
 
-    def connect(self, connection: Connection, groups: Sequence[ActorGroup]) -> None:
-        """Call before ``start``. ``groups``: the actors of the node; the list may change."""
-        self._connection, self._groups = connection, groups
+    def connect(self, connection: Connection, actors: Sequence[Actor]) -> None:
+        """Call before ``start``. The node changes the list ``actors`` when it restarts its environments."""
+        self._connection, self._actors = connection, actors
 
     def load_state(self, state: Mapping[str, Sequence[Any]], args: str = "{}") -> None:
         """Loads the ``state`` of a checkpoint into callbacks of the same classes. ``args``: of the environments, as JSON."""
@@ -163,7 +163,7 @@ class Callbacks:
 
     def _set(self, args: str) -> None:
         """Raises ValueError: an environment has no such attribute."""
-        for actor in (actor for group in self._groups for actor in group.actors):
+        for actor in self._actors:
             actor.set_args(args)
         self._args = args
 

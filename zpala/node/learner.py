@@ -16,7 +16,7 @@ from zpala.averaging.connection import Connection, Progress
 from zpala.config.sections import Config
 from zpala.errors import ExitCode, NodeError
 from zpala.gossip.step_factor import StepFactor
-from zpala.node.actor import ActorGroup
+from zpala.node.actor import Actor
 from zpala.node.metrics import Report, Row
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.hyperparameters import value_at
@@ -30,7 +30,7 @@ def train(
     config: Config,
     algorithm: Algorithm,
     rollout: Rollout,
-    groups: Sequence[ActorGroup],
+    actors: Sequence[Actor],
     connection: Connection,
     report: Report,
     *,
@@ -63,14 +63,14 @@ def train(
         connection.average(progress)
         scaling.begin(connection)
 
-    def wait(group: ActorGroup, steps: int) -> None:
+    def wait(actor: Actor, steps: int) -> None:
         """Waits until the environments have stepped, and learns meanwhile if the algorithm can. ``steps``: of this rollout so far."""
         if learns_meanwhile:
             with report.timed("learn"):
-                finite = algorithm.learn_meanwhile(steps, learning_rate, run_progress, group.time_left)
+                finite = algorithm.learn_meanwhile(steps, learning_rate, run_progress, actor.time_left)
             check(finite)
         with report.timed("env_step"):
-            report.episodes(group.wait())
+            report.episodes(actor.wait())
 
     def check(finite: bool) -> None:
         if not finite:
@@ -94,22 +94,23 @@ def train(
         if finished:
             return finished, progress
 
-        # Act: one row after the other; while one group's environments step, the learner acts for the next group.
+        # Act: one row after the other; while one actor's environments step, the learner acts for the next actor.
         run_progress = min(cluster_env_steps / total_env_steps, 1.0)
         step_factor = scaling.begin(connection)
         learning_rate = step_factor * value_at(config.algorithm.lr, run_progress)
         with report.timed("inference"):
             algorithm.begin(rollout, run_progress)
         for t in range(rollout.num_steps):
-            for group in groups:
+            for actor in actors:
+                start, stop = actor.columns.start, actor.columns.stop
                 if t > 0:
-                    wait(group, t * rollout.num_envs)
+                    wait(actor, t * rollout.num_envs)
                 with report.timed("inference"):
-                    rollout.set_actions(t, group.start, group.stop, algorithm.act(rollout, t, group.start, group.stop))
+                    rollout.set_actions(t, start, stop, algorithm.act(rollout, t, start, stop))
                 with report.timed("env_step"):
-                    group.send_actions(t)
-        for group in groups:
-            wait(group, rollout.num_steps * rollout.num_envs)
+                    actor.send_actions(t)
+        for actor in actors:
+            wait(actor, rollout.num_steps * rollout.num_envs)
 
         # Learn: one synchronous update from the whole rollout.
         with report.timed("learn"):

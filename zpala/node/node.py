@@ -28,11 +28,11 @@ from zpala.gossip.topology import Topology
 from zpala.network.binding import Claim, Machine, claim_line
 from zpala.network.keys import secret_keys
 from zpala.network.topology_files import load_topology
-from zpala.node.actor import STOP_LIMIT_S, ActorGroup, learned_by, stop_actors
+from zpala.node.actor import STOP_LIMIT_S, Actor, learned_by, stop_actors
 from zpala.node.build import (
     Parts,
     agreement,
-    build_actor_groups,
+    build_actors,
     build_parts,
     check_deterministic,
     check_evaluation,
@@ -234,7 +234,7 @@ class _Node:
         self._others = len(hosts) - 1
         self._progress, self._trained_until = Progress(), 0.0
         self._supervisor = Supervisor()
-        self._groups: list[ActorGroup] = []
+        self._actors: list[Actor] = []
         earlier, weights, parts = built.earlier, built.weights, built.parts
         before = earlier or weights
         self._learned: Sequence[Learned] = () if before is None else before.learned  # by the environments' wrappers, at the last checkpoint
@@ -271,7 +271,7 @@ class _Node:
             interrupted=self._interrupted,
             terminate=partial(_terminate, built.claim.listener.fileno()),
         )
-        self._callbacks.connect(self._connection, self._groups)
+        self._callbacks.connect(self._connection, self._actors)
         folder = CheckpointFolder(directory.checkpoints_path, built.host.name, 3600.0 * self._config.run.checkpoint_keep_h)
         folder.prepare()
         self._written = None if earlier is None else earlier.path  # the last checkpoint that callbacks know
@@ -299,7 +299,7 @@ class _Node:
 
     def _start_environments(self, updates: int) -> None:
         built = self._built
-        self._groups[:] = build_actor_groups(
+        self._actors[:] = build_actors(
             self._config,
             built.spec,
             self._supervisor,
@@ -312,11 +312,11 @@ class _Node:
             self._learned,
             self._callbacks.env_args,
         )
-        for actor in (actor for group in self._groups for actor in group.actors):
+        for actor in self._actors:
             actor.start()
 
     def _stop_environments(self) -> None:
-        self._ending.abandoned |= not stop_actors(self._groups)
+        self._ending.abandoned |= not stop_actors(self._actors)
 
     # ---- training ---------------------------------------------------------------------------------------------------------------------
 
@@ -339,7 +339,7 @@ class _Node:
                     self._config,
                     built.parts.algorithm,
                     built.rollout,
-                    self._groups,
+                    self._actors,
                     connection,
                     self._report,
                     log=self._log_row,
@@ -404,7 +404,7 @@ class _Node:
 
     def _restart_environments(self, updates: int) -> None:
         """As a resumed run would do at this update."""
-        if not stop_actors(self._groups):
+        if not stop_actors(self._actors):
             raise NodeError("an environment did not stop for the checkpoint", ExitCode.ACTORS)
         self._start_environments(updates)
         self._built.rollout.restarted()
@@ -412,7 +412,7 @@ class _Node:
 
     def _capture(self, reason: str, complete: bool = True) -> Content:
         """The state for a checkpoint."""
-        self._learned = learned_by(self._groups, self._config.environment.timeout_s if reason == "running" else STOP_LIMIT_S)
+        self._learned = learned_by(self._actors, self._config.environment.timeout_s if reason == "running" else STOP_LIMIT_S)
         parts, callbacks = self._built.parts, self._callbacks.state
         return content_of(
             self._config, parts, self._connection, self._report, self._progress, reason, self._learned, callbacks, complete=complete

@@ -3,7 +3,7 @@
 One turn of the loop (``node/learner.py``, which knows no algorithm by name) is one update:
 
     algorithm.begin(rollout, progress)
-    for every step t, for every group of environments [start, stop):
+    for every step t, for every actor's environments [start, stop):
         rollout.set_actions(t, start, stop, algorithm.act(rollout, t, start, stop))
     statistics = algorithm.update(rollout, learning_rate, progress)
     gossip averages the parameters, or replaces them by another node's: then algorithm.adopted()
