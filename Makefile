@@ -1,4 +1,4 @@
-# Every target needs only Python >= 3.11 and make: the first one makes .venv. "make demo" is the main job, "make test" the checks.
+# Every target needs only Python >= 3.11 and make: the first one makes .venv. "make demo" is the main job, "make test" tests it.
 PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
@@ -6,26 +6,28 @@ STAMP := $(VENV)/.installed
 CHECKS := $(VENV)/.checks
 NODES ?= 4
 RUN_OPTIONS ?=
+# Three workers on two cores, since some tests wait for real processes. A file stays whole in one of them.
+# Containers often forbid compiled files: each of the many processes would compile zpala again.
+PYTEST := PYTHONDONTWRITEBYTECODE= $(BIN)/pytest -n 3 --dist loadfile --no-loadscope-reorder
 
-.PHONY: demo test soak lint format bench clean
+.PHONY: demo test test-all lint format bench clean
 
 demo: $(STAMP)
 	$(BIN)/zpala launch examples/cartpole.toml -n $(NODES) --target-return 475 $(RUN_OPTIONS)
 
-# Three workers on two cores, since some tests wait for real processes. A file stays whole in one of them; the slow folders come first.
-# Containers often forbid compiled files: each of the many processes would compile zpala again.
-test: export PYTHONDONTWRITEBYTECODE =
-test: lint
-	$(BIN)/pytest -n 3 --dist loadfile --no-loadscope-reorder
+# Everything that is quick in one process, and some stories with real nodes.
+test: $(CHECKS)
+	$(PYTEST) -m 'not slow'
 
-# Learning tests that take too long for every change. Other long tests are commands of their own, in tests/soak/.
-soak: $(CHECKS)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[trainers]'
-	$(BIN)/pytest -n 2 -m soak
+# Also the other tests with processes, the examples, learning, and the simulator's mutants.
+test-all: test
+	$(PYTEST) -m slow
 
 lint: $(CHECKS)
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
+	$(BIN)/lint-imports --no-logo --no-cache
+	! grep -rnE --include='*.py' 'recv_pyobj|send_pyobj|recv_serialized' zpala  # these methods of sockets pickle
 	MYPY_NUM_WORKERS=2 $(BIN)/mypy
 
 format: $(CHECKS)

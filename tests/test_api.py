@@ -54,6 +54,7 @@ class Match(gymnasium.Env):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 def test_a_script_trains_and_uses_the_policy(tmp_path: Path) -> None:
     file = tmp_path / "match.py"
@@ -65,6 +66,7 @@ def test_a_script_trains_and_uses_the_policy(tmp_path: Path) -> None:
     assert zpala.evaluate(run, episodes=4).scores[0].mean == 10.0
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 def test_a_metric_of_the_environment_ends_the_run(tmp_path: Path) -> None:
     file = tmp_path / "match.py"
@@ -173,6 +175,7 @@ def settings_of_process() -> list[object]:
     return [of_torch, sys.float_info.min / 2 > 0, random.getstate(), handlers, dict(os.environ), Path.cwd(), sys.modules["__main__"]]
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 def test_functions_work_in_several_threads_and_leave_the_program_as_it_was(tmp_path: Path) -> None:
     torch.set_num_threads(2)

@@ -239,7 +239,7 @@ while gossip.steps < 100 or gossip.peers:
 """
 
 
-@pytest.mark.cluster
+@pytest.mark.slow
 def test_ranks_before_the_model_differ_and_a_program_without_close_leaves_in_order(processes: Processes) -> None:
     (processes.folder / "hosts.txt").write_text("".join(f"127.0.0.1:{port}\n" for port in free_ports(2)), encoding="utf-8")
     pair = [processes("-c", PROGRAM, command=ZPALA[:1]) for _ in range(2)]

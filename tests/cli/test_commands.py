@@ -386,7 +386,6 @@ def test_status_without_hosts_checks_this_machine(run: Run, tmp_path: Path, monk
     assert "runs/latest" in run("status", "--watch")[2]
 
 
-@pytest.mark.cluster
 def test_the_module_is_the_command() -> None:
     done = subprocess.run([sys.executable, "-m", "zpala", "plot", "absent"], capture_output=True, text=True, timeout=30, check=False)
     assert done.returncode == ExitCode.USAGE
@@ -405,6 +404,7 @@ def test_help_and_configuration_errors_load_neither_torch_nor_zmq() -> None:
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.slow
 def test_an_environment_is_looked_at_with_its_arguments(run: Run) -> None:
     arguments = ("--env-arg", "length=5", "--num-envs", "2", "--steps", "200")
     status, output, _ = run("env", "check", f"{ROOT}/examples/custom_env.py:make", *arguments, "--json")
@@ -413,6 +413,7 @@ def test_an_environment_is_looked_at_with_its_arguments(run: Run) -> None:
     assert document["length_max"] <= 20
 
 
+@pytest.mark.slow
 def test_an_environment_that_cannot_be_used_is_exit_2(run: Run) -> None:
     status, output, _ = run("env", "check", "CartPole-v1", "--set", "environment.life_loss=true")
     assert status == ExitCode.USAGE
@@ -427,6 +428,7 @@ def test_a_machine_without_a_folder_for_temporary_files_is_exit_2(run: Run, monk
     assert "Set the variable TMPDIR" in error
 
 
+@pytest.mark.slow
 def test_an_environment_with_pygame_ends_by_sigterm(tmp_path: Path) -> None:
     (tmp_path / "game.py").write_text(
         "import os, signal, time, gymnasium, pygame\n"

@@ -24,7 +24,6 @@ from zpala.network.binding import free_ports
 from zpala.runs.directory import RunDirectoryError, lock
 
 FAKE = Path(__file__).parent / "fake_node.py"
-pytestmark = pytest.mark.cluster
 
 
 def configure(tmp_path: Path, **plan: int | str) -> Config:
@@ -152,6 +151,7 @@ def test_a_reader_that_has_gone_ends_nothing(tmp_path: Path) -> None:
         assert launch(configure(tmp_path, n0=0, n1=0), nodes=2, command=(sys.executable, str(FAKE)), output=output) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="the kernel ties a child's life to its parent's on Linux only")
 def test_children_end_when_launch_is_killed(tmp_path: Path) -> None:
     configure(tmp_path, n0="wait", n1="wait")

@@ -36,7 +36,7 @@ def test_the_speed_between_rows() -> None:
     assert (found.sps, found.cores, found.rss_mb) == pytest.approx((8000, 1.5, 500))
 
 
-@pytest.mark.cluster
+@pytest.mark.slow
 def test_a_node_that_fails_ends_the_command_with_its_status(tmp_path: Path) -> None:
     (tmp_path / "broken.py").write_text("def make():\n    raise RuntimeError('no licence')\n")
     result = CliRunner().invoke(cli.app, ["bench", "--env", f"{tmp_path}/broken.py:make"])
@@ -45,7 +45,7 @@ def test_a_node_that_fails_ends_the_command_with_its_status(tmp_path: Path) -> N
     assert "no licence" in result.stderr
 
 
-@pytest.mark.cluster
+@pytest.mark.slow
 @pytest.mark.timeout(180)
 def test_a_real_node_is_measured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "random.py").write_text("raise SystemExit('this is not the standard library')\n")

@@ -33,6 +33,7 @@ def crashes_later() -> Any:
     return make_levers()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "error"),
     [

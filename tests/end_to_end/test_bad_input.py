@@ -17,8 +17,6 @@ from tests.end_to_end.processes import Process, Processes
 from zpala.errors import ExitCode
 from zpala.network.binding import free_ports
 
-pytestmark = pytest.mark.cluster
-
 FAULTY = Path(__file__).parent / "faulty_environment.py"
 ONE_WAY = "def neighbours(index, size):\n    return {(index + 1) % size}\n"
 HOSTS = "n0 127.0.0.1:PORT0\nn1 127.0.0.1:PORT1\nn2 127.0.0.1:PORT2\n"
@@ -216,6 +214,7 @@ def test_two_networks_meet_at_the_start(processes: Processes) -> None:
         assert not (processes.folder / "run/nodes" / name / "checkpoints").exists()
 
 
+@pytest.mark.slow
 def test_two_algorithms_meet_at_the_start(processes: Processes) -> None:
     hosts = processes.hosts(2)
     pair = [processes.node(hosts, "--name", f"n{index}", "--algorithm", name) for index, name in enumerate(("a2c", "ppo"))]
@@ -223,6 +222,7 @@ def test_two_algorithms_meet_at_the_start(processes: Processes) -> None:
         meets(process, USAGE, "algorithm", mine, theirs)
 
 
+@pytest.mark.slow
 def test_a_node_with_another_seed_is_rejected_and_the_run_continues(processes: Processes) -> None:
     hosts = processes.hosts(2)
     running = processes.node(hosts, "--total-env-steps", "2_000_000", "--name", "n0", "--start-timeout", "0.5")
@@ -235,6 +235,7 @@ def test_a_node_with_another_seed_is_rejected_and_the_run_continues(processes: P
     assert running.end() == ExitCode.STOPPED
 
 
+@pytest.mark.slow
 def test_the_line_of_a_running_node_is_not_taken_twice(processes: Processes) -> None:
     hosts = processes.hosts(1)
     running = processes.node(hosts, "--total-env-steps", "2_000_000")

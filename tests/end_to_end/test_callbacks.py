@@ -6,6 +6,8 @@ import os
 import signal
 import time
 
+import pytest
+
 from tests.end_to_end.processes import SMALL, Processes
 from zpala.errors import ExitCode
 from zpala.gossip.settings import GossipSettings
@@ -83,6 +85,7 @@ class Waits(zpala.Callback):
 """
 
 
+@pytest.mark.slow
 def test_one_that_fails_ends_the_node_with_a_checkpoint_and_one_may_stop_the_resumed_run(processes: Processes) -> None:
     (processes.folder / "mine.py").write_text(CODE)
     hosts = processes.hosts(1)
@@ -95,6 +98,7 @@ def test_one_that_fails_ends_the_node_with_a_checkpoint_and_one_may_stop_the_res
     assert printed == ["started at 0 False", "saved final", "ended at 7 failure", "started at 7 True", "saved final", "ended at 20 stop"]
 
 
+@pytest.mark.slow
 def test_one_that_fails_at_the_start_ends_all_nodes_of_launch(processes: Processes) -> None:
     """Else each of the others would wait up to a minute for the nodes that have failed, then fail, too."""
     (processes.folder / "mine.py").write_text(CODE)
@@ -121,6 +125,7 @@ def test_the_first_node_decides_about_the_environments_and_the_end_of_all(proces
     resumed.wait_for("callback mine.py:Misspelt: on_update raised ValueError: environment 'CartPole-v1' has no attribute 'gravty'")
 
 
+@pytest.mark.slow
 def test_the_last_return_of_the_cluster_includes_a_peer_that_ended_first(processes: Processes) -> None:
     (processes.folder / "mine.py").write_text(CODE)
     os.mkfifo(gate := processes.folder / "gate")

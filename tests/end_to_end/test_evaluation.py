@@ -14,7 +14,7 @@ from zpala.errors import ExitCode
 from zpala.runs.checkpoints import load_checkpoint
 from zpala.runs.metrics_log import read_rows
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.slow
 
 # Steps take time, so that two cores are enough for the nodes and an evaluation.
 ENVIRONMENT = """

@@ -12,7 +12,7 @@ from zpala.errors import ExitCode
 from zpala.network.binding import free_ports
 from zpala.network.keys import new_key
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.slow
 
 
 def test_a_third_node_is_appended_to_one_copy_after_the_other(processes: Processes, tmp_path: Path) -> None:

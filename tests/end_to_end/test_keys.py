@@ -13,8 +13,6 @@ from zpala.errors import ExitCode
 from zpala.network.binding import free_ports
 from zpala.network.keys import SecretKey, new_key
 
-pytestmark = pytest.mark.cluster
-
 BUDGET = 20_000
 
 
@@ -40,6 +38,7 @@ def mechanism(port: int) -> bytes:
     return greeting[12:32].rstrip(b"\0")
 
 
+@pytest.mark.slow
 def test_the_same_command_twice_with_a_folder_of_keys_is_one_run(processes: Processes, tmp_path: Path) -> None:
     ports, keys = free_ports(2), make_keys(tmp_path / "zpala", ["k0", "k1"])  # the default folder: $XDG_CONFIG_HOME/zpala
     hosts = write_hosts(tmp_path / "hosts.txt", ports, [key.public for key in keys])
@@ -90,6 +89,7 @@ def test_unknown_keys_are_rejected_by_name_and_accepted_after_the_correction(pro
     assert column(tmp_path / "run/nodes/n0", "gossip/handshakes_failed")[-1] >= 1
 
 
+@pytest.mark.slow
 def test_options_without_effect_are_logged(processes: Processes, tmp_path: Path) -> None:
     (key,) = make_keys(tmp_path / "keys", ["k0"])
     keyed = write_hosts(tmp_path / "keyed.txt", free_ports(1), [key.public])

@@ -16,8 +16,6 @@ from zpala.rl.models.networks import build_network
 from zpala.runs.checkpoints import load_checkpoint
 from zpala.runs.metrics_log import read_rows
 
-pytestmark = pytest.mark.cluster
-
 BUDGET = 60_000  # several times what a node does while another one starts
 
 
@@ -44,7 +42,7 @@ PPO = ("--algorithm", "ppo", "--set", "algorithm.epochs=3", "--set", "algorithm.
 
 @pytest.mark.timeout(120)  # beside another test on a slow machine, the budget takes 45 s
 @pytest.mark.parametrize(
-    ("options", "steps", "budget"), [((), 1, BUDGET), pytest.param(PPO, 6, BUDGET // 4, marks=pytest.mark.soak)], ids=["a2c", "ppo"]
+    ("options", "steps", "budget"), [((), 1, BUDGET), pytest.param(PPO, 6, BUDGET // 4, marks=pytest.mark.slow)], ids=["a2c", "ppo"]
 )
 def test_it_adopts_before_its_first_update_and_ends_with_the_others(
     processes: Processes, options: tuple[str, ...], steps: int, budget: int
@@ -71,6 +69,7 @@ def test_it_adopts_before_its_first_update_and_ends_with_the_others(
     assert column(early_directory, "env_steps")[-1] + column(late_directory, "env_steps")[-1] >= budget
 
 
+@pytest.mark.slow
 def test_what_it_adopts_are_the_learned_parameters(processes: Processes) -> None:
     """Without gossip and without learning, what the late node ends with is what it began with."""
     options = ("--no-gossip", "--total-env-steps", "2_000_000")

@@ -11,7 +11,7 @@ import pytest
 from examples.benchmarks import learning
 from examples.benchmarks.learning import TASKS, judge
 
-pytestmark = [pytest.mark.cluster, pytest.mark.soak, pytest.mark.timeout(150)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(150)]
 
 
 def test_a_run_that_is_too_short_is_unsolved_and_not_played_again(

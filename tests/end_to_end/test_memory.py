@@ -12,7 +12,7 @@ from tests.faults.zmtp_frames import MORE, frame
 from zpala.errors import ExitCode
 from zpala.runs.checkpoints import load_checkpoint
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.slow
 
 LIMIT_MB = 400
 PIECE = frame(bytes(4000), MORE) * 500  # 2 MB

@@ -9,7 +9,7 @@ import pytest
 
 from tests.end_to_end.processes import stdout_of
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.slow
 
 CHATTY = f"{Path(__file__).parent / 'chatty_environment.py'}:Chatty"
 

@@ -11,7 +11,7 @@ import pytest
 
 from tests.end_to_end.processes import Process, Processes, column
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.slow
 
 HANGING = Path(__file__).parent / "hanging_learner.py"
 LONG = ("--total-env-steps", "100_000_000", "--set", "gossip.max_staleness=64", "--set", "gossip.dead_s=1.5")

@@ -10,7 +10,7 @@ from tests.end_to_end.processes import ZPALA, Processes
 from tests.examples.test_programs import EXAMPLES, command_in
 from zpala.config.precedence import load_config
 
-pytestmark = [pytest.mark.cluster, pytest.mark.soak]
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.timeout(320)

@@ -19,8 +19,6 @@ from zpala.errors import ExitCode
 from zpala.gossip.settings import GossipSettings
 from zpala.runs.checkpoints import load_checkpoint
 
-pytestmark = pytest.mark.cluster
-
 HERE = Path(__file__).parent
 LIMIT_S = 10.0  # between the event and the end
 LONG = ("--total-env-steps", "2_000_000")  # minutes: nothing but the event ends it, and a process that is left behind ends too
@@ -67,6 +65,7 @@ def test_a_signal_ends_a_node_that_waits_for_others(processes: Processes) -> Non
     assert status_of(processes.folder / "run/nodes/n0") == ExitCode.INTERRUPTED
 
 
+@pytest.mark.slow
 def test_a_signal_ends_a_node_whose_environment_hangs(processes: Processes) -> None:
     node = processes.node(processes.hosts(1), *FAULTY, "--env-arg", "fault=hang")
     node.wait_for("step 50: hang")
@@ -191,7 +190,7 @@ def test_a_node_that_loses_its_peer_continues_alone(processes: Processes, pair: 
     assert column(directory, "gossip/unconfirmed")[-1] <= 1, "at most the exchange that was cut in two"
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_node_that_leaves_in_order_is_not_missed(processes: Processes, pair: tuple[Process, Process]) -> None:
     stays, goes = pair
     goes.send(signal.SIGTERM)
@@ -217,7 +216,7 @@ def launch(processes: Processes) -> tuple[Process, list[int]]:
 
 
 @pytest.mark.parametrize(
-    ("number", "status"), [pytest.param(signal.SIGINT, ExitCode.INTERRUPTED, marks=pytest.mark.soak), (signal.SIGTERM, ExitCode.STOPPED)]
+    ("number", "status"), [pytest.param(signal.SIGINT, ExitCode.INTERRUPTED, marks=pytest.mark.slow), (signal.SIGTERM, ExitCode.STOPPED)]
 )
 def test_a_signal_to_launch_ends_all_in_order(processes: Processes, number: signal.Signals, status: ExitCode) -> None:
     process, pids = launch(processes)
@@ -234,6 +233,7 @@ def test_a_signal_to_launch_ends_all_in_order(processes: Processes, number: sign
     assert "killed" not in process.text
 
 
+@pytest.mark.slow
 def test_a_signal_ends_launch_before_it_has_nodes(processes: Processes) -> None:
     process = processes("launch", *SMALL, *LONG, PYTHONUNBUFFERED="1")  # an interpreter of its own, without handlers for signals
     deadline = time.monotonic() + LIMIT_S
@@ -244,7 +244,7 @@ def test_a_signal_ends_launch_before_it_has_nodes(processes: Processes) -> None:
     assert process.end(LIMIT_S) == ExitCode.STOPPED, "schedulers start it again"
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_nodes_end_in_order_when_launch_is_killed(processes: Processes) -> None:
     process, pids = launch(processes)
     watched = [os.pidfd_open(pid) for pid in pids]
@@ -259,6 +259,7 @@ def test_nodes_end_in_order_when_launch_is_killed(processes: Processes) -> None:
         assert status_of(processes.folder / "run/nodes" / name) == ExitCode.STOPPED
 
 
+@pytest.mark.slow
 def test_launch_ends_with_the_status_of_the_node_that_failed(processes: Processes) -> None:
     process = processes("launch", "-n", "2", *SMALL, *FAULTY, "--env-arg", "fault=exception", "--run-dir", "run")
     assert process.end() == ExitCode.ACTORS

@@ -7,7 +7,7 @@ import pytest
 from tests.end_to_end.processes import Processes
 from zpala.system.cgroups import available_cores
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.skipif(available_cores() < 2, reason="needs two cores")

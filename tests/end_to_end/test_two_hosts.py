@@ -12,7 +12,7 @@ from tests.faults import namespaces
 from tests.faults.namespaces import ADDRESSES
 from zpala.runs.checkpoints import load_checkpoint
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.slow
 
 PORT = 5670
 BUDGET = 15_000

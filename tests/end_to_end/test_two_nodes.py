@@ -10,8 +10,6 @@ import pytest
 from tests.end_to_end.processes import Process, Processes, column, spread
 from zpala.runs.checkpoints import load_checkpoint
 
-pytestmark = pytest.mark.cluster
-
 BUDGET = 30_000
 OVERSHOOT_S = 1.5  # of the cluster's work: what is done before the news of the last steps has come round
 FILES = {
@@ -70,7 +68,7 @@ def test_they_take_different_lines_and_become_one_run(processes: Processes) -> N
     assert (run / "hosts.txt").read_text() == (processes.folder / "hosts.txt").read_text()
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_without_gossip_they_share_the_budget_and_grow_apart(processes: Processes) -> None:
     _, directories = run_twice(processes, "--no-gossip")
     assert {column(directory, "gossip/exchanges")[-1] for directory in directories} == {0.0}

@@ -39,8 +39,7 @@ def test_gossip_over_shared_memory_averages_each_message_once(tmp_path: Path) ->
     assert (first.exchanges, second.exchanges) == (1, 1)
 
 
-@pytest.mark.soak
-@pytest.mark.cluster
+@pytest.mark.slow
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("rival", ["sync", "shm"])
 def test_a_rival_learns(rival: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -51,8 +50,7 @@ def test_a_rival_learns(rival: str, monkeypatch: pytest.MonkeyPatch) -> None:
     assert speed.exchanges_per_s > 0
 
 
-@pytest.mark.soak
-@pytest.mark.cluster
+@pytest.mark.slow
 @pytest.mark.timeout(180)
 def test_an_exchange_is_compared(capsys: pytest.CaptureFixture[str]) -> None:
     exchange.main(["--size", "5000", "--pairs", "1", "--seconds", "0.5", "--keys", "--json"])
@@ -61,8 +59,7 @@ def test_an_exchange_is_compared(capsys: pytest.CaptureFixture[str]) -> None:
     assert all(ms > 0 for (ms,) in found.values())
 
 
-@pytest.mark.soak
-@pytest.mark.cluster
+@pytest.mark.slow
 @pytest.mark.timeout(180)
 def test_stable_baselines3_is_measured() -> None:
     pytest.importorskip("stable_baselines3")
@@ -71,8 +68,7 @@ def test_stable_baselines3_is_measured() -> None:
     assert sb3.sps(config, 1, "dummy", 0.5) > 0
 
 
-@pytest.mark.soak
-@pytest.mark.cluster
+@pytest.mark.slow
 @pytest.mark.timeout(180)
 def test_a_killed_process_ends_an_allreduce_but_not_gossip() -> None:
     task = replace(allreduce.TASKS["digits"], arguments=("--epochs", "3"))

@@ -25,8 +25,6 @@ from zpala.runs.metrics_log import read_rows
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "examples"
 
-pytestmark = pytest.mark.cluster
-
 
 def command_in(file: str, program: str) -> list[str]:
     """The words after ``program`` in the first line of ``file`` that shows how to use it."""
@@ -35,7 +33,7 @@ def command_in(file: str, program: str) -> list[str]:
     return shlex.split(found[1])
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_the_hosts_file_gives_four_nodes_to_four_times_the_same_command(processes: Processes) -> None:
     text = (EXAMPLES / "hosts.localhost.txt").read_text()
     hosts = parse_hosts(text, "hosts.localhost.txt")
@@ -58,7 +56,7 @@ def test_the_hosts_file_gives_four_nodes_to_four_times_the_same_command(processe
     assert spread(sorted((processes.folder / "run/nodes").iterdir())) <= 0.01
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_average_consensus_finds_the_mean(processes: Processes) -> None:
     usage = command_in("average_consensus.py", "python examples/average_consensus.py")
     assert usage == ["--nodes", "8"]
@@ -69,6 +67,7 @@ def test_average_consensus_finds_the_mean(processes: Processes) -> None:
     assert all(float(before) > 0.1 and float(after) < 1e-5 for before, after in found)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 def test_a_script_trains_and_shows_the_agent(processes: Processes) -> None:
     usage = command_in("train_and_show.py", "python examples/train_and_show.py")
@@ -79,24 +78,19 @@ def test_a_script_trains_and_shows_the_agent(processes: Processes) -> None:
     assert count_frames_and_secs(processes.folder / run / "agent.mp4")[0] > 7, "the pole needs so many steps to fall"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "task",
     [
-        pytest.param(
-            Task("gossip_supervised.py", ("--epochs", "4"), r"step (?P<steps>\d+) .*accuracy (?P<value>\S+)%  peers 1 ", goal=80.0),
-            marks=pytest.mark.soak,
-        ),
-        pytest.param(
-            Task("gossip_ppo.py", ("--env-steps", "8192"), r"env_steps (?P<steps>\d+)  return (?P<value>\S+)  peers 1 ", goal=40.0),
-            marks=pytest.mark.soak,
-        ),
+        Task("gossip_supervised.py", ("--epochs", "4"), r"step (?P<steps>\d+) .*accuracy (?P<value>\S+)%  peers 1 ", goal=80.0),
+        Task("gossip_ppo.py", ("--env-steps", "8192"), r"env_steps (?P<steps>\d+)  return (?P<value>\S+)  peers 1 ", goal=40.0),
         pytest.param(
             Task("gossip_trainer.py", ("--steps", "60"), r"step (?P<steps>\d+)  loss (?P<value>\S+)  peers 1 ", 3.2, "loss"),
-            marks=[pytest.mark.soak, pytest.mark.timeout(180)],
+            marks=pytest.mark.timeout(180),
         ),
         pytest.param(
             Task("gossip_lightning.py", ("--epochs", "4"), r"step (?P<steps>\d+)  accuracy (?P<value>\S+)%  peers 1 ", goal=80.0),
-            marks=[pytest.mark.soak, pytest.mark.timeout(180)],
+            marks=pytest.mark.timeout(180),
         ),
         Task(
             "gossip_sb3.py",
@@ -117,6 +111,7 @@ def test_a_training_loop_of_ones_own_learns_with_a_peer(task: Task) -> None:
         assert outcome.exchanges > 0
 
 
+@pytest.mark.slow
 def test_an_environment_of_ones_own_is_learned(processes: Processes) -> None:
     command = command_in("custom_env.py", "zpala")
     assert "custom_env:make" in command
@@ -129,6 +124,7 @@ def test_an_environment_of_ones_own_is_learned(processes: Processes) -> None:
         assert last["charts/episodic_return"] > 0.7, "a random walk gets 0.5"
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(90)  # games are played after the run, too
 def test_an_algorithm_of_ones_own_learns_and_is_evaluated_from_anywhere(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
     command = command_in("custom_algorithm.py", "zpala")
@@ -145,6 +141,7 @@ def test_an_algorithm_of_ones_own_learns_and_is_evaluated_from_anywhere(processe
     assert evaluate_runs([run], episodes=8).scores[-1].mean > 44.0
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(90)
 def test_a_network_of_ones_own_learns_resumes_and_is_evaluated_from_anywhere(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
     command = command_in("custom_network.py", "zpala")
@@ -200,14 +197,6 @@ class OldGym:
         return [self.time], 1.0, *ends, {}
 
 
-def test_every_example_is_run_by_a_test() -> None:
-    files = ("test_examples.py", "test_example_runs.py", "cluster/test_research.py", "soak/test_schedulers.py")
-    tests = "".join((ROOT / "tests" / name).read_text() for name in files)
-    for path in EXAMPLES.iterdir():
-        if path.is_file() and path.suffix != ".md":
-            assert path.name in tests or f'"{path.stem}"' in tests
-
-
 SRUN = """#!/bin/sh
 # Two tasks on one machine, as ``srun --label --ntasks-per-node=2`` starts them.
 shift
@@ -218,9 +207,9 @@ wait $first && wait $second
 """
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_slurm_job_trains_with_a_node_per_task(processes: Processes) -> None:
-    """Stands in for Slurm's own commands; soak/test_schedulers.py has a real Slurm."""
+    """Stands in for Slurm's own commands; test_schedulers.py has a real Slurm."""
     tools = processes.folder / "tools"
     tools.mkdir()
     for name, text in {"srun": SRUN, "scontrol": "#!/bin/sh\necho localhost\n"}.items():

@@ -12,15 +12,15 @@ from zpala.runs.metrics_log import read_rows
 
 ROOT = Path(__file__).resolve().parents[2]
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(150)]
+pytestmark = pytest.mark.timeout(150)
 
 
 @pytest.mark.parametrize(
     ("name", "nodes", "options"),
     [
         ("cartpole", 2, ["--total-env-steps", "6000", "--set", "run.log_interval_s=0.5"]),
-        ("pong", 1, ["--total-env-steps", "160", "--num-envs", "2"]),
-        pytest.param("breakout", 2, ["--total-env-steps", "160", "--num-envs", "2"], marks=pytest.mark.soak),
+        pytest.param("pong", 1, ["--total-env-steps", "160", "--num-envs", "2"], marks=pytest.mark.slow),
+        pytest.param("breakout", 2, ["--total-env-steps", "160", "--num-envs", "2"], marks=pytest.mark.slow),
     ],
 )
 def test_a_run_file_runs_and_is_evaluated(tmp_path: Path, name: str, nodes: int, options: list[str]) -> None:

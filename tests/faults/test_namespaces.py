@@ -16,7 +16,7 @@ PORT = 5671
 LIMIT_S = 20.0
 OBSTACLE = namespaces.obstacle("tc", "ss")
 
-pytestmark = pytest.mark.skipif(OBSTACLE is not None, reason=str(OBSTACLE))
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(OBSTACLE is not None, reason=str(OBSTACLE))]
 
 
 @pytest.fixture(scope="module")

@@ -331,6 +331,7 @@ with RawServer() as server:
 """
 
 
+@pytest.mark.slow
 def test_a_connection_that_goes_within_a_flood_does_not_end_the_process() -> None:
     """libzmq would abort it, or hold it for ever, where the reader is between the frames of a message when it learns that they have gone.
 

@@ -255,6 +255,7 @@ actor.join(10.0)
 """
 
 
+@pytest.mark.slow
 def test_a_pause_of_the_process_is_no_timeout_of_an_actor() -> None:
     root = Path(__file__).resolve().parents[2]
     pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True, "bufsize": 1}

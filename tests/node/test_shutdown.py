@@ -39,6 +39,7 @@ def test_a_closed_terminal_is_a_reason_to_end_unless_nohup_ignores_it() -> None:
         signal.signal(signal.SIGHUP, before)
 
 
+@pytest.mark.slow
 def test_a_second_signal_ends_the_process_at_once() -> None:
     program = textwrap.dedent("""
         import signal, time

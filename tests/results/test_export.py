@@ -26,7 +26,10 @@ from zpala.rl.registry import find_algorithm
 from zpala.runs.checkpoints import CheckpointFolder, Content, load_checkpoint
 
 onnxruntime = pytest.importorskip("onnxruntime")
-pytestmark = pytest.mark.skipif(find_spec("onnxscript") is None, reason="needs the extra onnx")  # to import it takes seconds
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(find_spec("onnxscript") is None, reason="needs the extra onnx"),  # to import it takes seconds
+]
 
 OBSERVATIONS: dict[str, spaces.Space[Any]] = {
     "vector": spaces.Box(-np.inf, np.inf, (3,), np.float64),
@@ -97,10 +100,10 @@ def parameters_of(config: Config) -> dict[str, NDArray[np.float32]]:
     "settings",
     [
         {"observation": "dict", "action": "multi_discrete", "masked": True, "network__lstm_size": 128},
-        pytest.param({"observation": "image"}, marks=pytest.mark.soak),
-        pytest.param({"observation": "multi_discrete", "action": "multi_discrete"}, marks=pytest.mark.soak),
-        pytest.param({"observation": "dict", "action": "box"}, marks=pytest.mark.soak),
-        pytest.param({"algorithm__name": "sac", "action": "box"}, marks=pytest.mark.soak),
+        {"observation": "image"},
+        {"observation": "multi_discrete", "action": "multi_discrete"},
+        {"observation": "dict", "action": "box"},
+        {"algorithm__name": "sac", "action": "box"},
     ],
     ids=lambda settings: "-".join(map(str, settings.values())),
 )

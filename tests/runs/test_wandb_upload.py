@@ -38,6 +38,7 @@ def history(file: Path) -> list[dict[str, float]]:
     return rows
 
 
+@pytest.mark.slow
 def test_a_resumed_node_continues_its_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WANDB_MODE", "offline")
     node = tmp_path / "run" / "nodes" / "n0"

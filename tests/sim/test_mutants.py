@@ -13,6 +13,8 @@ from zpala.gossip.membership import Membership
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.snapshots import Shadow, Vector
 
+pytestmark = pytest.mark.slow
+
 SEEDS = 200
 
 
@@ -58,7 +60,6 @@ def test_freezing_the_snapshot_instead_of_the_shadow(monkeypatch: pytest.MonkeyP
     caught("its shadow is version")
 
 
-@pytest.mark.soak
 def test_freeing_buffers_before_they_are_sent(monkeypatch: pytest.MonkeyPatch) -> None:
     original = Exchanges._send_data
 
@@ -73,7 +74,6 @@ def test_freeing_buffers_before_they_are_sent(monkeypatch: pytest.MonkeyPatch) -
     caught("was overwritten while it was being sent")
 
 
-@pytest.mark.soak
 def test_blaming_others_for_the_own_pause(monkeypatch: pytest.MonkeyPatch) -> None:
     """The check that nobody is declared dead by a process that slept is the pause counter of a node; without it, the dead are many."""
     scenario = Scenario(seed=3, faults=("pause",))
@@ -84,7 +84,6 @@ def test_blaming_others_for_the_own_pause(monkeypatch: pytest.MonkeyPatch) -> No
     assert simulate(scenario).counts["dead"] > honest.counts["dead"]
 
 
-@pytest.mark.soak
 def test_waiting_for_a_learner_that_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Membership, "stalled", lambda self, member, now: False)
     caught("whose learner it has not heard of", faults=("hang",))

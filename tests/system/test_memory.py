@@ -130,6 +130,7 @@ print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 """
 
 
+@pytest.mark.slow
 def test_memory_that_was_freed_is_not_taken_from_the_system_again() -> None:
     # Page faults of the same twenty updates. The large block has 10,000 pages of 4 kB; where pages are larger there are fewer, in both.
     said = {}

@@ -288,7 +288,7 @@ def _write_files(folder: Path, content: Content, node: str, *, allow_partial: bo
     digests: dict[str, str] = {}
     if content.replay:
         digests.update(_write_replay(folder, content.replay))
-    document = {"node": node, "zpala_version": __version__, "saved_at": time.time(), **content.state}
+    document = {"node": node, "zpala_version": __version__, "saved_at": time.time(), **content.state}  # noqa: TID251
     lines = ",\n".join(f"{json.dumps(name)}: {json.dumps(value, allow_nan=False)}" for name, value in document.items())
     files = {_STATE: f"{{\n{lines}\n}}\n".encode(), _MODEL: _packed(content.model)}
     if content.learned:

@@ -84,7 +84,7 @@ def default_run_directory(environment: str, preset: str | None, seed: int) -> Pa
         directory_name(environment),
         preset or "default",
         f"s{seed}",
-        datetime.now(UTC).strftime("%Y%m%d-%H%M%S"),
+        datetime.now(UTC).strftime("%Y%m%d-%H%M%S"),  # noqa: TID251
         secrets.token_hex(3),
     ]
     return Path("runs") / "__".join(parts)
@@ -263,7 +263,7 @@ def _sync(path: Path) -> None:
 
 
 def _now() -> str:
-    return datetime.now(UTC).isoformat(timespec="seconds")
+    return datetime.now(UTC).isoformat(timespec="seconds")  # noqa: TID251
 
 
 def process_facts(command: list[str] | None = None) -> dict[str, object]:

@@ -87,7 +87,7 @@ def emulate(game: str, actions: list[int]) -> tuple[list[float], list[bool], lis
     return rewards, over, done
 
 
-@pytest.mark.parametrize("game", ["breakout", pytest.param("qbert", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("game", ["breakout", pytest.param("qbert", marks=pytest.mark.slow)])
 def test_lost_lives_are_those_of_a_plain_emulator_and_games_stay_whole(game: str) -> None:
     rollout, ended = atari(game, 400 if game == "breakout" else 800, life_loss=True, noop_max=0)
     rewards, over, done = emulate(game, rollout.actions[:, 0].tolist())
@@ -153,7 +153,7 @@ def test_atari_games_are_cut_off_after_exactly_so_many_env_steps(life_loss: bool
         assert not rollout.terminated[[40, 80, 120]].any()
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_only_episodes_at_their_limit_are_restarted() -> None:
     """Some games end by themselves before, so the limits of the others come at different times."""
     limit = 190

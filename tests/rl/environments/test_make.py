@@ -197,7 +197,7 @@ def test_atari_names_are_one_game_and_settings_come_from_us_alone() -> None:
     assert sticky.agreement() != specs[0].agreement()
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_atari_returns_are_the_raw_score_of_whole_games() -> None:
     """Games of four lives with rewards far above 1: a clipped reward or a life taken for a game would show."""
     environments = make_environments("ms_pacman", 4, seeds=[1, 2, 3, 4], num_threads=1)

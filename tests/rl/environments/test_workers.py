@@ -77,6 +77,7 @@ def test_an_error_is_reported_as_without_workers() -> None:
     assert "environment 0 of 3" in texts[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("no_folder", [False, True])
 def test_workers_start_from_any_script_and_do_not_run_it_again(tmp_path: Path, no_folder: bool) -> None:
     """The path of the folder for temporary files can be longer than that of a Unix socket may be, or there is none."""
@@ -90,6 +91,7 @@ def test_workers_start_from_any_script_and_do_not_run_it_again(tmp_path: Path, n
     assert not list(long.iterdir())
 
 
+@pytest.mark.slow
 def test_workers_end_with_a_process_that_is_killed() -> None:
     """Even in the middle of a step."""
     module = "tests.rl.environments.test_workers"

@@ -20,7 +20,7 @@ from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import build_network
 from zpala.rl.rollout import Rollout
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize(("kind", "settings"), KINDS)

@@ -32,7 +32,7 @@ PATH = f"{Path(ZPALA[0]).parent}:{os.environ['PATH']}"
 LIMIT_S = 150.0
 SLOW = ("--env", CARTPOLE, "--env-arg", "step_s=0.05")  # nodes that hardly need the CPU
 
-pytestmark = [pytest.mark.soak, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 class Pods:

@@ -1,0 +1,32 @@
+"""``zpala/__init__.py`` imports a public name when it is first used, and nothing else with it."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import zpala
+
+
+def modules_loaded_by(code: str) -> set[str]:
+    """Runs ``code`` in a new interpreter and returns the names of the modules that it has imported."""
+    program = f"import sys\ntry:\n    {code}\nfinally:\n    print(*sys.modules, file=sys.stderr)"
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=50, check=False)
+    assert done.returncode == 0, done.stderr
+    return set(done.stderr.split())
+
+
+def test_every_public_name_exists() -> None:
+    assert [name for name in zpala.__all__ if not hasattr(zpala, name)] == []
+
+
+def test_help_loads_no_library_that_takes_long_to_import() -> None:
+    modules = modules_loaded_by("import runpy; sys.argv = ['zpala', '--help']; runpy.run_module('zpala', run_name='__main__')")
+    assert "zpala.cli" in modules
+    assert not modules & {"torch", "zmq", "gymnasium", "ale_py"}
+
+
+def test_gossip_loads_nothing_of_reinforcement_learning_or_the_commands() -> None:
+    modules = modules_loaded_by("from zpala import Gossip, rank")
+    assert "zpala.averaging" in modules
+    assert not modules & {"zpala.rl", "zpala.config", "zpala.runs", "zpala.node", "zpala.cli", "gymnasium"}
