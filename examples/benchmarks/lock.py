@@ -48,7 +48,7 @@ from tests.end_to_end.processes import Process, Processes, spread
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.gossip.settings import GossipSettings
-from zpala.results.evaluate import load_agent
+from zpala.results.agent import load_agent
 from zpala.rl.environments.make import environment_spec, make_environments
 from zpala.rl.environments.stepping import EnvironmentSpec
 from zpala.rl.models.networks import ActorCritic

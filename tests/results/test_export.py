@@ -16,7 +16,7 @@ from tests.results.test_evaluate import save
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.errors import ConfigError
-from zpala.results.evaluate import load_agent
+from zpala.results.agent import load_agent
 from zpala.results.export import export
 from zpala.rl.environments.action_spaces import sizes
 from zpala.rl.environments.make import environment_spec

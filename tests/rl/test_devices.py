@@ -16,7 +16,7 @@ from tests.rl.pretended_cuda import CPU, CUDA, PretendedCuda, install
 from tests.rl.rollouts import spec
 from zpala.config.precedence import load_config
 from zpala.node.build import build_parts
-from zpala.results.evaluate import load_agent, specification_here
+from zpala.results.agent import load_agent, specification_here
 from zpala.rl.environments.action_spaces import Box
 from zpala.rl.environments.stepping import EnvironmentSpec
 

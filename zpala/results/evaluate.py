@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from dataclasses import asdict, dataclass
+from itertools import islice
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -19,20 +21,13 @@ from rich import box
 from rich.table import Table
 
 from zpala.config.sections import Config, EnvironmentConfig
-from zpala.errors import ConfigError, UsageError
-from zpala.node.build import network_lock, specification
+from zpala.errors import ConfigError
+from zpala.results.agent import load_agent, specification_here, turns
 from zpala.rl.environments.episode_metrics import MetricFilter, metric_means
 from zpala.rl.environments.make import make_environments
-from zpala.rl.environments.stepping import EnvironmentSpec, Episode
+from zpala.rl.environments.stepping import Environments, EnvironmentSpec, Episode
 from zpala.rl.environments.wrapper_state import Learned
-from zpala.rl.learning.algorithm import Algorithm
-from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
-from zpala.rl.models.flat_parameters import FlatParameters
-from zpala.rl.models.networks import build_network
 from zpala.rl.models.normalizer import STATISTICS
-from zpala.rl.registry import AlgorithmError, build_algorithm, find_algorithm
-from zpala.rl.rollout import Rollout
-from zpala.runs.directory import RunDirectoryError
 from zpala.runs.metrics_log import format_return
 from zpala.runs.trained_models import (
     Parameters,
@@ -169,7 +164,6 @@ def relative_distance(parameters: Parameters, mean: Parameters) -> float:
     return float(np.sqrt(difference / norm)) if norm > 0 else 0.0
 
 
-@torch.no_grad()
 def play(
     config: Config,
     parameters: Parameters,
@@ -180,48 +174,47 @@ def play(
     seed: int = 0,
     device: str = "cpu",
     played: Callable[[int], None] = lambda count: None,
-    parallel: int | None = None,
 ) -> list[Episode]:
     """Plays exactly ``episodes`` whole episodes with one agent, a fixed share of them in each environment.
 
     Args:
         learned: by the wrappers of environments in training. Their running statistics stay as they are.
         played: called with the number of episodes that have ended.
-        parallel: at most so many environments, without workers; by default ENVIRONMENTS_MAX.
     """
-    spec = specification_here(config.environment)
-    # Small networks gain nothing from a second thread, and would wait for it on a busy machine.
-    with torch_threads(1 if len(spec.observation_shape) <= 1 else min(torch.get_num_threads(), available_cores())):
-        return _play(
-            config, spec, parameters, learned, episodes, stochastic, seed, torch.device(device), played, parallel or ENVIRONMENTS_MAX
-        )
-
-
-def _play(
-    config: Config,
-    spec: EnvironmentSpec,
-    parameters: Parameters,
-    learned: Sequence[Learned],
-    episodes: int,
-    stochastic: bool,
-    seed: int,
-    device: torch.device,
-    played: Callable[[int], None],
-    parallel: int,
-) -> list[Episode]:
     settings = config.environment
-    count = min(episodes, settings.num_envs if settings.workers else parallel)
-    quota = [episodes // count + (index < episodes % count) for index in range(count)]
-    state = np.random.SeedSequence([_PURPOSE, seed]).generate_state(count + 1)
-    seeds = [int(word) & 0x7FFFFFFF for word in state[:count]]
-    sampler = torch.Generator().manual_seed(int(state[count]))
-    agent = load_agent(config, spec, parameters, device)
-    rollout = Rollout(spec, 1, count)
+    spec = specification_here(settings)
+    # Small networks gain nothing from a second thread, and would wait for it on a busy machine.
+    threads = 1 if len(spec.observation_shape) <= 1 else min(torch.get_num_threads(), available_cores())
+    with torch_threads(threads):
+        agent = load_agent(config, spec, parameters, torch.device(device))
+        count = min(episodes, settings.num_envs if settings.workers else ENVIRONMENTS_MAX)
+        environments, sampler = _environments_and_sampler(settings, spec, count, seed)
+        with closing(environments):
+            quota = [len(range(index, episodes, environments.num_envs)) for index in range(environments.num_envs)]
+            games: list[Episode] = []
+            for turn in islice(turns(agent, environments, learned, sampler if stochastic else None), STEPS_MAX + 1):
+                for game in turn.ended:
+                    if quota[game.environment] > 0:
+                        quota[game.environment] -= 1
+                        games.append(game)
+                        played(len(games))
+                if not any(quota):
+                    return games
+    raise ConfigError(
+        f"{settings.id}: {episodes} episodes did not end within {STEPS_MAX:,} env_steps per environment. Give the environment a time limit."
+    )
+
+
+def _environments_and_sampler(
+    settings: EnvironmentConfig, spec: EnvironmentSpec, count: int, seed: int
+) -> tuple[Environments, torch.Generator]:
+    """Creates ``count`` environments, or one if several fail, and the generator that samples actions. ``seed`` determines both."""
+    *words, sampler_seed = np.random.SeedSequence([_PURPOSE, seed]).generate_state(count + 1).tolist()
     try:
         environments = make_environments(
             settings.id,
             count,
-            seeds=seeds,
+            seeds=[word & 0x7FFFFFFF for word in words],
             num_threads=torch.get_num_threads(),
             action_masks=spec.masked is not None,
             **settings.options(),
@@ -229,54 +222,8 @@ def _play(
     except Exception:
         if count == 1 or settings.workers:
             raise
-        # Some emulators work only once in a process.
-        return _play(config, spec, parameters, learned, episodes, stochastic, seed, device, played, parallel=1)
-    games: list[Episode] = []
-    try:
-        environments.load_learned(learned, fixed=True)
-        environments.reset(rollout.observation(0, 0, count))
-        begins = torch.ones(count, dtype=torch.bool)
-        for _ in range(STEPS_MAX):
-            actions = agent.choose(torch.from_numpy(rollout.observation(0, 0, count)), begins, sampler if stochastic else None)
-            for game in environments.step(actions.numpy(), rollout.row(0, 0, count)):
-                if quota[game.environment] > 0:
-                    quota[game.environment] -= 1
-                    games.append(game)
-                    played(len(games))
-            if not any(quota):
-                return games
-            begins = (rollout.terminated | rollout.truncated | ~rollout.valid)[0]
-            rollout.carry()
-    finally:
-        environments.close()
-    raise ConfigError(
-        f"{settings.id}: {episodes} episodes did not end within {STEPS_MAX:,} env_steps per environment. Give the environment a time limit."
-    )
-
-
-def specification_here(config: EnvironmentConfig) -> EnvironmentSpec:
-    """The spec of a trained run's environment. Raises ConfigError if this machine can't create it, such as without its package."""
-    try:
-        return specification(config, lambda create, limit_s: create())
-    except UsageError as error:
-        raise ConfigError(error.text) from None
-
-
-def load_agent(config: Config, spec: EnvironmentSpec, parameters: Parameters, device: torch.device) -> Algorithm:
-    """The algorithm of the run with these parameters, to ask for actions only: its optimiser never steps."""
-    heads = find_algorithm(config.algorithm.name).HEADS
-    try:
-        with network_lock:
-            network = build_network(spec, channels_last=False, seed=config.run.seed, heads=heads, **config.network.values())
-        flat = FlatParameters(network, device)
-        flat.load({name: torch.from_numpy(np.ascontiguousarray(array)) for name, array in parameters.items()})
-    except (RuntimeError, ValueError) as error:
-        raise RunDirectoryError(f"the checkpoint does not fit the network of its config.toml: {error}") from None
-    optimizer = build_optimizer(OptimizerSettings(), flat.numel, device)
-    try:
-        return build_algorithm(config.algorithm, network, flat, optimizer, seed=0)
-    except AlgorithmError as error:
-        raise ConfigError(f"algorithm: {error}.") from None
+        return _environments_and_sampler(settings, spec, 1, seed)  # some emulators work only once in a process
+    return environments, torch.Generator().manual_seed(sampler_seed)
 
 
 def _score(name: str, games: Sequence[Episode], distance: float, finite: MetricFilter) -> Score:

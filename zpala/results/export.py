@@ -25,7 +25,7 @@ from torch import Tensor, nn
 from torch.onnx.errors import OnnxExporterError
 
 from zpala.errors import ConfigError
-from zpala.results.evaluate import load_agent, specification_here
+from zpala.results.agent import load_agent, specification_here
 from zpala.results.policy import Policy
 from zpala.rl.environments.action_spaces import sizes, starts
 from zpala.rl.environments.observations import Choices, Leaf, Numbers, Packing
@@ -183,7 +183,11 @@ def export(run: Path, out: Path, checkpoint: str | None = None) -> str:
 
 
 def _steps(env: Any, policy: Policy, packing: Packing, masked: bool) -> Iterator[Sample]:
-    """Steps ``env``, a single environment or a vector environment with one, for ``STEPPING_S``."""
+    """Steps ``env``, a single environment or a vector environment with one, for ``STEPPING_S``.
+
+    This is the loop that a user writes around ``zpala.load_policy``. ``agent.turns`` can't replace it: it sees only observations that zpala
+    has converted, and the file must be checked on the raw ones.
+    """
     deadline = time.monotonic() + STEPPING_S
     vector = isinstance(env, VectorEnv)
     observation, info = env.reset(seed=0)

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 
 from zpala.config.sections import Config
-from zpala.results.evaluate import load_agent, specification_here
+from zpala.results.agent import load_agent, specification_here
 from zpala.rl.environments.make import make_environments
 from zpala.rl.environments.stepping import MASK
 from zpala.rl.environments.wrapper_state import Learned, load_learned

@@ -16,13 +16,12 @@ from numpy.typing import NDArray
 
 from zpala.config.sections import Config
 from zpala.errors import ConfigError
-from zpala.results.evaluate import load_agent, specification_here
+from zpala.results.agent import load_agent, specification_here, turns
 from zpala.rl.environments.atari import atari_vector
 from zpala.rl.environments.make import make_environments
 from zpala.rl.environments.names import AtariGame, Factory, resolve
 from zpala.rl.environments.simulators import plain_environment
 from zpala.rl.environments.stepping import Environments, EnvironmentSpec, PlainEnvironments
-from zpala.rl.rollout import Rollout
 from zpala.runs.directory import RunDirectoryError
 from zpala.runs.trained_models import trained
 from zpala.system.global_state import variables
@@ -52,7 +51,7 @@ def film(
 ) -> str:
     """Writes ``episodes`` episodes, or as much of them as fits into ``seconds``, to ``out``.
 
-    ``checkpoint``, ``overrides``: see ``evaluate.trained``.
+    ``checkpoint``, ``overrides``: see ``trained_models.trained``.
 
     Returns: one line that says what the film shows.
 
@@ -74,27 +73,21 @@ def film(
     limit = max(1, int(rate * min(seconds, GIF_SECONDS if is_gif else seconds)))
     agent = load_agent(config, spec, parameters, torch.device("cpu"))
     sampler = torch.Generator().manual_seed(seed) if stochastic else None
-    rollout = Rollout(spec, 1, 1)
     returns: list[float] = []
     score, count, with_score = 0.0, 0, WithScore()
 
     def pictures(advance: Callable[[float], None]) -> Iterator[Picture]:
         nonlocal score, count
-        environments.load_learned(learned, fixed=True)
-        environments.reset(rollout.observation(0, 0, 1))
-        begins = torch.ones(1, dtype=torch.bool)
-        while len(returns) < episodes and count < limit:
-            actions = agent.choose(torch.from_numpy(rollout.observation(0, 0, 1)), begins, sampler).numpy()
+        for turn in turns(agent, environments, learned, sampler):
+            returns.extend(episode.return_ for episode in turn.ended)
+            score = float(environments.returns[0])
+            if len(returns) >= episodes or count >= limit:
+                return
             count += 1
             advance(max(count / limit, len(returns) / episodes))
-            picture = render(actions)
+            picture = render(turn.actions)
             if picture is not None:
                 yield with_score(picture, score)
-            ended = environments.step(actions, rollout.row(0, 0, 1))
-            returns.extend(episode.return_ for episode in ended)
-            score = float(environments.returns[0])
-            begins = (rollout.terminated | rollout.truncated | ~rollout.valid)[0]
-            rollout.carry()
 
     partial = out.with_name(f".partial-{out.name}")
     try:
