@@ -166,7 +166,7 @@ def test_a_failed_run_is_an_exception_that_other_processes_can_raise(tmp_path: P
     with pytest.raises(zpala.TrainingFailed) as caught:
         zpala.train(preset="cartpole", run_dir=tmp_path / "run")
     copy = pickle.loads(pickle.dumps(caught.value))  # noqa: S301  # it is our own
-    assert (copy.run, copy.status, str(copy)) == (tmp_path / "run", ExitCode.ACTORS, str(caught.value))
+    assert (copy.run, copy.exit_code, str(copy)) == (tmp_path / "run", ExitCode.ACTORS, str(caught.value))
 
 
 def settings_of_process() -> list[object]:

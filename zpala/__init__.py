@@ -2,6 +2,7 @@
 
 ``zpala.train`` returns a ``Run``; ``evaluate``, ``plot``, ``video`` and ``load_policy`` use it. ``zpala.Gossip`` averages the model of
 your own training loop. ``zpala.Callback`` and ``zpala.Algorithm`` are the base classes of your own code in a run.
+``zpala.Error`` is the base class of the errors that zpala raises.
 
 Import every public name from here: the modules below may move.
 """
@@ -17,7 +18,7 @@ if typing.TYPE_CHECKING:
     from zpala.api import Run, TrainingFailed, evaluate, load_policy, plot, train, video
     from zpala.averaging.training_loop import Gossip, rank
     from zpala.callback import Callback
-    from zpala.errors import ConfigError
+    from zpala.errors import ConfigError, EnvironmentFailed, Error, NetworkError, RunDirectoryError, SecurityError, UnsupportedEnvironment
     from zpala.results.evaluate import Evaluation
     from zpala.results.policy import Policy
     from zpala.rl.algorithms.a2c import A2C, A2CSettings
@@ -46,23 +47,29 @@ __all__ = [
     "Callback",
     "ConfigError",
     "DQNSettings",
+    "EnvironmentFailed",
+    "Error",
     "Evaluation",
     "FlatParameters",
     "Gossip",
     "NStepQ",
     "NStepQSettings",
     "Network",
+    "NetworkError",
     "Optimizer",
     "PPOSettings",
     "PerStep",
     "Policy",
     "Rollout",
     "Run",
+    "RunDirectoryError",
     "SACSettings",
     "Schedule",
+    "SecurityError",
     "Statistics",
     "TrainingFailed",
     "TwinCritics",
+    "UnsupportedEnvironment",
     "__version__",
     "clip_gradient_norm",
     "evaluate",
@@ -77,7 +84,15 @@ _NAMES_BY_MODULE = {
     "zpala.api": ["Run", "TrainingFailed", "evaluate", "load_policy", "plot", "train", "video"],
     "zpala.averaging.training_loop": ["Gossip", "rank"],
     "zpala.callback": ["Callback"],
-    "zpala.errors": ["ConfigError"],
+    "zpala.errors": [
+        "ConfigError",
+        "EnvironmentFailed",
+        "Error",
+        "NetworkError",
+        "RunDirectoryError",
+        "SecurityError",
+        "UnsupportedEnvironment",
+    ],
     "zpala.results.evaluate": ["Evaluation"],
     "zpala.results.policy": ["Policy"],
     "zpala.rl.algorithms.a2c": ["A2C", "A2CSettings"],

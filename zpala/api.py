@@ -12,7 +12,7 @@ from zpala.callback import Callback
 from zpala.cluster.launch import launch, nodes_before, run_to_resume
 from zpala.config.options_and_variables import OPTION_FIELDS, OTHER_NAMES, TABLES
 from zpala.config.precedence import load_config
-from zpala.errors import ConfigError, ExitCode, describe_status
+from zpala.errors import ConfigError, Error, ExitCode, describe_status
 from zpala.results.evaluate import Evaluation, evaluate_runs
 from zpala.results.plot import plot_runs
 from zpala.results.policy import Policy
@@ -104,15 +104,20 @@ class Run(os.PathLike[str]):
         return file
 
 
-class TrainingFailed(RuntimeError):
-    """``train`` has failed; the nodes' logs have the error. ``run``: a ``Run``. ``status``: exit status, see zpala/errors.py."""
+class TrainingFailed(Error):
+    """A run of ``train`` has failed, was stopped or missed its target. The nodes' logs have the reason.
 
-    def __init__(self, run: Path, status: int) -> None:
-        super().__init__(f"{run}: {describe_status(status)}. The nodes' logs are {run}/nodes/*/log.txt.")
-        self.run, self.status = Run(run), status
+    Attributes:
+        run: The ``Run``, with the checkpoints that its nodes have written.
+        exit_code: Exit status that ``zpala launch`` would have had.
+    """
+
+    def __init__(self, run: Path, exit_code: int) -> None:
+        super().__init__(f"{run}: {describe_status(exit_code)}. The nodes' logs are {run}/nodes/*/log.txt.", exit_code)
+        self.run = Run(run)
 
     def __reduce__(self) -> tuple[Any, ...]:  # another process may have trained
-        return type(self), (self.run.path, self.status)
+        return type(self), (self.run.path, self.exit_code)
 
 
 def train(
@@ -138,6 +143,7 @@ def train(
 
     Raises:
         ConfigError: a setting is unknown or has an invalid value.
+        RunDirectoryError: the run directory belongs to another run, or can't be created.
         TrainingFailed: a node failed, the run was stopped, or it did not reach its target.
         KeyboardInterrupt: Ctrl-C, after the checkpoint. A loop over several runs ends, too.
     """
@@ -182,7 +188,9 @@ def evaluate(
         env, algorithm, network: replace those of the run. Needed if no file has them, see ``train``.
 
     Raises:
+        ConfigError: ``run`` has no such checkpoint, or this machine can't create its environment.
         RunDirectoryError: ``run`` has no checkpoint.
+        EnvironmentFailed: the environment raised an exception.
     """
     overrides = _replaced(env, algorithm, network, env_args)
     return evaluate_runs([Path(run)], episodes=episodes, checkpoint=checkpoint, stochastic=stochastic, seed=seed, overrides=overrides)
@@ -220,6 +228,10 @@ def plot(runs: AnyPath | Sequence[AnyPath], out: AnyPath, *, over: str = "env_st
     Args:
         over: the horizontal axis: env_steps, env_steps_per_node or minutes.
         metric: drawn instead of the return, such as "env/is_success".
+
+    Raises:
+        ConfigError: no run has ``metric``, or ``out`` is neither .png nor .svg.
+        RunDirectoryError: a run has nothing to draw, or ``out`` can't be written.
     """
     plot_runs([Path(run) for run in ([runs] if isinstance(runs, str | os.PathLike) else runs)], out=Path(out), over=over, metric=metric)
 
@@ -239,6 +251,11 @@ def video(
     """Films the averaged agent of ``run``, or that of one node or checkpoint, as ``zpala video`` does. ``out``: an .mp4 or .gif.
 
     ``checkpoint``, ``env``, ``algorithm``, ``network``, ``env_args``: see ``evaluate``.
+
+    Raises:
+        ConfigError: the environment can't be rendered, or ``out`` is neither .mp4 nor .gif.
+        RunDirectoryError: ``run`` has no checkpoint, or ``out`` can't be written.
+        EnvironmentFailed: the environment raised an exception.
     """
     overrides = _replaced(env, algorithm, network, env_args)
     film(Path(run), Path(out), episodes=episodes, checkpoint=checkpoint, seed=seed, overrides=overrides)

@@ -64,42 +64,60 @@ def describe_status(status: int) -> str:
     return f"{text}: native code of the environment or a library crashed" if number in _CRASHES else text
 
 
-class ConfigError(Exception):
-    """A setting is invalid. The message names the source, line, field and fix. Exit status 2."""
+class Error(Exception):
+    """Base class of zpala's errors. The message is one paragraph for the user: what is wrong, then what to do.
 
-
-class NodeError(RuntimeError):
-    """Ends the node with ``exit_code``. ``text`` is one paragraph for the user."""
+    Attributes:
+        exit_code: Exit status of a command that ends with this error. Each subclass has its own default.
+    """
 
     exit_code: int = ExitCode.UNEXPECTED
 
-    def __init__(self, text: str, exit_code: int | None = None) -> None:
-        super().__init__(text)
-        self.text = text
+    def __init__(self, message: str, exit_code: int | None = None) -> None:
+        super().__init__(message)
         if exit_code is not None:
             self.exit_code = exit_code
 
 
-class UsageError(NodeError):
-    """Invalid settings, or settings that exclude each other; nothing was started."""
+class ConfigError(Error, ValueError):
+    """The input is invalid: a setting, an option, a run file, hosts.txt, a topology, or the name of an environment or algorithm.
+
+    It is also a ``ValueError``, so pydantic and typer add the name of the setting or option whose check raised it.
+    """
 
     exit_code = ExitCode.USAGE
 
 
-class NetworkError(NodeError):
-    """This node's port is in use, or hosts.txt has no free line for this machine, or several, so that ``--name`` must choose one."""
+class UnsupportedEnvironment(ConfigError):
+    """The environment exists, but zpala can't use its spaces, its wrappers or the values that it returns."""
+
+
+class RunDirectoryError(Error):
+    """A file of a run is missing, is damaged or can't be written, or the directory belongs to another run."""
+
+    exit_code = ExitCode.USAGE
+
+
+class NetworkError(Error):
+    """This node's port is in use, hosts.txt has no free line for this machine or several, or the peers did not start in time."""
 
     exit_code = ExitCode.NETWORK
 
 
-class SecurityRefused(NodeError):
+class SecurityError(Error):
     """A key is missing, unsafe or not that of its line, or other machines could connect without keys and ``--insecure``."""
 
     exit_code = ExitCode.SECURITY
 
 
+class EnvironmentFailed(Error):
+    """An environment raised an exception, returned a value that is not finite, or did not return in time."""
+
+    exit_code = ExitCode.ACTORS
+
+
 class Interrupted(Exception):
-    """A signal, or the memory limit, ended a wait."""
+    """A signal, or the memory limit, ended a wait. This is no ``Error``: the node catches it and stops in order."""
 
 
 def closest(word: str, names: Iterable[str]) -> str:

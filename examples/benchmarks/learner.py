@@ -18,7 +18,7 @@ from zpala.system.tuning import prepare_process, share_of_cores
 class Learner:
     """Learner number ``rank`` of ``learners`` on this machine.
 
-    Raises: UsageError: see ``specification`` and ``build_parts``.
+    Raises: ConfigError: see ``specification`` and ``build_parts``.
     """
 
     def __init__(self, config: Config, rank: int = 0, learners: int = 1) -> None:

@@ -151,7 +151,7 @@ def main() -> None:
         try:
             run = zpala.Run(directory) if options.so_far else train(task, directory, options.nodes, options.num_steps, seed)
         except zpala.TrainingFailed as error:  # also a run that was stopped
-            parser.exit(error.status, f"{error}\n")
+            parser.exit(error.exit_code, f"{error}\n")
         if not curve(run):
             parser.exit(1, f"{directory}: no episode has ended yet. Continue the run without --so-far.\n")
         results.append(result(task, options.task, options.nodes, options.num_steps, seed, run))

@@ -19,9 +19,9 @@ from zpala.cluster import launch as launching
 from zpala.cluster.launch import launch, run_to_resume
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
-from zpala.errors import ConfigError, ExitCode
+from zpala.errors import ConfigError, ExitCode, RunDirectoryError
 from zpala.network.binding import free_ports
-from zpala.runs.directory import RunDirectoryError, lock
+from zpala.runs.directory import lock
 
 FAKE = Path(__file__).parent / "fake_node.py"
 

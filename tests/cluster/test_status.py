@@ -17,13 +17,14 @@ from torch import nn
 import zpala
 from zpala.cluster import status as tool
 from zpala.cluster.status import as_text, compared, look
+from zpala.errors import RunDirectoryError
 from zpala.gossip import codec
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.messages import Condition, PeerStatus, Query, Status
 from zpala.network.binding import free_ports
 from zpala.network.keys import new_key
 from zpala.network.status_client import Answer
-from zpala.runs.directory import RunDirectoryError, create_node_directory
+from zpala.runs.directory import create_node_directory
 
 pytestmark = pytest.mark.timeout(60)
 

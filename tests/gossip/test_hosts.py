@@ -9,7 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from zpala.gossip.hosts import LINES_MAX, Host, HostList, HostsError, agreed_lines, parse_hosts
+from zpala.errors import ConfigError
+from zpala.gossip.hosts import LINES_MAX, Host, HostList, agreed_lines, parse_hosts
 
 KEY = "0123456789abcdef" * 4
 FILE = f"""# four nodes
@@ -21,10 +22,10 @@ Node-4.Example.org.:65535 {"f" * 64}
 """
 
 
-def outcome_of(text: str) -> HostList | HostsError:
+def outcome_of(text: str) -> HostList | ConfigError:
     try:
         return parse_hosts(text, "h")
-    except HostsError as error:
+    except ConfigError as error:
         return error
 
 
@@ -123,7 +124,7 @@ def test_what_is_agreed_on_tells_how_many_lines_it_is_about() -> None:
 
 
 def test_a_hash_inside_a_word_is_no_comment() -> None:
-    with pytest.raises(HostsError, match=r"h\.txt:1: the name 'gpu#1' cannot be used"):
+    with pytest.raises(ConfigError, match=r"h\.txt:1: the name 'gpu#1' cannot be used"):
         parse_hosts("gpu#1 10.0.0.1:5670", "h.txt")
 
 
@@ -169,7 +170,7 @@ def test_a_hash_inside_a_word_is_no_comment() -> None:
 )
 def test_each_mistake_names_file_line_and_fix(rank: str, what: str, fix: str) -> None:
     text = f"# nodes\nfirst 10.0.0.9:5670 {'e' * 64}\n\n{rank}\n10.0.0.2:5670\n"
-    with pytest.raises(HostsError) as caught:
+    with pytest.raises(ConfigError) as caught:
         parse_hosts(text, "lab/hosts.txt")
     place, _, message = str(caught.value).partition(": ")
     assert place == "lab/hosts.txt:4"
@@ -179,15 +180,15 @@ def test_each_mistake_names_file_line_and_fix(rank: str, what: str, fix: str) ->
 
 
 def test_two_spellings_of_one_address_are_one_address() -> None:
-    with pytest.raises(HostsError, match=r"h:2: the address \[::1\]:1 is already on line 1"):
+    with pytest.raises(ConfigError, match=r"h:2: the address \[::1\]:1 is already on line 1"):
         parse_hosts("[::1]:1\n[0:0::1]:01\n", "h")
 
 
 @pytest.mark.parametrize("numeric", ["127.0.0.1", "[::1]"])
 def test_localhost_is_its_numeric_address(numeric: str) -> None:
-    with pytest.raises(HostsError, match=rf"^h:2: the address localhost:1 is already on line 1 as {re.escape(numeric)}:1; give"):
+    with pytest.raises(ConfigError, match=rf"^h:2: the address localhost:1 is already on line 1 as {re.escape(numeric)}:1; give"):
         parse_hosts(f"a {numeric}:1\nb localhost:1", "h")
-    with pytest.raises(HostsError, match=rf"^h:2: the address {re.escape(numeric)}:1 is already on line 1 as localhost:1; give"):
+    with pytest.raises(ConfigError, match=rf"^h:2: the address {re.escape(numeric)}:1 is already on line 1 as localhost:1; give"):
         parse_hosts(f"a localhost:1\nb {numeric}:1", "h")
     assert len(parse_hosts(f"localhost:1\n{numeric}:2\n127.0.0.2:1", "h")) == 3
 
@@ -199,20 +200,20 @@ def test_a_name_may_look_like_the_key_of_another() -> None:
 def test_a_file_has_keys_on_every_line_or_on_none() -> None:
     assert parse_hosts(FILE, "h").keyed
     assert not parse_hosts("a 10.0.0.1:1\nb 10.0.0.2:1", "h").keyed
-    with pytest.raises(HostsError, match=r"^h:2: b has a key, and line 1 has none; give every node a key or none$"):
+    with pytest.raises(ConfigError, match=r"^h:2: b has a key, and line 1 has none; give every node a key or none$"):
         parse_hosts(f"a 10.0.0.1:1\nb 10.0.0.2:1 {KEY}", "h")
 
 
 @pytest.mark.parametrize("text", ["", "\n \n", "# nothing\n   # at all"])
 def test_a_file_without_a_node_is_rejected_with_an_example(text: str) -> None:
-    with pytest.raises(HostsError, match=r"^h\.txt:1: no node in the file; write one 'host:port' per line"):
+    with pytest.raises(ConfigError, match=r"^h\.txt:1: no node in the file; write one 'host:port' per line"):
         parse_hosts(text, "h.txt")
 
 
 def test_number_of_nodes() -> None:
     lines = [f"10.{index >> 16}.{index >> 8 & 255}.{index & 255}:5670" for index in range(LINES_MAX + 1)]
     assert len(parse_hosts("\n".join(lines[:LINES_MAX]), "h")) == LINES_MAX
-    with pytest.raises(HostsError, match=f"h:{LINES_MAX + 1}: too many nodes; a run has at most {LINES_MAX} nodes"):
+    with pytest.raises(ConfigError, match=f"h:{LINES_MAX + 1}: too many nodes; a run has at most {LINES_MAX} nodes"):
         parse_hosts("\n".join(lines), "h")
 
 
@@ -220,7 +221,7 @@ def test_number_of_nodes() -> None:
 @given(st.text(st.sampled_from("ab1.:[]# \t\r\n-0f\x00é") | st.characters(), max_size=60))
 def test_any_text_is_parsed_or_rejected_with_its_line(text: str) -> None:
     outcome = outcome_of(text)
-    if isinstance(outcome, HostsError):
+    if isinstance(outcome, ConfigError):
         assert str(outcome).startswith("h:")
         assert "; " in str(outcome)
     else:
@@ -232,7 +233,7 @@ def test_any_text_is_parsed_or_rejected_with_its_line(text: str) -> None:
 def test_addresses_come_back_as_they_were_written(addresses: list[tuple[object, int]]) -> None:
     lines = [f"[{address}]:{port}" if ":" in str(address) else f"{address}:{port}" for address, port in addresses]
     outcome = outcome_of("\n".join(lines))
-    if isinstance(outcome, HostsError):
+    if isinstance(outcome, ConfigError):
         assert "is not an address that peers can connect to" in str(outcome)
     else:
         assert [(host.address, host.port) for host in outcome] == [(str(address), port) for address, port in addresses]

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from zpala.errors import NetworkError, SecurityRefused, UsageError
+from zpala.errors import ConfigError, NetworkError, SecurityError
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.network import sockets
 from zpala.network.binding import Claim, Machine, claim_line, is_own_address
@@ -172,18 +172,18 @@ def test_one_line_of_several_machines_binds_the_wildcard(claim: Claimer, ports: 
 
 def test_a_port_open_to_other_machines_needs_keys_or_insecure(claim: Claimer, ports: list[int]) -> None:
     hosts = hosts_of(f"10.9.8.6:{ports[0]}")
-    with pytest.raises(SecurityRefused, match="--insecure") as caught:
+    with pytest.raises(SecurityError, match="--insecure") as caught:
         claim(hosts, machine=machine(own=("10.9.8.6",)))
     assert caught.value.exit_code == 4
     assert f"10.9.8.6:{ports[0]}" in str(caught.value)
     for listen in ("*", "0.0.0.0", "[::]", "10.9.8.6", f"*:{ports[1]}"):
-        with pytest.raises(SecurityRefused):
+        with pytest.raises(SecurityError):
             claim(hosts_of(f"127.0.0.1:{ports[0]}"), listen=listen)
     sockets.listening_socket("127.0.0.1", ports[0]).close()  # nothing was bound
 
 
 def test_the_refusal_names_both_ways_out(claim: Claimer, ports: list[int]) -> None:
-    with pytest.raises(SecurityRefused) as caught:
+    with pytest.raises(SecurityError) as caught:
         claim(hosts_of(f"127.0.0.1:{ports[0]}"), listen="0.0.0.0")
     for part in ("has no key", "'zpala keys new'", "every copy of the file", "--insecure", "127.0.0.1"):
         assert part in str(caught.value)
@@ -210,21 +210,21 @@ def test_a_key_decides_which_line_is_taken(claim: Claimer, ports: list[int], key
 
 def test_a_key_that_is_not_that_of_the_line_is_rejected_and_both_are_named(claim: Claimer, ports: list[int], keys: list[SecretKey]) -> None:
     hosts = hosts_of("# nodes", f"a 127.0.0.1:{ports[0]} {keys[0].public}", f"b 127.0.0.1:{ports[1]} {keys[1].public}")
-    with pytest.raises(SecurityRefused) as caught:
+    with pytest.raises(SecurityError) as caught:
         claim(hosts, name="a", keys=keys[1:2])
     assert caught.value.exit_code == 4
     for part in ("line 2 of the hosts file (a)", keys[0].public, keys[1].public, str(keys[1].path), "every copy of the file", "--key"):
         assert part in str(caught.value)
-    with pytest.raises(SecurityRefused, match=r"line 2 .*; line 3 .*, but the secret key in .*k2\.key belongs to"):
+    with pytest.raises(SecurityError, match=r"line 2 .*; line 3 .*, but the secret key in .*k2\.key belongs to"):
         claim(hosts, keys=keys[2:])
-    with pytest.raises(SecurityRefused, match=r"this node has no secret key\. Run 'zpala keys new'"):
+    with pytest.raises(SecurityError, match=r"this node has no secret key\. Run 'zpala keys new'"):
         claim(hosts, name="b", insecure=True)
     for port in ports[:2]:
         sockets.listening_socket("127.0.0.1", port).close()  # nothing was bound
 
 
 def test_a_secret_key_in_the_hosts_file_is_found_out(claim: Claimer, ports: list[int], keys: list[SecretKey]) -> None:
-    with pytest.raises(SecurityRefused, match="contains this node's secret key instead of its public key") as caught:
+    with pytest.raises(SecurityError, match="contains this node's secret key instead of its public key") as caught:
         claim(hosts_of(f"a 127.0.0.1:{ports[0]} {keys[0].secret.hex()}"), keys=keys[:1])
     assert keys[0].secret.hex() not in str(caught.value)
 
@@ -264,7 +264,7 @@ def test_a_host_name_that_stands_for_loopback_here_is_served_for_others(claim: C
     hosts = hosts_of(f"node0:{ports[0]}", f"node1:{ports[1]}")
     here = machine("node1", own=("127.0.0.1", "127.0.1.1"), node0="10.0.0.1", node1="127.0.1.1")
     assert address(claim(hosts, insecure=True, machine=here)) == "*"
-    with pytest.raises(SecurityRefused):
+    with pytest.raises(SecurityError):
         claim(hosts, machine=here)
 
 
@@ -290,7 +290,7 @@ def test_a_name_picks_its_line(claim: Claimer, ports: list[int]) -> None:
     assert claim(hosts, name="right").rank == 1
     with pytest.raises(NetworkError, match=r"in use: line 2 \(right"):
         claim(hosts, name="right")
-    with pytest.raises(UsageError, match=r"'middle'.*left 127\.0\.0\.1.*right") as caught:
+    with pytest.raises(ConfigError, match=r"'middle'.*left 127\.0\.0\.1.*right") as caught:
         claim(hosts, name="middle")
     assert caught.value.exit_code == 2
 
@@ -311,7 +311,7 @@ def test_listen_needs_to_be_meant_for_one_line(claim: Claimer, local: HostList, 
 
 @pytest.mark.parametrize("listen", ["127.0.0.1:0", "127.0.0.1:99999", "127.0.0.1:http", "node1:5670", OTHER])
 def test_a_listen_that_cannot_be(claim: Claimer, ports: list[int], listen: str) -> None:
-    with pytest.raises(UsageError) as caught:
+    with pytest.raises(ConfigError) as caught:
         claim(hosts_of(f"127.0.0.1:{ports[0]}"), listen=listen, insecure=True)
     assert caught.value.exit_code == 2
     assert listen.partition(":")[0] in str(caught.value)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from zpala.errors import SecurityRefused, UsageError
+from zpala.errors import ConfigError, SecurityError
 from zpala.network.keys import SecretKey, default_folder, new_key, read_key, secret_keys
 
 ALICE = "77076d0a7318a57d3c16c17251b26645df4c2f87ebc0992ab177fba51db92c2a"  # RFC 7748, section 6.1
@@ -29,7 +29,7 @@ def key(tmp_path: Path) -> SecretKey:
 
 
 def refusal(path: Path) -> str:
-    with pytest.raises(SecurityRefused) as caught:
+    with pytest.raises(SecurityError) as caught:
         read_key(path)
     assert caught.value.exit_code == 4
     text = str(caught.value)
@@ -60,27 +60,27 @@ def test_two_keys_differ(tmp_path: Path) -> None:
 
 def test_a_key_is_never_overwritten(key: SecretKey) -> None:
     before = key.path.read_bytes()
-    with pytest.raises(UsageError, match=r"n0\.key exists already"):
+    with pytest.raises(ConfigError, match=r"n0\.key exists already"):
         new_key(key.path.parent, "n0")
     assert key.path.read_bytes() == before
     (key.path.parent / "gone.key").symlink_to(key.path.parent / "elsewhere")  # not even through a link that leads nowhere
-    with pytest.raises(UsageError, match="exists already"):
+    with pytest.raises(ConfigError, match="exists already"):
         new_key(key.path.parent, "gone")
     assert not (key.path.parent / "elsewhere").exists()
 
 
 @pytest.mark.parametrize("name", ["", "../n0", "a/b", ".hidden", "x" * 65, "a b"])
 def test_names_that_are_none(tmp_path: Path, name: str) -> None:
-    with pytest.raises(UsageError, match="--name"):
+    with pytest.raises(ConfigError, match="--name"):
         new_key(tmp_path, name)
     assert not list(tmp_path.iterdir())
 
 
 def test_where_nothing_can_be_written(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    with pytest.raises(UsageError, match=r"can't write the secret key.*--dir"):
+    with pytest.raises(ConfigError, match=r"can't write the secret key.*--dir"):
         new_key(tmp_path / "file" / "below", "n0")
-    with pytest.raises(UsageError, match=r"file: can't write the secret key here \(File exists\).*--dir"):
+    with pytest.raises(ConfigError, match=r"file: can't write the secret key here \(File exists\).*--dir"):
         new_key(tmp_path / "file", "n0")
 
 
@@ -135,7 +135,7 @@ def test_unreadable_key_files_are_rejected_without_waiting(tmp_path: Path) -> No
     assert "not a regular file" in refusal(tmp_path / "pipe.key")
     assert "can't read the secret key (No such file" in refusal(tmp_path / "absent.key")
     assert "zpala keys new" in refusal(tmp_path / "absent.key")
-    with pytest.raises(SecurityRefused, match=r"can't read this folder \(File name too long\).*--key"):
+    with pytest.raises(SecurityError, match=r"can't read this folder \(File name too long\).*--key"):
         secret_keys(tmp_path / ("x" * 300))
 
 
@@ -151,7 +151,7 @@ def test_a_folder_is_all_its_key_files(tmp_path: Path) -> None:
     assert secret_keys(tmp_path) == keys
     assert secret_keys(keys[1].path) == keys[1:]
     keys[0].path.chmod(0o644)
-    with pytest.raises(SecurityRefused, match=r"a\.key.*chmod 600"):
+    with pytest.raises(SecurityError, match=r"a\.key.*chmod 600"):
         secret_keys(tmp_path)
 
 
@@ -167,5 +167,5 @@ def test_the_default_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     assert secret_keys(None) == (key,)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "xdg"))
     assert default_folder() == tmp_path / "xdg/zpala"
-    with pytest.raises(SecurityRefused, match=r"absent\.key: can't read"):
+    with pytest.raises(SecurityError, match=r"absent\.key: can't read"):
         secret_keys(tmp_path / "absent.key")

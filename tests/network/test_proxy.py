@@ -16,6 +16,7 @@ import pytest
 import zmq
 
 from tests.network.conftest import LIMIT_S, poll, receive
+from zpala.errors import Error
 from zpala.gossip import codec, events
 from zpala.gossip import messages as m
 from zpala.gossip.events import Action, Dial, Hangup, Log, Payload, SendDown, SendUp, ToLearner
@@ -26,7 +27,7 @@ from zpala.network import sockets
 from zpala.network.binding import Claim
 from zpala.network.proxy import Proxy
 from zpala.network.sockets import Socket
-from zpala.system.threads import Supervisor, WorkerFailed
+from zpala.system.threads import Supervisor
 
 NUMEL = 100_000
 XID = m.ExchangeId(0, 1, 2)
@@ -402,7 +403,7 @@ def test_a_connection_that_cannot_be_opened_is_reported(
     stage.start()
     stage.proxy.call(stage.script.on_gate, True)
     stage.proxy.stop()
-    with pytest.raises(WorkerFailed, match="Too many open files"):
+    with pytest.raises(Error, match="Too many open files"):
         supervisor.raise_if_failed()
 
 
@@ -416,7 +417,7 @@ def test_an_error_of_the_protocol_is_reported(supervisor: Supervisor, open_socke
     stage.start()
     stage.proxy.call(stage.script.on_gate, True)
     stage.proxy.stop()
-    with pytest.raises(WorkerFailed, match="proxy: ValueError: this cannot be"):
+    with pytest.raises(Error, match="proxy: ValueError: this cannot be"):
         supervisor.raise_if_failed()
 
 
@@ -427,6 +428,6 @@ def test_an_error_at_the_start_is_raised_there(supervisor: Supervisor, open_sock
         raise ValueError("this cannot start")
 
     stage.script.answers["start"] = start
-    with pytest.raises(WorkerFailed, match="this cannot start"):
+    with pytest.raises(Error, match="this cannot start"):
         stage.proxy.start()
     assert not supervisor.failures

@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from zpala.errors import ConfigError
 from zpala.gossip import topology as topology_module
-from zpala.network.topology_files import TopologyError, load_topology, shipped_topologies
+from zpala.network.topology_files import load_topology, shipped_topologies
 
 SHIPPED = {"exponential", "full", "hypercube", "ring", "small_world", "star", "torus"}
 
@@ -65,31 +66,31 @@ def test_a_node_alone_has_no_neighbours(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("wrong", "meant"), [("rng", "ring"), ("fulll", "full"), ("smallworld", "small_world"), ("tours", "torus")])
 def test_unknown_name_offers_the_closest(wrong: str, meant: str) -> None:
-    with pytest.raises(TopologyError, match=f"unknown topology '{wrong}'; did you mean .*'{meant}'"):
+    with pytest.raises(ConfigError, match=f"unknown topology '{wrong}'; did you mean .*'{meant}'"):
         load_topology(wrong, 4)
 
 
 def test_unknown_name_without_a_close_one_lists_all() -> None:
     with pytest.raises(
-        TopologyError, match="unknown topology 'xyzzy'; choose exponential, full, hypercube, ring, small_world, star, torus, or"
+        ConfigError, match="unknown topology 'xyzzy'; choose exponential, full, hypercube, ring, small_world, star, torus, or"
     ):
         load_topology("xyzzy", 4)
 
 
 @pytest.mark.parametrize("name", ["nowhere/mine.py", "nowhere/graph.edges"])
 def test_missing_file_is_named(name: str) -> None:
-    with pytest.raises(TopologyError, match=f"^{name}: no such topology file"):
+    with pytest.raises(ConfigError, match=f"^{name}: no such topology file"):
         load_topology(name, 4)
 
 
 @pytest.mark.parametrize("size", [0, -3])
 def test_a_topology_needs_a_node(size: int) -> None:
-    with pytest.raises(TopologyError, match=f"a topology needs at least one node, not {size}"):
+    with pytest.raises(ConfigError, match=f"a topology needs at least one node, not {size}"):
         load_topology("full", size)
 
 
 def test_shipped_topology_says_which_sizes_work() -> None:
-    with pytest.raises(TopologyError, match=r"hypercube\.py: .*power of two, 4 or 8 nodes; 'exponential' takes any size"):
+    with pytest.raises(ConfigError, match=r"hypercube\.py: .*power of two, 4 or 8 nodes; 'exponential' takes any size"):
         load_topology("hypercube", 6)
 
 
@@ -121,7 +122,7 @@ def test_shipped_topology_says_which_sizes_work() -> None:
     ],
 )
 def test_unusable_python_files(tmp_path: Path, code: str, text: str) -> None:
-    with pytest.raises(TopologyError, match=text):
+    with pytest.raises(ConfigError, match=text):
         load_topology(write(tmp_path, "mine.py", code), 4)
 
 
@@ -138,16 +139,16 @@ def test_unusable_python_files(tmp_path: Path, code: str, text: str) -> None:
     ],
 )
 def test_unusable_edge_lists_name_the_line(tmp_path: Path, rank: str, text: str) -> None:
-    with pytest.raises(TopologyError, match=rf"graph\.edges:3: {text}"):
+    with pytest.raises(ConfigError, match=rf"graph\.edges:3: {text}"):
         load_topology(write(tmp_path, "graph.edges", f"# mine\n0 1\n{rank}\n"), 4)
 
 
 def test_an_edge_list_that_is_no_text(tmp_path: Path) -> None:
     (tmp_path / "graph.edges").write_bytes(b"0 1\n\xff\xfe")
-    with pytest.raises(TopologyError, match=r"graph\.edges: cannot be read as UTF-8 text"):
+    with pytest.raises(ConfigError, match=r"graph\.edges: cannot be read as UTF-8 text"):
         load_topology(str(tmp_path / "graph.edges"), 2)
 
 
 def test_of_a_large_separated_part_some_nodes_are_named(tmp_path: Path) -> None:
-    with pytest.raises(TopologyError, match="no path leads from node 0 to 2, 3, 4, 5, 6, 7, 8, 9 and 10 more;"):
+    with pytest.raises(ConfigError, match="no path leads from node 0 to 2, 3, 4, 5, 6, 7, 8, 9 and 10 more;"):
         load_topology(write(tmp_path, "pair.edges", "0 1\n" + "".join(f"{node} 19\n" for node in range(2, 19))), 20)

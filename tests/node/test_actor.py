@@ -20,13 +20,13 @@ from gymnasium import spaces
 from gymnasium.vector import AutoresetMode, SyncVectorEnv
 
 from tests.rl.environments.test_observations import Cockpit, apart, by_hand
-from zpala.errors import NodeError
+from zpala.errors import EnvironmentFailed
 from zpala.node.actor import Actor, shards
 from zpala.rl.environments.action_spaces import Discrete
 from zpala.rl.environments.make import environment_spec
 from zpala.rl.environments.stepping import Environments, EnvironmentSpec, Episode, StepRow, VectorEnvironments
 from zpala.rl.rollout import Rollout
-from zpala.system.threads import Supervisor, WorkerFailed
+from zpala.system.threads import Supervisor
 
 SPEC = EnvironmentSpec("counting", (1,), np.dtype(np.float32), Discrete(2), 1, False, "counting")
 
@@ -179,7 +179,7 @@ def test_an_environment_that_raises_reaches_the_learner(supervisor: Supervisor) 
         actor.send_actions(0)
         assert actor.wait() == []
         actor.send_actions(1)
-        with pytest.raises(WorkerFailed, match="the simulator broke") as caught:
+        with pytest.raises(EnvironmentFailed, match="the simulator broke") as caught:
             actor.wait()
         assert isinstance(caught.value.__cause__, RuntimeError)
     finally:
@@ -211,7 +211,7 @@ def test_what_wrappers_have_learned_outlasts_an_error(supervisor: Supervisor) ->
         assert actor.learned(10.0) == [{"steps": [7]}]  # the answer to the step comes first
         actor.send_actions(1)
         assert actor.learned(10.0) == [{"steps": [8]}]
-        with pytest.raises(WorkerFailed, match="the simulator broke"):
+        with pytest.raises(EnvironmentFailed, match="the simulator broke"):
             actor.wait()
     finally:
         stop(actor)
@@ -222,7 +222,7 @@ def test_the_error_for_a_hanging_environment_names_it(supervisor: Supervisor, ha
     actor.start()
     try:
         actor.send_actions(0)
-        with pytest.raises(NodeError, match=r"actor 3: .* for 0.3 s.*environment.timeout_s"):
+        with pytest.raises(EnvironmentFailed, match=r"actor 3: .* for 0.3 s.*environment.timeout_s"):
             actor.wait()
     finally:
         hang.set()
@@ -285,7 +285,7 @@ def test_an_environment_that_cannot_be_made_fails_the_start(supervisor: Supervis
 
     actor = Actor(supervisor, "actor 0", make, Rollout(SPEC, 4, 1), range(1))
     try:
-        with pytest.raises(WorkerFailed, match="no such game"):
+        with pytest.raises(EnvironmentFailed, match="no such game"):
             actor.start()
     finally:
         stop(actor)

@@ -13,7 +13,7 @@ import torch
 from tests.rl.rollouts import act_everywhere, fill_with_noise
 from zpala.callback import Callback
 from zpala.config.precedence import load_config
-from zpala.errors import UsageError
+from zpala.errors import ConfigError
 from zpala.gossip.hosts import parse_hosts
 from zpala.network.topology_files import load_topology
 from zpala.node.actor import stop_actors
@@ -69,7 +69,7 @@ def test_another_algorithm_is_another_agreement(name: str) -> None:
 
 def test_a_node_checks_the_functions_of_its_schedules(tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text("def f(progress):\n    return -1")
-    with pytest.raises(UsageError, match=r"^algorithm\.lr: mine\.py:f returned -1 for the progress 0"):
+    with pytest.raises(ConfigError, match=r"^algorithm\.lr: mine\.py:f returned -1 for the progress 0"):
         agreed(algorithm={"lr": f"{tmp_path}/mine.py:f"})
 
 
@@ -141,7 +141,7 @@ def test_graphs_are_for_algorithms_that_are_known_to_be_fit(settings: dict[str, 
 def test_the_environments_of_the_cluster_are_shared_among_the_lines() -> None:
     config = load_config(None, {"environment.cluster_envs": 10}, {})
     assert [with_own_environments(config, rank, 4).environment.num_envs for rank in range(4)] == [2, 3, 2, 3]
-    with pytest.raises(UsageError, match=r"not enough for 11 nodes. Use at least 11"):
+    with pytest.raises(ConfigError, match=r"not enough for 11 nodes. Use at least 11"):
         with_own_environments(config, 0, 11)
 
 
@@ -215,7 +215,7 @@ def test_exactly_the_frozen_parameters_stay(name: str, settings: dict[str, objec
 )
 def test_a_pattern_that_freezes_nothing_or_everything_is_an_error(freeze: str, words: str) -> None:
     config = load_config(None, {"network.freeze": freeze}, {})
-    with pytest.raises(UsageError, match=words):
+    with pytest.raises(ConfigError, match=words):
         build_parts(config, specification(config.environment), 0, torch.device("cpu"))
 
 
@@ -228,15 +228,15 @@ def test_arguments_of_evaluations_keep_the_spaces(tmp_path: Path) -> None:
         check_evaluation(config, specification(config.environment))
 
     check(goal=2)
-    with pytest.raises(UsageError, match=r"run.eval_args: .* observations float32\[4\] instead of float32\[3\]"):
+    with pytest.raises(ConfigError, match=r"run.eval_args: .* observations float32\[4\] instead of float32\[3\]"):
         check(size=4)
-    with pytest.raises(UsageError, match=r"run.eval_args: .*wind.*--eval-arg"):
+    with pytest.raises(ConfigError, match=r"run.eval_args: .*wind.*--eval-arg"):
         check(wind=1)
 
 
 def test_evaluations_need_functions_that_another_process_can_import() -> None:
     config = load_config(None, {"run.eval_every": 1, "environment.id": name_of(lambda: gymnasium.make("CartPole-v1"))}, {})
-    with pytest.raises(UsageError, match=r"run.eval_every: .*can't import function from a notebook"):
+    with pytest.raises(ConfigError, match=r"run.eval_every: .*can't import function from a notebook"):
         check_evaluation(config, specification(config.environment))
 
     config = load_config(None, {"run.eval_every": 1, "run.callbacks": [name_of(Callback())]}, {})

@@ -10,11 +10,10 @@ from typing import Any
 import numpy as np
 import pytest
 
-from zpala.errors import ExitCode, UsageError
+from zpala.errors import ConfigError, Error, ExitCode
 from zpala.gossip.events import View
 from zpala.gossip.messages import UNDECIDED, Decision
-from zpala.node.callbacks import CallbackFailed, Callbacks, find_callback
-from zpala.node.shutdown import exit_code_of
+from zpala.node.callbacks import Callbacks, find_callback
 from zpala.rl.environments.stepping import Episode
 
 CODE = """
@@ -102,15 +101,15 @@ def test_each_gets_its_state_from_the_checkpoint(file: Path) -> None:
 
 def test_an_exception_names_callback_method_and_line(file: Path) -> None:
     callbacks = connected(f"{file}:Best('text')")
-    with pytest.raises(CallbackFailed, match=rf"mine.py:Best\('text'\): on_episode raised TypeError: .*\({file}:10\)") as error:
+    with pytest.raises(Error, match=rf"mine.py:Best\('text'\): on_episode raised TypeError: .*\({file}:10\)") as error:
         callbacks.updated([Episode(0, 3.0, 5)], 0.0)
-    assert exit_code_of(error.value) == ExitCode.UNEXPECTED
+    assert error.value.exit_code == ExitCode.UNEXPECTED
 
 
 def test_an_exception_at_the_start_has_the_status_for_which_launch_stops_all_nodes(file: Path) -> None:
-    with pytest.raises(CallbackFailed, match=r"mine.py:Unready: on_run_start raised OSError: no such robot") as error:
+    with pytest.raises(Error, match=r"mine.py:Unready: on_run_start raised OSError: no such robot") as error:
         connected(f"{file}:Unready")
-    assert exit_code_of(error.value) == ExitCode.USAGE
+    assert error.value.exit_code == ExitCode.USAGE
 
 
 @pytest.mark.parametrize("value", [np.ones(3), np.ones(1), "fast", None])
@@ -162,10 +161,10 @@ def test_only_one_node_decides_and_the_others_follow() -> None:
     ],
 )
 def test_mistakes_are_found_before_the_run(file: Path, call: str, reason: str) -> None:
-    with pytest.raises(UsageError, match=reason):
+    with pytest.raises(ConfigError, match=reason):
         Callbacks([f"{file}:{call}"])
 
 
 def test_a_missing_file_is_named() -> None:
-    with pytest.raises(UsageError, match=r"run.callbacks: missing.py:Mine: file '/missing.py' not found"):
+    with pytest.raises(ConfigError, match=r"run.callbacks: missing.py:Mine: file '/missing.py' not found"):
         find_callback("/missing.py:Mine")

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from tests.rl.rollouts import spec
-from zpala.errors import UsageError
+from zpala.errors import ConfigError
 from zpala.node.init_from import Weights, are_others
 from zpala.rl.models.networks import Network, build_network
 
@@ -54,10 +54,10 @@ def test_parts_that_do_not_fit_are_named_with_both_shapes_and_the_others_can_be_
     new: dict[str, object], wrong: str, parts: str
 ) -> None:
     old, other = weights(network()), network(**new)  # type: ignore[arg-type]
-    with pytest.raises(UsageError, match=wrong) as error:
+    with pytest.raises(ConfigError, match=wrong) as error:
         old.chosen(other, ())
-    assert f"({old.network}) doesn't fit that of this run ({other.describe()})" in error.value.text
-    assert error.value.text.endswith(f"--init-parts {parts}")
+    assert f"({old.network}) doesn't fit that of this run ({other.describe()})" in str(error.value)
+    assert str(error.value).endswith(f"--init-parts {parts}")
     names = old.chosen(other, parts.split(",")).keys()
     assert names
     assert all(name.startswith(tuple(parts.split(","))) for name in names)
@@ -66,11 +66,11 @@ def test_parts_that_do_not_fit_are_named_with_both_shapes_and_the_others_can_be_
 def test_equal_shapes_with_another_meaning_must_be_allowed() -> None:
     old = weights(network())
     other = build_network(spec(), "mlp", (4, 4), "relu", False, 1)
-    with pytest.raises(UsageError, match=r"3-4-4 tanh.*3-4-4 relu"):
+    with pytest.raises(ConfigError, match=r"3-4-4 tanh.*3-4-4 relu"):
         old.chosen(other, ())
     assert old.chosen(other, ["*"]).keys() == old.parameters.keys()
 
 
 def test_a_pattern_without_a_match_lists_the_names() -> None:
-    with pytest.raises(UsageError, match=r"run.init_parts: 'trnk' matches no parameter. The network has critic.hidden.0.bias, "):
+    with pytest.raises(ConfigError, match=r"run.init_parts: 'trnk' matches no parameter. The network has critic.hidden.0.bias, "):
         weights(network()).chosen(network(), ["trnk"])

@@ -12,13 +12,14 @@ import pytest
 
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
+from zpala.errors import RunDirectoryError
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.gossip.messages import Condition, Status
 from zpala.network.status_client import Answer
 from zpala.node import resume as continuation
 from zpala.node.resume import finished_run, run_to_continue
 from zpala.runs.checkpoints import CheckpointFolder, Content
-from zpala.runs.directory import RunDirectoryError, create_node_directory, default_run_directory
+from zpala.runs.directory import create_node_directory, default_run_directory
 
 HOSTS = "n0 127.0.0.1:5670\nn1 127.0.0.1:5671\n"
 

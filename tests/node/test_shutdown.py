@@ -12,9 +12,8 @@ import time
 import pytest
 import torch
 
-from zpala.errors import ExitCode, NetworkError, NodeError
+from zpala.errors import Error, ExitCode
 from zpala.node.shutdown import Ending, exit_code_of
-from zpala.system.threads import WorkerFailed
 
 
 def test_the_first_signal_sets_the_flag_and_its_echo_changes_nothing() -> None:
@@ -69,19 +68,10 @@ def test_a_second_signal_ends_the_process_at_once() -> None:
             process.kill()
 
 
-def _caused(name: str, cause: BaseException) -> WorkerFailed:
-    failed = WorkerFailed(name, str(cause))
-    failed.__cause__ = cause
-    return failed
-
-
 @pytest.mark.parametrize(
     ("error", "status"),
     [
-        (NodeError("x", ExitCode.NUMERICAL), ExitCode.NUMERICAL),
-        (_caused("actor 2", RuntimeError("x")), ExitCode.ACTORS),
-        (_caused("proxy", NetworkError("x")), ExitCode.NETWORK),
-        (_caused("proxy", RuntimeError("x")), ExitCode.UNEXPECTED),
+        (Error("x", ExitCode.NUMERICAL), ExitCode.NUMERICAL),
         (KeyError("x"), ExitCode.UNEXPECTED),
         (torch.OutOfMemoryError("x"), ExitCode.CUDA),
         (torch.AcceleratorError("x"), ExitCode.CUDA),

@@ -17,13 +17,13 @@ from numpy.typing import NDArray
 
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
-from zpala.errors import ConfigError, UsageError
+from zpala.errors import ConfigError, RunDirectoryError
 from zpala.results import evaluate
 from zpala.results.evaluate import MEAN, evaluate_runs, play, relative_distance
 from zpala.rl.environments.make import environment_spec
 from zpala.rl.models.networks import build_network
 from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, Content
-from zpala.runs.directory import RunDirectoryError, create_node_directory
+from zpala.runs.directory import create_node_directory
 from zpala.runs.trained_models import mean_parameters
 
 LENGTHS = "tests.results.test_evaluate:Lengths"
@@ -141,7 +141,7 @@ def test_weights_of_an_earlier_zpala_can_be_read(run: Path) -> None:
     with pytest.raises(ConfigError, match="former"):
         evaluate.trained(run)
     assert evaluate.weights(run).parameters.keys() == parameters_of(configure(), 0).keys()
-    with pytest.raises(UsageError, match=r"run.init_from = .*there is no such run on this machine"):
+    with pytest.raises(ConfigError, match=r"run.init_from = .*there is no such run on this machine"):
         evaluate.weights(run / "absent")
 
 

@@ -16,10 +16,10 @@ import pytest
 
 from zpala.cli import commands as cli
 from zpala.config.precedence import load_config
-from zpala.errors import ConfigError
+from zpala.errors import ConfigError, RunDirectoryError
 from zpala.results.curves import COLUMNS, POINTS_MAX, csv_text, curve, iqm_curve, mean_curve, read_runs, speed, title
 from zpala.results.plot import draw, plot_runs
-from zpala.runs.directory import RunDirectoryError, create_node_directory
+from zpala.runs.directory import create_node_directory
 
 PNG = b"\x89PNG\r\n\x1a\n"
 

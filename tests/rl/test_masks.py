@@ -17,11 +17,11 @@ from tests.rl.connect_four import COLUMNS, ROWS, ConnectFour
 from tests.rl.models.test_inputs import PACKED
 from tests.rl.models.test_inputs import rows as rows_of_parts
 from tests.rl.rollouts import spec
+from zpala.errors import EnvironmentFailed, UnsupportedEnvironment
 from zpala.rl.environments.action_spaces import MultiDiscrete
 from zpala.rl.environments.make import environment_spec, make_environments
-from zpala.rl.environments.names import UnsupportedEnvironment
 from zpala.rl.environments.observations import unpack
-from zpala.rl.environments.stepping import EnvironmentFailed, EnvironmentSpec
+from zpala.rl.environments.stepping import EnvironmentSpec
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.exploration import explored
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer

@@ -13,8 +13,8 @@ import numpy as np
 import pytest
 
 from tests.soak.checkpoints import kill_while_writing
+from zpala.errors import RunDirectoryError
 from zpala.runs.checkpoints import CheckpointFolder, Content, best_checkpoint, checkpoint_paths, load_checkpoint, result_path
-from zpala.runs.directory import RunDirectoryError
 
 MODEL = {"a.weight": np.arange(6, dtype=np.float32).reshape(2, 3), "a.bias": np.zeros(3, dtype=np.float32)}
 OPTIMIZER = {"square_average": np.full(16, 0.5, dtype=np.float32)}

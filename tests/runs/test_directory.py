@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
+from zpala.errors import RunDirectoryError
 from zpala.runs.directory import (
     NodeDirectory,
-    RunDirectoryError,
     create_folder_of,
     create_node_directory,
     default_run_directory,

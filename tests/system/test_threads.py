@@ -7,7 +7,8 @@ import time
 
 import pytest
 
-from zpala.system.threads import Supervisor, Worker, WorkerFailed
+from zpala.errors import ConfigError, EnvironmentFailed, Error, ExitCode
+from zpala.system.threads import Supervisor, Worker
 
 
 def idle(worker: Worker) -> None:
@@ -35,7 +36,7 @@ def test_an_exception_before_ready_is_raised_by_start_and_not_reported(superviso
     def body(worker: Worker) -> None:
         raise OSError("no such device")
 
-    with pytest.raises(WorkerFailed, match="proxy: OSError: no such device"):
+    with pytest.raises(Error, match="proxy: OSError: no such device"):
         Worker("proxy", body, supervisor).start()
     assert not supervisor.failures
 
@@ -47,7 +48,7 @@ def test_a_thread_that_is_not_ready_in_time_is_stopped(supervisor: Supervisor) -
         worker.stopping.wait(10.0)
         stopped.set()
 
-    with pytest.raises(WorkerFailed, match=r"late: not ready within 0\.05 s"):
+    with pytest.raises(Error, match=r"late: not ready within 0\.05 s"):
         Worker("late", body, supervisor).start(0.05)
     assert stopped.wait(10.0)
 
@@ -71,19 +72,41 @@ def test_progress_extends_the_time_to_get_ready_and_may_end_the_wait(supervisor:
 
 
 def test_the_first_of_several_exceptions_is_kept(supervisor: Supervisor) -> None:
-    supervisor.report("actor 2", RuntimeError("the simulator broke"))
-    supervisor.report("actor 1", RuntimeError("so did this one"))
-    with pytest.raises(WorkerFailed, match="actor 2: RuntimeError: the simulator broke") as caught:
+    supervisor.report(Error("actor 2"))
+    supervisor.report(Error("actor 1"))
+    with pytest.raises(Error, match="actor 2"):
         supervisor.raise_if_failed()
-    assert caught.value.name == "actor 2"
-    assert isinstance(caught.value.__cause__, RuntimeError)
+
+
+@pytest.mark.parametrize(
+    ("raised", "failure", "exit_code"),
+    [
+        (RuntimeError("broken"), Error, ExitCode.UNEXPECTED),
+        (RuntimeError("broken"), EnvironmentFailed, ExitCode.ACTORS),
+        (ConfigError("broken"), EnvironmentFailed, ExitCode.USAGE),
+    ],
+)
+def test_a_failure_has_the_exit_status_of_its_thread_unless_the_exception_has_one(
+    supervisor: Supervisor, raised: Exception, failure: type[Error], exit_code: ExitCode
+) -> None:
+    def body(worker: Worker) -> None:
+        worker.ready()
+        raise raised
+
+    worker = Worker("actor 2", body, supervisor, failure)
+    worker.start()
+    worker.join()
+    with pytest.raises(failure, match=r"actor 2: .*broken") as caught:
+        supervisor.raise_if_failed()
+    assert caught.value.exit_code == exit_code
+    assert caught.value.__cause__ is raised
 
 
 def test_a_thread_that_ends_unasked_is_a_failure(supervisor: Supervisor) -> None:
     worker = Worker("quitter", Worker.ready, supervisor)
     worker.start()
     worker.join()
-    with pytest.raises(WorkerFailed, match=r"quitter: .*ended unexpectedly"):
+    with pytest.raises(Error, match=r"quitter: .*ended unexpectedly"):
         supervisor.raise_if_failed()
 
 
@@ -96,7 +119,7 @@ def test_a_thread_that_does_not_stop_is_left_behind(supervisor: Supervisor) -> N
 
     worker = Worker("deaf", deaf, supervisor)
     worker.start()
-    with pytest.raises(WorkerFailed, match=r"deaf: did not stop within 0\.05 s"):
+    with pytest.raises(Error, match=r"deaf: did not stop within 0\.05 s"):
         worker.join(0.05)
     release.set()
     worker.join()

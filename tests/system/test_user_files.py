@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from zpala.errors import ConfigError
 from zpala.network.discovery import read_hosts
 from zpala.network.hosts_watcher import HostsFile
 from zpala.network.keys import new_key, read_key
 from zpala.network.topology_files import load_topology
-from zpala.system.paths import FileNameError
 from zpala.system.user_code.files import file_digests, import_file
 
 
@@ -70,7 +70,7 @@ def test_a_spawned_worker_finds_the_file_again(tmp_path: Path) -> None:
 
 
 def test_a_name_that_no_module_has(tmp_path: Path) -> None:
-    with pytest.raises(FileNameError, match=r"can't import my\.env\.py: .* Rename"):
+    with pytest.raises(ConfigError, match=r"can't import my\.env\.py: .* Rename"):
         import_file(write(tmp_path / "my.env.py", ""))
 
 

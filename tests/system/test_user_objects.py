@@ -9,8 +9,9 @@ import gymnasium
 import pytest
 from gymnasium.envs.classic_control import CartPoleEnv
 
+from zpala.errors import ConfigError
 from zpala.system.user_code.files import file_label
-from zpala.system.user_code.imports import NoSuchModule, import_attribute
+from zpala.system.user_code.imports import import_attribute
 from zpala.system.user_code.objects import has_file, is_of_program, name_of
 
 
@@ -33,5 +34,5 @@ def test_other_objects_are_found_in_this_program_only(value: object, label: str)
     assert name_of(value) == name
     assert import_attribute(name)[1] is value
     assert (file_label(name), has_file(name), is_of_program(name)) == (label, False, True)
-    with pytest.raises(NoSuchModule, match=f"{label} was defined in a notebook"):
+    with pytest.raises(ConfigError, match=f"{label} was defined in a notebook"):
         import_attribute(name[:-1])

@@ -22,7 +22,7 @@ from typing import Any
 
 import torch
 
-from zpala.errors import ExitCode, Interrupted, NodeError
+from zpala.errors import Error, Interrupted, NetworkError
 from zpala.gossip import events
 from zpala.gossip.gate import Gate
 from zpala.gossip.hosts import HostList
@@ -35,7 +35,7 @@ from zpala.network.binding import Claim
 from zpala.network.hosts_watcher import LOOK_S, HostsFile
 from zpala.network.proxy import Proxy
 from zpala.network.sockets import DEAD_LINK_S
-from zpala.system.threads import Supervisor, Worker, WorkerFailed
+from zpala.system.threads import Supervisor, Worker
 
 PUBLISH_SHARE = 0.05  # upper bound on the fraction of the learner's time that copying snapshots takes
 ALONE_S = 0.1  # between two snapshots of a node without live peers
@@ -181,7 +181,7 @@ class Connection:
         self.view = replace(self.view, decides=False)  # callbacks still run, but there is nobody to tell
         self._watch.stopping.set()
         self.proxy.stop()
-        with suppress(WorkerFailed):  # it may hang in a file system
+        with suppress(Error):  # it may hang in a file system
             self._watch.join(1.0)  # while it runs, the memory of this connection stays in use
         while not self.proxy.events.empty():
             if isinstance(event := self.proxy.events.get_nowait(), events.Drained):
@@ -193,12 +193,13 @@ class Connection:
         The timeout restarts while a peer's hosts.txt lacks this node's line.
 
         Raises:
-            NodeError: rejected by the others, or not started within ``limit_s`` seconds (exit status 3).
+            NetworkError: the run has not started within ``limit_s`` seconds.
+            Error: the peers have rejected this node.
         """
         deadline = self._clock() + limit_s
         while not (self._started and self._informed):
             if self._clock() > deadline:
-                raise NodeError(f"the run did not start within {limit_s:g} s. The log lines above name the missing peers", ExitCode.NETWORK)
+                raise NetworkError(f"the run did not start within {limit_s:g} s. The log lines above name the missing peers")
             self._receive(WAIT_SLICE_S)
             self._apply_deltas(Progress())
             if self.view.unknown:
@@ -208,7 +209,7 @@ class Connection:
         """Call between two updates: applies deltas from peers, publishes the parameters, and waits until the next update may start.
 
         Returns: the number of updates since the last new parameters from a neighbour; 0 when there is no neighbour.
-        Raises: ``Interrupted``, ``NodeError``, ``WorkerFailed``.
+        Raises: ``Interrupted``, ``Error``.
         """
         self.applied.clear()
         self._receive()
@@ -321,7 +322,7 @@ class Connection:
             case events.Drained():
                 self.drained = event.reason
             case events.Fatal():
-                raise NodeError(event.text, event.exit_code)
+                raise Error(event.text, event.exit_code)
 
     @torch.no_grad()
     def _apply_deltas(self, progress: Progress) -> None:

@@ -21,7 +21,7 @@ from torch.optim import Optimizer
 from zpala.averaging.connection import JOIN_MARGIN_S, Connection, Progress
 from zpala.averaging.flat_model import FlatModel
 from zpala.averaging.optimizer_state import OptimizerStates
-from zpala.errors import ConfigError, NodeError
+from zpala.errors import ConfigError, Error
 from zpala.gossip.codec import shortened
 from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.settings import GossipSettings
@@ -105,8 +105,10 @@ class Gossip:
     Raises:
         ValueError: a parameter is not finite.
         TypeError: a parameter that trains is not float32, none trains, or they lie on several devices.
-        ConfigError, HostsError, TopologyError: wrong file, line or topology.
-        NodeError: the port is in use, no peer was found, or the peers run something else. Its text says what to do.
+        ConfigError: a setting, the file ``peers`` or the topology is invalid.
+        NetworkError: the port is in use, or no peer was found.
+        SecurityError: a key is missing or unsafe, or other machines could connect without keys and ``insecure``.
+        Error: the peers have rejected this process, for example because they train another model.
     """
 
     def __init__(
@@ -181,7 +183,7 @@ class Gossip:
         at most 1.2 x ``dead_s`` seconds.
 
         Raises:
-            NodeError: the peers have rejected this process.
+            Error: the peers have rejected this process.
             RuntimeError: called after ``close()``, or a parameter was added, removed, unfrozen, or changed its shape, dtype or device.
         """
         if not self._leave.alive:
@@ -252,7 +254,7 @@ def _claim(peers: str | Path, name: str | None, key: str | Path | None, insecure
         elif name not in (None, hosts[claim.rank].name, hosts[claim.rank].host_port):
             claim.close()
             raise ConfigError(f"name is {name!r}, but zpala.rank() has chosen {hosts[claim.rank].name}. Give rank() the same name.")
-    except (ConfigError, NodeError) as error:  # it names options of the command line
+    except Error as error:  # it names options of the command line
         text = str(error)
         for option, argument in _ARGUMENTS.items():
             text = text.replace(option, argument)

@@ -11,7 +11,7 @@ from typing import Any
 import typer
 from typer.core import TyperCommand, TyperGroup
 
-from zpala.errors import ConfigError, ExitCode
+from zpala.errors import Error, ExitCode
 from zpala.system.stdio import print_error, separate_output
 
 # Commands that people try first, and what does the same.
@@ -50,16 +50,12 @@ class Commands(TyperGroup):
 
 
 class Command(TyperCommand):
-    """Reserves stdout for zpala's results, and prints invalid input as one paragraph on stderr.
+    """Reserves stdout for zpala's results, and prints an ``Error`` as one paragraph on stderr.
 
     Prints other exceptions with their traceback, because typer hides some, such as EOFError and BrokenPipeError.
     """
 
     def invoke(self, ctx: typer.Context) -> Any:  # type: ignore[override]
-        from zpala.errors import NodeError
-        from zpala.gossip.hosts import HostsError
-        from zpala.network.topology_files import TopologyError
-        from zpala.runs.directory import RunDirectoryError
         from zpala.system.torch_variables import prepare_import
 
         separate_output()
@@ -69,26 +65,21 @@ class Command(TyperCommand):
             return super().invoke(ctx)
         except (typer.Exit, typer.Abort, typer.BadParameter):
             raise
-        except (ConfigError, HostsError, TopologyError, RunDirectoryError) as error:
-            print_error(f"zpala: {error}")
-            status = int(ExitCode.USAGE)
-        except NodeError as error:
+        except Error as error:
             print_error(f"zpala: {error}")
             status = error.exit_code
         except (Exception, SystemExit) as error:
-            from zpala.rl.environments.names import UnknownEnvironment, UnsupportedEnvironment
-            from zpala.rl.environments.stepping import EnvironmentFailed
+            text, status = _explain(error)
+            print_error(text)
+        raise typer.Exit(int(status))
 
-            if isinstance(error, EnvironmentFailed | UnknownEnvironment | UnsupportedEnvironment):  # the text has the place
-                print_error(f"zpala: {error}")
-                raise typer.Exit(int(ExitCode.ACTORS if isinstance(error, EnvironmentFailed) else ExitCode.USAGE)) from None
-            if isinstance(error, PermissionError) and error.filename is not None:
-                print_error(f"zpala: {error.filename}: permission denied. Ask its owner for access, or name another path.")
-                raise typer.Exit(int(ExitCode.USAGE)) from None
-            if isinstance(error, FileNotFoundError) and "temporary directory" in str(error):  # of ``tempfile``
-                print_error("zpala: there is no folder for temporary files. Set the variable TMPDIR to one that you can write.")
-                raise typer.Exit(int(ExitCode.USAGE)) from None
-            full = isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)
-            print_error("zpala: the disk is full. Free some space, then repeat the command." if full else traceback.format_exc().rstrip())
-            status = int(ExitCode.UNEXPECTED)
-        raise typer.Exit(status)
+
+def _explain(error: BaseException) -> tuple[str, ExitCode]:
+    """Text and exit status for an exception that is not zpala's: advice if the user can correct its cause, else the traceback."""
+    if isinstance(error, PermissionError) and error.filename is not None:
+        return f"zpala: {error.filename}: permission denied. Ask its owner for access, or name another path.", ExitCode.USAGE
+    if isinstance(error, FileNotFoundError) and "temporary directory" in str(error):  # of ``tempfile``
+        return "zpala: there is no folder for temporary files. Set the variable TMPDIR to one that you can write.", ExitCode.USAGE
+    if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
+        return "zpala: the disk is full. Free some space, then repeat the command.", ExitCode.UNEXPECTED
+    return "".join(traceback.format_exception(error)).rstrip(), ExitCode.UNEXPECTED

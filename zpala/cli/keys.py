@@ -6,14 +6,14 @@ import json
 import shlex
 from pathlib import Path
 
-from zpala.errors import UsageError
+from zpala.errors import ConfigError
 from zpala.network.keys import SecretKey, default_folder, new_key, secret_keys
 
 
 def make(folder: Path | None, name: str | None) -> tuple[str, str]:
     """Creates a key pair. Returns the public key, 64 hex digits, and a paragraph with the file of the secret key and the next step.
 
-    Raises: UsageError if the file exists already or can't be written.
+    Raises: ConfigError if the file exists already or can't be written.
     """
     key = new_key(folder, name)
     needs_option = "" if key.path.parent == default_folder() else f" and start it with --key {shlex.quote(str(key.path))}"
@@ -26,11 +26,11 @@ def make(folder: Path | None, name: str | None) -> tuple[str, str]:
 def show(place: Path | None, *, as_json: bool) -> str:
     """One line per secret key in ``place``, a file or a folder (None: the default folder): its public key and its file.
 
-    Raises: SecurityRefused for an invalid file or one that other users can read; UsageError without any key.
+    Raises: SecurityError for an invalid file or one that other users can read; ConfigError without any key.
     """
     keys = secret_keys(place)
     if not keys:
-        raise UsageError(f"{place or default_folder()}: no secret key here (*.key). Make one with 'zpala keys new'.")
+        raise ConfigError(f"{place or default_folder()}: no secret key here (*.key). Make one with 'zpala keys new'.")
     if as_json:
         return json.dumps([{"public": key.public, "path": str(key.path)} for key in keys])
     return "\n".join(_line(key) for key in keys)

@@ -20,13 +20,13 @@ from typing import Any
 import numpy as np
 
 from zpala.cluster.status import look, node_state, record_of
-from zpala.errors import ConfigError, NetworkError
+from zpala.errors import ConfigError, NetworkError, RunDirectoryError
 from zpala.gossip.messages import PeerStatus
 from zpala.network.discovery import read_hosts
 from zpala.network.status_client import Answer
 from zpala.network.topology_files import load_topology, shipped_topologies
 from zpala.results.curves import Curve, RunCurves, Vector, curve, mean_curve, metric_names, read_run
-from zpala.runs.directory import RunDirectoryError, directory_name
+from zpala.runs.directory import directory_name
 from zpala.system.stdio import print_result
 
 HOST = "127.0.0.1"
@@ -52,7 +52,7 @@ def serve(runs: Sequence[Path], *, peers: Path | None, key: Path | None, port: i
         peers: a further run that may have no files on this machine; as for ``zpala node``.
         port: 0: any free one.
     Raises:
-        ConfigError, HostsError, RunDirectoryError: a run can't be read, or the extra is missing.
+        ConfigError, RunDirectoryError: a run can't be read, or the extra is missing.
         NetworkError: the port is in use.
     """
     try:

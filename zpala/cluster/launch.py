@@ -28,13 +28,13 @@ from typing import IO
 from zpala.cluster.fork_server import AVAILABLE, ForkedProcess, ForkServer, copies_can_train
 from zpala.cluster.launch_display import Display, ShownNode
 from zpala.config.sections import Config
-from zpala.errors import ConfigError, ExitCode, describe_status
+from zpala.errors import ConfigError, ExitCode, RunDirectoryError, describe_status
 from zpala.network.binding import free_ports
 from zpala.network.discovery import read_hosts
 from zpala.network.topology_files import load_topology
 from zpala.node.logs import FORMAT_VARIABLE
 from zpala.node.start import check_wandb
-from zpala.runs.directory import RunDirectoryError, default_run_directory, lock, node_path, write_atomically, write_run_files
+from zpala.runs.directory import default_run_directory, lock, node_path, write_atomically, write_run_files
 from zpala.runs.metrics_log import read_rows
 from zpala.system.child_process import PARENT_VARIABLE
 from zpala.system.pipes import PIPE_BYTES, Lines, ProcessOutput
@@ -110,7 +110,7 @@ def launch(
 
     Returns: the exit status of the first child that failed, 130 or 75 after a signal, else 0.
 
-    Raises: ConfigError, TopologyError, RunDirectoryError before anything is started.
+    Raises: ConfigError, RunDirectoryError before anything is started.
     """
     check_wandb(config)
     load_topology(config.gossip.topology, nodes)
@@ -170,24 +170,20 @@ def _create_run(config: Config, nodes: int, resume: bool) -> tuple[Path, list[st
 
 def _check_parts(config: Config, nodes: int, resume: bool) -> str:
     """Reports wrong settings once, where every node would report them. Returns how observations and actions are read."""
-    from zpala.errors import UsageError
     from zpala.node.build import check_evaluation, check_memory, check_parts, specification, with_own_environments
     from zpala.node.callbacks import find_callback
     from zpala.node.init_from import weights
     from zpala.system.memory import free_bytes
 
-    try:
-        spec = specification(config.environment)
-        check_evaluation(config, spec)
-        network = check_parts(config, spec)
-        if config.run.init_from is not None and not resume:
-            weights(config.run.init_from).chosen(network, config.run.init_parts)
-        for callback in config.run.callbacks:
-            find_callback(callback)
-        for line in range(nodes):
-            check_memory(with_own_environments(config, line, nodes), spec, nodes, free_bytes())
-    except UsageError as error:
-        raise ConfigError(error.text) from None
+    spec = specification(config.environment)
+    check_evaluation(config, spec)
+    network = check_parts(config, spec)
+    if config.run.init_from is not None and not resume:
+        weights(config.run.init_from).chosen(network, config.run.init_parts)
+    for callback in config.run.callbacks:
+        find_callback(callback)
+    for line in range(nodes):
+        check_memory(with_own_environments(config, line, nodes), spec, nodes, free_bytes())
     return f"observations {'images ' if spec.images else ''}{spec.observation()}, actions {spec.actions.describe()}"
 
 

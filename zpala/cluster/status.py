@@ -18,7 +18,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from zpala.errors import ExitCode, describe_status
+from zpala.errors import ExitCode, RunDirectoryError, describe_status
 from zpala.gossip.hosts import Host
 from zpala.gossip.membership import WARM_UPDATES
 from zpala.gossip.messages import PeerStatus, Status
@@ -26,7 +26,7 @@ from zpala.network.discovery import is_file, read_hosts
 from zpala.network.keys import secret_keys
 from zpala.network.status_client import ANSWER_S, Answer, ask
 from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint
-from zpala.runs.directory import RunDirectoryError, directory_name
+from zpala.runs.directory import directory_name
 from zpala.runs.metrics_log import format_return
 from zpala.system.stdio import own_stdout, print_result
 from zpala.system.terminal import text_of

@@ -19,7 +19,6 @@ from zpala.config.toml_files import file_source, preset_source
 from zpala.config.validation import check_algorithm_keys, check_keys, check_values, explain_invalid_value
 from zpala.errors import ConfigError
 from zpala.rl.learning.hyperparameters import Schedule
-from zpala.system.paths import FileNameError
 from zpala.system.user_code.files import absolute_file, file_label
 from zpala.system.user_code.objects import has_file
 
@@ -70,13 +69,13 @@ def load_config(run_file: Path | None, overrides: Mapping[str, object], environ:
 
 def _algorithm(sources: Sequence[Source]) -> tuple[str, type[Algorithm]]:
     """Name and class of the run's algorithm, by default A2C. The path of a file is absolute."""
-    from zpala.rl.registry import AlgorithmError, find_algorithm
+    from zpala.rl.registry import find_algorithm
 
     source = next((source for source in sources if "algorithm.name" in source.values), Source("", {"algorithm.name": "a2c"}, {}))
     try:
         name = absolute_file(str(source.values["algorithm.name"]))
         return name, find_algorithm(name)
-    except (AlgorithmError, FileNameError) as error:
+    except ConfigError as error:
         raise ConfigError(f"{source.place('algorithm.name')}: algorithm.name: {error}.") from None
 
 
@@ -110,11 +109,11 @@ def _without_values_for_others(sources: Sequence[Source], name: str, kind: type[
 
 def _is_a(kind: type[Algorithm], name: str) -> bool:
     """Whether ``kind`` is the algorithm ``name`` or a subclass of it."""
-    from zpala.rl.registry import AlgorithmError, find_algorithm
+    from zpala.rl.registry import find_algorithm
 
     try:
         return issubclass(kind, find_algorithm(name))
-    except AlgorithmError:
+    except ConfigError:
         return not has_file(name)  # of an earlier program, which gave ``kind``, too
 
 

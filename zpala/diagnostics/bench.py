@@ -18,7 +18,7 @@ import numpy as np
 
 from zpala.cluster.launch import COMMAND
 from zpala.config.sections import Config
-from zpala.errors import ExitCode, NodeError, describe_status
+from zpala.errors import Error, ExitCode, describe_status
 from zpala.network.binding import free_ports
 from zpala.runs.directory import process_facts
 from zpala.runs.metrics_log import read_rows
@@ -62,7 +62,7 @@ class NodeSpeed:
 
 
 def bench(config: Config, *, as_json: bool = False) -> str:
-    """Measures one node without peers. Raises NodeError if it fails, with its last output."""
+    """Measures one node without peers. Raises Error if it fails, with its last output."""
     facts = machine()  # before the measurement, which increases the load
     speed = measure(config)
     e, a = config.environment, config.algorithm
@@ -89,7 +89,7 @@ def bench(config: Config, *, as_json: bool = False) -> str:
 
 
 def measure(config: Config) -> NodeSpeed:
-    """Runs a node in a process of its own until it is measured. Raises NodeError."""
+    """Runs a node in a process of its own until it is measured. Raises Error."""
     environment = {key: value for key, value in os.environ.items() if not key.startswith("ZPALA_")}
     with tempfile.TemporaryDirectory(prefix="zpala-bench-") as name:
         folder = Path(name)
@@ -123,9 +123,9 @@ def _rows(node: subprocess.Popen[bytes], metrics: Path, errors: Path) -> Sequenc
             if ended is not None:
                 status = ended if ended > 0 else 128 - ended if ended else int(ExitCode.UNEXPECTED)
                 last = "\n".join(errors.read_text(encoding="utf-8", errors="replace").splitlines()[-SHOWN_LINES:])
-                raise NodeError(f"the node ended with exit status {status} ({describe_status(status)}). Its last output:\n{last}", status)
+                raise Error(f"the node ended with exit status {status} ({describe_status(status)}). Its last output:\n{last}", status)
             if time.monotonic() > deadline:
-                raise NodeError(f"the node was not measured within {LIMIT_S:g} s: it hangs, or an update takes too long. Lower --num-envs.")
+                raise Error(f"the node was not measured within {LIMIT_S:g} s: it hangs, or an update takes too long. Lower --num-envs.")
             if rows:
                 advance(min(rows[-1]["time_s"] / (WARMUP_S + SECONDS), 1.0))
             time.sleep(ROW_INTERVAL_S / 2)

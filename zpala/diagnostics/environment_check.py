@@ -27,11 +27,11 @@ from numpy.typing import NDArray
 from zpala.config.sections import Config, EnvironmentConfig
 from zpala.config.toml_files import toml_source
 from zpala.diagnostics.environment_report import CHECKING, CREATING, DONE, REPEATING, STEPPING, Examination
-from zpala.errors import ConfigError, UsageError
+from zpala.errors import ConfigError, UnsupportedEnvironment
 from zpala.node.build import check_parts, specification
 from zpala.rl.environments.action_spaces import ActionSpace, Box
 from zpala.rl.environments.make import helpful_wrappers, make_environments
-from zpala.rl.environments.names import UnknownEnvironment, UnsupportedEnvironment, resolve
+from zpala.rl.environments.names import resolve
 from zpala.rl.environments.observations import is_image, unpack
 from zpala.rl.environments.simulators import plain_environment
 from zpala.rl.environments.stepping import MASK, EnvironmentSpec, Episode, VectorEnvironments, mask_of
@@ -85,11 +85,13 @@ def examine(
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         masked = False
+        stage = CREATING
         try:
             spec = specification(config)
             found.observation, found.action = spec.observation(), spec.actions.describe()
             masked = spec.masked is not None
             check_parts(Config(environment=config), spec)
+            stage = STEPPING
             reached(STEPPING, found)
             played = _play(config, spec, config.num_envs, max(2, steps // config.num_envs))
             _summarise(config, spec, played, found)
@@ -100,19 +102,15 @@ def examine(
             ]
             reached(REPEATING, found)
             _repeat(config, spec, played, found)
-        except UsageError as error:
-            if isinstance(error.__cause__, UnknownEnvironment):
-                raise ConfigError(error.text) from None
-            found.errors.append(error.text)
-            reached(CREATING, found)
-            if isinstance(error.__cause__, UnsupportedEnvironment):
-                found.use = _find_wrappers(config)
-            elif not isinstance(error.__cause__, TimeoutError | ImportError):
-                found.use = _find_workers(config, max(2, steps // config.num_envs))
         except Exception as error:  # of the environment
+            cause = error.__cause__ if stage == CREATING else None  # ``specification`` has added the setting's name to it
+            if type(cause) is ConfigError:  # the name is unknown, so there is nothing to report on
+                raise
             found.errors.append(describe(error))
-            reached(STEPPING, found)
-            if not isinstance(error, TimeoutError):
+            reached(stage, found)
+            if isinstance(cause, UnsupportedEnvironment):
+                found.use = _find_wrappers(config)
+            elif not isinstance(cause, TimeoutError | ImportError) and not isinstance(error, TimeoutError):
                 found.use = _find_workers(config, max(2, steps // config.num_envs))
         if not found.errors and not masked:  # it takes any action
             reached(CHECKING, found)

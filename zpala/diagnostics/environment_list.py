@@ -11,9 +11,9 @@ import ale_py
 import gymnasium
 from ale_py import roms
 
-from zpala.errors import ConfigError, closest
+from zpala.errors import ConfigError, UnsupportedEnvironment, closest
 from zpala.rl.environments.make import environment_spec
-from zpala.rl.environments.names import PACKAGE_EXAMPLE, UnsupportedEnvironment
+from zpala.rl.environments.names import PACKAGE_EXAMPLE
 from zpala.rl.environments.simulators import plain_environment
 
 CUSTOM = "module:factory or path/to/file.py:factory; the factory returns a gymnasium.Env, or takes num_envs and returns a VectorEnv"

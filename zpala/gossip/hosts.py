@@ -13,6 +13,8 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from zpala.errors import ConfigError
+
 LINES_MAX = 2**16
 DIGEST_BYTES = 16
 LOOPBACK = ("127.0.0.1", "::1")
@@ -21,10 +23,6 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 _LABEL = re.compile(r"[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?")
 _KEY = re.compile(r"[0-9a-fA-F]{64}")
 _AGREED = re.compile(r"([1-9][0-9]{0,4}) lines [0-9a-f]{32}")
-
-
-class HostsError(ValueError):
-    """A hosts.txt is invalid. The text is ``file:line: problem; fix``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +111,7 @@ def parse_hosts(text: str, source: str) -> HostList:
         source: the file's name, for errors.
 
     Raises:
-        HostsError: for the first invalid or repeated line, for keys on only some of the lines, for too many lines or none.
+        ConfigError: for the first invalid or repeated line, for keys on only some of the lines, for too many lines or none.
     """
     hosts: list[Host] = []
     seen: dict[tuple[str, str], Host] = {}
@@ -127,17 +125,19 @@ def parse_hosts(text: str, source: str) -> HostList:
                 before = seen.setdefault((what, value), host)
                 if before is not host:
                     spelled = f" as {before.host_port}" if what == "address" and before.host_port != shown else ""
-                    raise HostsError(f"the {what} {shown} is already on line {before.source_line}{spelled}; give every node its own {what}")
+                    raise ConfigError(
+                        f"the {what} {shown} is already on line {before.source_line}{spelled}; give every node its own {what}"
+                    )
             if hosts and (hosts[0].key is None) != (host.key is None):
                 has, has_not = ("no key", "one") if host.key is None else ("a key", "none")
-                raise HostsError(f"{host.name} has {has}, and line {hosts[0].source_line} has {has_not}; give every node a key or none")
-        except HostsError as error:
-            raise HostsError(f"{source}:{source_line}: {error}") from None
+                raise ConfigError(f"{host.name} has {has}, and line {hosts[0].source_line} has {has_not}; give every node a key or none")
+        except ConfigError as error:
+            raise ConfigError(f"{source}:{source_line}: {error}") from None
         hosts.append(host)
     if not hosts:
-        raise HostsError(f"{source}:1: no node in the file; write one 'host:port' per line, for example '127.0.0.1:5670'")
+        raise ConfigError(f"{source}:1: no node in the file; write one 'host:port' per line, for example '127.0.0.1:5670'")
     if len(hosts) > LINES_MAX:
-        raise HostsError(f"{source}:{hosts[LINES_MAX].source_line}: too many nodes; a run has at most {LINES_MAX} nodes")
+        raise ConfigError(f"{source}:{hosts[LINES_MAX].source_line}: too many nodes; a run has at most {LINES_MAX} nodes")
     return HostList(tuple(hosts))
 
 
@@ -161,13 +161,13 @@ def _parse_line(words: list[str], rank: int, source_line: int) -> Host:
     rest = list(words)
     name = rest.pop(0) if len(rest) > 1 and ":" not in rest[0] else None
     if name is not None and not _NAME.fullmatch(name):
-        raise HostsError(f"the name {name!r} cannot be used; use 1 to 64 letters, digits, '.', '_', '-', the first a letter or digit")
+        raise ConfigError(f"the name {name!r} cannot be used; use 1 to 64 letters, digits, '.', '_', '-', the first a letter or digit")
     address, port = _parse_address(rest.pop(0))
     key = rest.pop(0) if rest else None
     if rest:
-        raise HostsError(f"the line has {len(words)} words; write '[name] host:port [key]', and '#' before a comment")
+        raise ConfigError(f"the line has {len(words)} words; write '[name] host:port [key]', and '#' before a comment")
     if key is not None and not _KEY.fullmatch(key):
-        raise HostsError(f"{_shortened(key)!r} is not a key; a key has 64 hex digits, and a name comes before the address")
+        raise ConfigError(f"{_shortened(key)!r} is not a key; a key has 64 hex digits, and a name comes before the address")
     host = Host(rank, name or "", address, port, key.lower() if key else None, source_line)
     return host if name else Host(rank, host.host_port, address, port, host.key, source_line)
 
@@ -176,9 +176,9 @@ def _parse_address(word: str) -> tuple[str, int]:
     host, colon, digits = word.rpartition(":")
     if not colon or not host or (word.startswith("[") and word.endswith("]")):
         missing = "host" if colon and not host else "port"
-        raise HostsError(f"{_shortened(word)!r} has no {missing}; write host:port, for example node1:5670")
+        raise ConfigError(f"{_shortened(word)!r} has no {missing}; write host:port, for example node1:5670")
     if not (digits.isascii() and digits.isdigit() and len(digits) <= 5 and 1 <= int(digits) <= 65535):
-        raise HostsError(f"port {_shortened(digits)!r} is not between 1 and 65535; write host:port, for example node1:5670")
+        raise ConfigError(f"port {_shortened(digits)!r} is not between 1 and 65535; write host:port, for example node1:5670")
     return _canonical_address(host), int(digits)
 
 
@@ -189,18 +189,18 @@ def _canonical_address(host: str) -> str:
     if not bracketed and ":" not in host and not re.fullmatch(r"[0-9.]+", host):
         host = host.lower().removesuffix(".")
         if len(host) > 253 or not all(_LABEL.fullmatch(label) for label in host.split(".")):
-            raise HostsError(
+            raise ConfigError(
                 f"{_shortened(host)!r} is not a host name; use letters, digits, '-' and '.' (other characters in the xn-- form)"
             )
         return host
     try:
         address = ipaddress.IPv6Address(numeric) if bracketed or ":" in host else ipaddress.IPv4Address(numeric)
     except ValueError:
-        raise HostsError(f"{_shortened(host)!r} is not an IP address; write it as 192.168.0.7:5670 or [2001:db8::7]:5670") from None
+        raise ConfigError(f"{_shortened(host)!r} is not an IP address; write it as 192.168.0.7:5670 or [2001:db8::7]:5670") from None
     if address.version == 6 and not bracketed:
-        raise HostsError(f"the IPv6 address {host} has no brackets; write [{host}]:port")
+        raise ConfigError(f"the IPv6 address {host} has no brackets; write [{host}]:port")
     if address.is_unspecified or address.is_multicast:
-        raise HostsError(f"{address} is not an address that peers can connect to; write the one at which other nodes reach this machine")
+        raise ConfigError(f"{address} is not an address that peers can connect to; write the one at which other nodes reach this machine")
     return str(address)
 
 

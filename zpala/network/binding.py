@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 
-from zpala.errors import ConfigError, NetworkError, SecurityRefused, UsageError
+from zpala.errors import ConfigError, NetworkError, SecurityError
 from zpala.gossip.hosts import Host, HostList
 from zpala.network import sockets
 from zpala.network.dns import is_numeric, look_up_all
@@ -86,8 +86,8 @@ def claim_line(
 
     Raises:
         NetworkError: no line belongs to this machine, several do and ``name`` is missing, or all are in use.
-        SecurityRefused: other machines could connect without keys, or the secret key of the line is missing.
-        UsageError: ``name`` is unknown, or ``listen`` is not an address of this machine.
+        SecurityError: other machines could connect without keys, or the secret key of the line is missing.
+        ConfigError: ``name`` is unknown, or ``listen`` is not an address of this machine.
     """
     machine = machine or Machine()
     candidates = [_named(hosts, name, machine)] if name is not None else _matching(hosts, machine)
@@ -98,7 +98,7 @@ def claim_line(
     for host, address in candidates:
         if not hosts.keyed and not insecure and not _is_loopback(address):
             where = "all addresses of this machine" if address == WILDCARD else address
-            raise SecurityRefused(
+            raise SecurityError(
                 f"line {host.source_line} of the hosts file ({host.host_port}) accepts connections from other machines "
                 f"({where}, port {host.port}), but has no key, so anyone could join the run. Run 'zpala keys new' "
                 "on every node and add the public key that it prints to the node's line, in every copy of the file. Or, in "
@@ -118,7 +118,7 @@ def _named(hosts: HostList, name: str, machine: Machine) -> tuple[Host, str]:
     for host in hosts:
         if name in (host.name, host.host_port):
             return host, _listening_address(host, machine.own_addresses(hosts)[host], machine)
-    raise UsageError(f"the hosts file has no node {name!r}. It has: {_listed(hosts)}.")
+    raise ConfigError(f"the hosts file has no node {name!r}. It has: {_listed(hosts)}.")
 
 
 def _matching(hosts: HostList, machine: Machine) -> list[tuple[Host, str]]:
@@ -142,11 +142,11 @@ def _matching(hosts: HostList, machine: Machine) -> list[tuple[Host, str]]:
 
 
 def _with_key(candidates: list[tuple[Host, str]], keys: Sequence[SecretKey]) -> list[tuple[Host, str]]:
-    """The candidates whose secret key is among ``keys``. Raises SecurityRefused if there is none."""
+    """The candidates whose secret key is among ``keys``. Raises SecurityError if there is none."""
     if found := [(host, address) for host, address in candidates if any(key.public == host.key for key in keys)]:
         return found
     if any(key.secret.hex() == host.key for host, _ in candidates for key in keys):
-        raise SecurityRefused(
+        raise SecurityError(
             f"line {candidates[0][0].source_line} of the hosts file contains this node's secret key instead of its public key. "
             "It is not secret any more: delete its file, run 'zpala keys new' and put the public key that it prints on the line."
         )
@@ -154,12 +154,12 @@ def _with_key(candidates: list[tuple[Host, str]], keys: Sequence[SecretKey]) -> 
         f"line {host.source_line} of the hosts file ({host.name}) has the public key {host.key}" for host, _ in candidates[:4]
     )
     if not keys:
-        raise SecurityRefused(
+        raise SecurityError(
             f"{wanted}, but this node has no secret key. Run 'zpala keys new' and put the public key that it prints on the line, in "
             "every copy of the file. Or name the secret key with --key."
         )
     ours = "; ".join(f"the secret key in {key.path} belongs to {key.public}" for key in keys[:4])
-    raise SecurityRefused(
+    raise SecurityError(
         f"{wanted}, but {ours}. Put this node's public key on its line, in every copy of the file, or name the right secret key with --key."
     )
 
@@ -186,13 +186,13 @@ def _parse_listen(listen: str) -> tuple[str, int | None]:
     if not is_numeric(listen.strip("[]")) and ":" in listen:
         host, _, digits = listen.rpartition(":")
         if not (digits.isascii() and digits.isdigit() and 0 < int(digits) < 65536):
-            raise UsageError(f"--listen {listen}: {digits!r} is not a port. Write HOST:PORT with a port from 1 to 65535.")
+            raise ConfigError(f"--listen {listen}: {digits!r} is not a port. Write HOST:PORT with a port from 1 to 65535.")
         port = int(digits)
     host = "127.0.0.1" if host == "localhost" else host.strip("[]")
     if host in ("", WILDCARD) or (is_numeric(host) and ipaddress.ip_address(host).is_unspecified):
         return WILDCARD, port
     if not is_numeric(host):
-        raise UsageError(f"--listen {listen}: {host!r} is not an IP address. Write one of this machine's, or * for all of them.")
+        raise ConfigError(f"--listen {listen}: {host!r} is not an IP address. Write one of this machine's, or * for all of them.")
     return host, port
 
 
@@ -205,9 +205,9 @@ def _listen(host: Host, address: str) -> socket.socket | None:
         if error.errno == errno.EADDRINUSE:
             return None
         if error.errno == errno.EACCES:
-            raise NetworkError(f"this user may not use {where}. Use a port above 1023.") from error
+            raise NetworkError(f"this user may not use {where}. Use a port above 1023.") from None
         if error.errno == errno.EADDRNOTAVAIL:
-            raise UsageError(f"{where} can't listen on {address}, which is not an address of this machine.") from error
+            raise ConfigError(f"{where} can't listen on {address}, which is not an address of this machine.") from error
         raise
 
 

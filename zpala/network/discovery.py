@@ -34,7 +34,7 @@ def is_file(peers: Path) -> bool:
 def read_hosts(peers: Path, environ: Mapping[str, str] = os.environ) -> tuple[str, HostList]:
     """The text of a hosts.txt, or of what ``dns:NAME:PORT`` or ``slurm:`` stands for now, and its nodes.
 
-    Raises: ConfigError for a file, a name or a job that cannot be read, HostsError for a wrong line.
+    Raises: ConfigError for a file, a name or a job that cannot be read, ConfigError for a wrong line.
     """
     if str(peers).startswith(DNS):
         text = hosts_of_name(str(peers))

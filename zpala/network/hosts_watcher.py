@@ -7,9 +7,10 @@ import os
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from zpala.gossip.hosts import HostList, HostsError, parse_hosts
+from zpala.errors import ConfigError
+from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.gossip.topology import Topology
-from zpala.network.topology_files import TopologyError, load_topology
+from zpala.network.topology_files import load_topology
 from zpala.system.paths import decode_text
 
 LOOK_S: Final = 1.0  # between two looks
@@ -51,7 +52,7 @@ class HostsFile:
             problem = f"{self._path}: can't read hosts.txt ({error.strerror}); restore it"
         except UnicodeDecodeError:
             problem = f"{self._path}: hosts.txt is not UTF-8 text; restore it"
-        except (HostsError, TopologyError) as error:
+        except ConfigError as error:
             problem = str(error)
         if self._stamps() != self._seen:  # changed while it was read
             return None
@@ -69,15 +70,15 @@ class HostsFile:
         return [_stamp(self._path), _stamp(Path(self._topology.source))]
 
     def _parse(self) -> Growth | None:
-        """None if the nodes are the same. Raises OSError, UnicodeDecodeError, HostsError, TopologyError."""
+        """None if the nodes are the same. Raises OSError, UnicodeDecodeError, ConfigError."""
         with self._path.open("rb") as file:
             content = file.read(BYTES_MAX + 1)
         if len(content) > BYTES_MAX:
-            raise HostsError(f"{self._path}: larger than {BYTES_MAX >> 20} MiB, so not a hosts.txt; restore the file")
+            raise ConfigError(f"{self._path}: larger than {BYTES_MAX >> 20} MiB, so not a hosts.txt; restore the file")
         hosts = parse_hosts(decode_text(content), str(self._path))
         problem = self._hosts.discontinued(hosts, str(self._path))
         if problem is not None:
-            raise HostsError(problem)
+            raise ConfigError(problem)
         if [(host.identity, host.host_port) for host in hosts] == [(host.identity, host.host_port) for host in self._hosts]:
             return None
         same_size = len(hosts) == len(self._hosts)

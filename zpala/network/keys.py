@@ -17,8 +17,8 @@ from typing import Final
 import zmq
 from zmq.utils import z85
 
-from zpala.errors import SecurityRefused, UsageError
-from zpala.system.paths import FileNameError, decode_text, user_path
+from zpala.errors import ConfigError, SecurityError
+from zpala.system.paths import decode_text, user_path
 
 SUFFIX: Final = ".key"
 _FILE_MAX_BYTES: Final = 4096
@@ -45,8 +45,8 @@ def default_folder() -> Path:
     configured = os.environ.get("XDG_CONFIG_HOME", "")
     try:
         return user_path(configured if os.path.isabs(configured) else "~/.config") / "zpala"
-    except FileNameError as error:
-        raise UsageError(
+    except ConfigError as error:
+        raise ConfigError(
             f"can't find the default folder for secret keys, ~/.config/zpala. {error}, or choose a place with --key or --dir."
         ) from None
 
@@ -58,12 +58,12 @@ def new_key(folder: Path | None = None, name: str | None = None) -> SecretKey:
         folder: created if it is missing; None: ``default_folder()``.
         name: of the file, without its suffix; None: this machine's name.
 
-    Raises: UsageError when the file exists already or cannot be written.
+    Raises: ConfigError when the file exists already or cannot be written.
     """
     folder = default_folder() if folder is None else folder
     name = socket.gethostname() if name is None else name
     if not _NAME.fullmatch(name):
-        raise UsageError(
+        raise ConfigError(
             f"{name!r} can't be the name of a key. Choose a --name of 1 to 64 letters, digits, '.', '_' or '-', "
             "starting with a letter or digit."
         )
@@ -72,20 +72,20 @@ def new_key(folder: Path | None = None, name: str | None = None) -> SecretKey:
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError as error:
-        raise UsageError(f"{folder}: can't write the secret key here ({error.strerror}). Choose another --dir.") from None
+        raise ConfigError(f"{folder}: can't write the secret key here ({error.strerror}). Choose another --dir.") from None
     try:
         _write_once(path, _TEXT.format(secret=secret.hex()).encode())
     except FileExistsError:
-        raise UsageError(f"{path} exists already. Choose another --name, or print its public key: zpala keys show {path}") from None
+        raise ConfigError(f"{path} exists already. Choose another --name, or print its public key: zpala keys show {path}") from None
     except OSError as error:
-        raise UsageError(f"{path}: can't write the secret key ({error.strerror}). Choose another --dir.") from None
+        raise ConfigError(f"{path}: can't write the secret key ({error.strerror}). Choose another --dir.") from None
     return SecretKey(public.hex(), secret, path)
 
 
 def secret_keys(place: Path | None) -> tuple[SecretKey, ...]:
     """The secret key in the file ``place``, or all keys in the folder ``place``; None: in ``default_folder()``, which may be empty.
 
-    Raises: SecurityRefused for a file that can't be read, that other users can read, or that has no secret key.
+    Raises: SecurityError for a file that can't be read, that other users can read, or that has no secret key.
     """
     path = default_folder() if place is None else place
     try:
@@ -96,7 +96,7 @@ def secret_keys(place: Path | None) -> tuple[SecretKey, ...]:
     except NotADirectoryError:
         pass
     except OSError as error:
-        raise SecurityRefused(f"{path}: can't read this folder ({error.strerror}). Name a key file or folder with --key.") from None
+        raise SecurityError(f"{path}: can't read this folder ({error.strerror}). Name a key file or folder with --key.") from None
     else:
         return tuple(read_key(path / name) for name in names if name.endswith(SUFFIX))
     return (read_key(path),)
@@ -105,7 +105,7 @@ def secret_keys(place: Path | None) -> tuple[SecretKey, ...]:
 def read_key(path: Path) -> SecretKey:
     """The key pair of one file. Checks owner and mode of the opened file, so that it can't be replaced in between.
 
-    Raises: SecurityRefused; the text names the file and the fix, but never its content.
+    Raises: SecurityError; the text names the file and the fix, but never its content.
     """
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)  # NONBLOCK: opening a pipe would wait
@@ -116,7 +116,7 @@ def read_key(path: Path) -> SecretKey:
         finally:
             os.close(descriptor)
     except OSError as error:
-        raise SecurityRefused(
+        raise SecurityError(
             f"{path}: can't read the secret key ({error.strerror}). Create one with 'zpala keys new', or name its file with --key."
         ) from None
     try:
@@ -126,24 +126,24 @@ def read_key(path: Path) -> SecretKey:
     lines = [line for line in text.splitlines() if line.strip() and not line.startswith("#")]
     found = _SECRET.fullmatch(lines[0].strip()) if len(lines) == 1 else None
     if found is None:
-        raise SecurityRefused(f"{path}: not a secret key. Name a file that 'zpala keys new' created.")
+        raise SecurityError(f"{path}: not a secret key. Name a file that 'zpala keys new' created.")
     secret = bytes.fromhex(found[1])
     return SecretKey(z85.decode(zmq.curve_public(z85.encode(secret))).hex(), secret, path)
 
 
 def _check_owner(path: Path, status: os.stat_result) -> None:
     if not stat.S_ISREG(status.st_mode):
-        raise SecurityRefused(f"{path}: not a regular file. Name a file that 'zpala keys new' created.")
+        raise SecurityError(f"{path}: not a regular file. Name a file that 'zpala keys new' created.")
     mode = stat.S_IMODE(status.st_mode)
     if status.st_uid == 0 != os.geteuid() and mode & 0o077 == 0o040:  # as Kubernetes mounts a Secret for another user
         return
     if status.st_uid != os.geteuid():
-        raise SecurityRefused(
+        raise SecurityError(
             f"{path}: this secret key belongs to another user (user id {status.st_uid}, this process runs as {os.geteuid()}), who can read "
             "it. Create your own with 'zpala keys new', or change the owner with chown."
         )
     if mode & 0o077:
-        raise SecurityRefused(
+        raise SecurityError(
             f"{path}: other users can access this secret key (mode {mode:04o}). If nobody has read it, run chmod 600 {path}. "
             "Otherwise create a new one with 'zpala keys new'."
         )

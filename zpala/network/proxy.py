@@ -82,7 +82,7 @@ class Proxy:
         self._worker.start()
 
     def stop(self, limit_s: float = 10.0) -> None:
-        """Leaves the run, if the protocol has not, and ends the thread. Raises ``WorkerFailed`` after ``limit_s`` seconds."""
+        """Leaves the run, if the protocol has not, and ends the thread. Raises ``Error`` after ``limit_s`` seconds."""
         self._worker.stopping.set()
         os.eventfd_write(self._wake, 1)
         self._worker.join(limit_s)

@@ -11,15 +11,12 @@ import operator
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
+from zpala.errors import ConfigError
 from zpala.gossip.topology import Topology
-from zpala.system.paths import FileNameError, decode_text, user_path
+from zpala.system.paths import decode_text, user_path
 from zpala.system.user_code.files import searched_first
 
 NAMED_MAX = 8  # nodes that an error lists
-
-
-class TopologyError(ValueError):
-    """A topology is invalid; the text names the file, the problem and the fix."""
 
 
 def load_topology(name_or_path: str, size: int) -> Topology:
@@ -30,10 +27,10 @@ def load_topology(name_or_path: str, size: int) -> Topology:
         size: number of nodes, >= 1.
 
     Raises:
-        TopologyError: no such file, its code fails, it does not know this size, or the graph is unusable.
+        ConfigError: no such file, its code fails, it does not know this size, or the graph is unusable.
     """
     if size < 1:
-        raise TopologyError(f"a topology needs at least one node, not {size}")
+        raise ConfigError(f"a topology needs at least one node, not {size}")
     path = _find(name_or_path)
     if path.suffix == ".edges":
         rows = _read_edges(path, size)
@@ -43,14 +40,14 @@ def load_topology(name_or_path: str, size: int) -> Topology:
     for i, row in enumerate(rows):
         for j in sorted(row):
             if i not in rows[j]:
-                raise TopologyError(
+                raise ConfigError(
                     f"{path}: not symmetric for {size} nodes: {j} is a neighbour of {i}, but {i} is not one of {j}; "
                     f"neighbours({j}, {size}) has to contain {i} as well"
                 )
     if separated := _separated(rows):
         more = f" and {len(separated) - NAMED_MAX} more" if len(separated) > NAMED_MAX else ""
         named = ", ".join(map(str, separated[:NAMED_MAX])) + more
-        raise TopologyError(f"{path}: not connected for {size} nodes: no path leads from node 0 to {named}; add an edge between the parts")
+        raise ConfigError(f"{path}: not connected for {size} nodes: no path leads from node 0 to {named}; add an edge between the parts")
     return Topology(name_or_path, str(path), size, rows)
 
 
@@ -66,17 +63,14 @@ def _find(name_or_path: str) -> Path:
     shipped = shipped_topologies()
     if name_or_path in shipped:
         return shipped[name_or_path]
-    try:
-        path = user_path(name_or_path).absolute()  # an environment may change the working directory
-    except FileNameError as error:
-        raise TopologyError(str(error)) from None
+    path = user_path(name_or_path).absolute()  # an environment may change the working directory
     if path.suffix in (".py", ".edges"):
         if not path.is_file():
-            raise TopologyError(f"{name_or_path}: no such topology file; the shipped ones have no file ending: {', '.join(shipped)}")
+            raise ConfigError(f"{name_or_path}: no such topology file; the shipped ones have no file ending: {', '.join(shipped)}")
         return path
     close = difflib.get_close_matches(name_or_path, shipped, n=3)
     hint = f"did you mean {' or '.join(repr(name) for name in close)}? Choose" if close else "choose"
-    raise TopologyError(
+    raise ConfigError(
         f"unknown topology {name_or_path!r}; {hint} {', '.join(shipped)}, or name your own file by its path; it ends in .py or .edges"
     )
 
@@ -88,10 +82,10 @@ def _load_function(path: Path) -> Callable[[int, int], Iterable[int]]:
             exec(compile(path.read_bytes(), str(path), "exec"), namespace)  # noqa: S102 - the user's own file, named by the user
     except (Exception, SystemExit) as error:  # whatever it raises is the file's error
         where = f":{error.lineno}" if isinstance(error, SyntaxError) and error.lineno else ""
-        raise TopologyError(f"{path}{where}: cannot be loaded: {type(error).__name__}: {error}") from error
+        raise ConfigError(f"{path}{where}: cannot be loaded: {type(error).__name__}: {error}") from error
     function = namespace.get("neighbours")
     if not callable(function):
-        raise TopologyError(f"{path}: no function 'neighbours'; define neighbours(index: int, size: int) -> set[int]")
+        raise ConfigError(f"{path}: no function 'neighbours'; define neighbours(index: int, size: int) -> set[int]")
     loaded: Callable[[int, int], Iterable[int]] = function
     return loaded
 
@@ -101,14 +95,14 @@ def _row(path: Path, function: Callable[[int, int], Iterable[int]], index: int, 
     try:
         row = frozenset(map(operator.index, function(index, size)))
     except ValueError as error:  # the way in which a file says which sizes it knows
-        raise TopologyError(f"{path}: {call}: {error}") from error
+        raise ConfigError(f"{path}: {call}: {error}") from error
     except Exception as error:
-        raise TopologyError(f"{path}: {call} failed: {type(error).__name__}: {error}") from error
+        raise ConfigError(f"{path}: {call} failed: {type(error).__name__}: {error}") from error
     for neighbour in sorted(row):
         if neighbour == index:
-            raise TopologyError(f"{path}: {call} contains {index} itself; leave it out")
+            raise ConfigError(f"{path}: {call} contains {index} itself; leave it out")
         if not 0 <= neighbour < size:
-            raise TopologyError(f"{path}: {call} contains {neighbour}; nodes are numbered 0 to {size - 1}")
+            raise ConfigError(f"{path}: {call} contains {neighbour}; nodes are numbered 0 to {size - 1}")
     return row
 
 
@@ -116,19 +110,19 @@ def _read_edges(path: Path, size: int) -> tuple[frozenset[int], ...]:
     try:
         text = decode_text(path.read_bytes())
     except (OSError, UnicodeDecodeError) as error:
-        raise TopologyError(f"{path}: cannot be read as UTF-8 text: {error}") from error
+        raise ConfigError(f"{path}: cannot be read as UTF-8 text: {error}") from error
     rows: list[set[int]] = [set() for _ in range(size)]
     for number, raw in enumerate(text.split("\n"), start=1):
         words = raw.partition("#")[0].split()
         if not words:
             continue
         if len(words) != 2 or not all(word.isascii() and word.isdigit() and len(word) < 10 for word in words):
-            raise TopologyError(f"{path}:{number}: {raw.strip()!r} is not an edge; write two ranks, for example '0 1'")
+            raise ConfigError(f"{path}:{number}: {raw.strip()!r} is not an edge; write two ranks, for example '0 1'")
         first, second = map(int, words)
         if max(first, second) >= size:
-            raise TopologyError(f"{path}:{number}: node {max(first, second)}; hosts.txt has {size} nodes, numbered 0 to {size - 1}")
+            raise ConfigError(f"{path}:{number}: node {max(first, second)}; hosts.txt has {size} nodes, numbered 0 to {size - 1}")
         if first == second:
-            raise TopologyError(f"{path}:{number}: an edge from {first} to itself; leave it out")
+            raise ConfigError(f"{path}:{number}: an edge from {first} to itself; leave it out")
         rows[first].add(second)
         rows[second].add(first)
     return tuple(frozenset(row) for row in rows)

@@ -16,15 +16,13 @@ from typing import Any
 
 import zmq
 
-from zpala.errors import ExitCode, Interrupted, NodeError
+from zpala.errors import EnvironmentFailed, Interrupted, UnsupportedEnvironment
 from zpala.network import sockets
-from zpala.rl.environments.names import UnsupportedEnvironment
 from zpala.rl.environments.stepping import Environments, Episode
 from zpala.rl.environments.wrapper_state import Learned
 from zpala.rl.rollout import Rollout
-from zpala.system.threads import LOOK_S, Supervisor, Worker, WorkerFailed
+from zpala.system.threads import LOOK_S, Supervisor, Worker
 
-ACTOR = "actor"  # names of actors begin with it
 PATIENCE = 4.0  # the timeout of a call is at least this multiple of the longest call so far
 SLOW_START_S = 10.0  # between two log lines about environments that take long to start
 SMOOTHING = 0.1  # weight of a new duration in the mean
@@ -75,7 +73,7 @@ class Actor:
         self._limit_s = limit_s
         self._interrupted = interrupted
         self._supervisor = supervisor
-        self._worker = Worker(name, self._run, supervisor)
+        self._worker = Worker(name, self._run, supervisor, failure=EnvironmentFailed)
         self._address = f"inproc://actor-{next(_numbers)}"
         self._socket = sockets.thread_socket(self._address, bind=True, timeout_s=LOOK_S)
         self._episodes: list[Episode] = []  # that ended in the last step; passed like the columns
@@ -116,7 +114,7 @@ class Actor:
     def wait(self) -> list[Episode]:
         """Waits until the environments have stepped; returns the episodes that ended.
 
-        Raises: ``WorkerFailed`` when a thread of the node has failed, ``NodeError`` when an environment hangs, ``Interrupted``.
+        Raises: ``EnvironmentFailed`` when an environment raised or hangs, ``Error`` when another thread failed, ``Interrupted``.
         """
         looked_at, waited_s, calls = time.monotonic(), 0.0, self._calls
         while True:
@@ -133,10 +131,9 @@ class Actor:
             looked_at, calls = now, self._calls
             limit_s = max(self._limit_s, PATIENCE * self._longest_s)
             if waited_s > limit_s:
-                raise NodeError(
+                raise EnvironmentFailed(
                     f"{self.name}: an environment has not returned from step or reset for {limit_s:g} s. If it is just slow, "
-                    "increase environment.timeout_s.",
-                    ExitCode.ACTORS,
+                    "increase environment.timeout_s."
                 )
 
     def learned(self, limit_s: float) -> list[Learned]:
@@ -157,7 +154,7 @@ class Actor:
 
         Raises:
             ValueError: there is no such attribute.
-            NodeError: no answer in time. ``WorkerFailed``, ``Interrupted``: as ``wait``.
+            EnvironmentFailed: no answer in time. ``Error``, ``Interrupted``: as ``wait``.
         """
         self._socket.send(_ARGS + args.encode(), zmq.DONTWAIT)
         deadline, answer = time.monotonic() + self._limit_s, b""
@@ -169,10 +166,9 @@ class Actor:
             if self._interrupted():
                 raise Interrupted
             if time.monotonic() > deadline:
-                raise NodeError(
+                raise EnvironmentFailed(
                     f"{self.name}: setting attributes of an environment takes longer than {self._limit_s:g} s. If it is just slow, "
-                    "increase environment.timeout_s.",
-                    ExitCode.ACTORS,
+                    "increase environment.timeout_s."
                 )
         if error := answer.removeprefix(_ARGS).decode():
             raise ValueError(error)
@@ -181,7 +177,7 @@ class Actor:
         self._worker.stopping.set()
 
     def join(self, limit_s: float) -> None:
-        """Raises ``WorkerFailed`` when the thread has not ended within ``limit_s`` seconds."""
+        """Raises ``EnvironmentFailed`` when the thread has not ended within ``limit_s`` seconds."""
         try:
             self._worker.join(limit_s)
         finally:
@@ -261,7 +257,7 @@ def stop_actors(actors: Sequence[Actor]) -> bool:
     for actor in actors:
         try:
             actor.join(max(0.0, deadline - time.monotonic()))
-        except WorkerFailed as failed:
+        except EnvironmentFailed as failed:
             _log.warning("%s; the process ends anyway", failed)
             ended = False
     return ended

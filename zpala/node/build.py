@@ -18,15 +18,15 @@ from typing import Any
 import torch
 
 from zpala.config.sections import NETWORK_NAMES, Config, EnvironmentConfig, NodeConfig
-from zpala.errors import ExitCode, NodeError, UsageError
+from zpala.errors import ConfigError, Error, ExitCode
 from zpala.gossip.codec import shortened
 from zpala.gossip.hosts import HostList
 from zpala.gossip.schema import Schema
 from zpala.gossip.topology import Topology
-from zpala.node.actor import ACTOR, Actor, shards
+from zpala.node.actor import Actor, shards
 from zpala.rl.compatibility import refuse_combinations
 from zpala.rl.environments.make import environment_spec, make_environments
-from zpala.rl.environments.names import UnknownEnvironment, UnsupportedEnvironment, resolve
+from zpala.rl.environments.names import resolve
 from zpala.rl.environments.stepping import Environments, EnvironmentSpec
 from zpala.rl.environments.wrapper_state import Learned
 from zpala.rl.learning.algorithm import Algorithm
@@ -35,7 +35,7 @@ from zpala.rl.learning.hyperparameters import AlgorithmSettings, check_functions
 from zpala.rl.learning.optimizers import build_optimizer, optimizer_settings
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import Network, build_network
-from zpala.rl.registry import ALGORITHMS, AlgorithmError, build_algorithm, find_algorithm
+from zpala.rl.registry import ALGORITHMS, build_algorithm, find_algorithm
 from zpala.rl.rollout import Rollout
 from zpala.rl.seeding import environment_seeds, seed_process, torch_seed
 from zpala.system.memory import STOP_SHARE
@@ -51,15 +51,15 @@ def specification(config: EnvironmentConfig, call: Callable[..., EnvironmentSpec
     """Spaces and limits of the environment that ``config`` names. ``call`` creates it, by default in a new thread, as a run does.
 
     Raises:
-        UsageError: the name is unknown, zpala doesn't support the environment, or its constructor raised or hangs.
+        ConfigError: the name is unknown, zpala doesn't support the environment, or its constructor raised or hangs.
     """
     try:
         resolve(config.id)  # imports its module: some expect the main thread
         return call(lambda: environment_spec(config.id, **config.options()), config.timeout_s)
-    except (UnknownEnvironment, UnsupportedEnvironment) as error:
-        raise UsageError(f"environment.id: {error}") from error
+    except ConfigError as error:
+        raise ConfigError(f"environment.id: {error}") from error
     except TimeoutError as error:
-        raise UsageError(f"environment.id: {config.id!r}: {error}") from error
+        raise ConfigError(f"environment.id: {config.id!r}: {error}") from error
     except (Exception, SystemExit) as error:
         if config.workers:
             with suppress(Exception, SystemExit):  # some need the main thread, which they have in a worker
@@ -70,17 +70,17 @@ def specification(config: EnvironmentConfig, call: Callable[..., EnvironmentSpec
             package, part, _ = error.name.partition(".")  # a part, or a name in it, is missing in the version that is installed
             wanted = f"another version of {package}" if part or type(error) is ImportError else "the package that has it"
             advice = "Install " + ('"setuptools<81"' if package in ("pkg_resources", "distutils") else wanted)
-        raise UsageError(
+        raise ConfigError(
             f"environment.id: {config.id!r} can't be created with {given or 'no arguments'}: {type(error).__name__}: {error}"
             f"{raised_at(error)}. {advice}."
         ) from error
 
 
 def check_evaluation(config: Config, spec: EnvironmentSpec) -> None:
-    """Raises UsageError if the model for ``spec`` can't be evaluated in another process, or with ``run.eval_args``."""
+    """Raises ConfigError if the model for ``spec`` can't be evaluated in another process, or with ``run.eval_args``."""
     needed = config.model_copy(update={"run": config.run.model_copy(update={"callbacks": ()})})  # callbacks only run in training
     if config.run.eval_every and (names := re.findall(rf"{re.escape(OBJECTS)}:\w+", needed.to_toml())):
-        raise UsageError(
+        raise ConfigError(
             f"run.eval_every: an evaluation is a process of its own, which can't import {' and '.join(map(file_label, names))} "
             "from a notebook or a function. Define it in a .py file, or leave out eval_every."
         )
@@ -88,15 +88,15 @@ def check_evaluation(config: Config, spec: EnvironmentSpec) -> None:
         return
     try:
         other = specification(config.environment.with_args(config.run.eval_args))
-    except UsageError as error:
-        raise UsageError(f"run.eval_args: {error.text.replace('--env-arg', '--eval-arg')}") from error
+    except ConfigError as error:
+        raise ConfigError(f"run.eval_args: {str(error).replace('--env-arg', '--eval-arg')}") from error
     spaces = (
         ("observations", other.observation(), spec.observation()),
         ("actions", other.actions.describe(), spec.actions.describe()),
     )
     differences = [f"{name} {there} instead of {here}" for name, there, here in spaces if there != here]
     if differences:
-        raise UsageError(
+        raise ConfigError(
             f"run.eval_args: with them, the environment has {'; '.join(differences)}, so the model can't be evaluated in it. "
             "Use only arguments that keep observations and actions."
         )
@@ -108,11 +108,11 @@ def automatic_device(node: int, gpus: int) -> str:
 
 
 def choose_device(config: NodeConfig, node: int) -> torch.device:
-    """``node``: see ``automatic_device``. Raises NodeError if the device is missing or doesn't support the settings."""
+    """``node``: see ``automatic_device``. Raises Error if the device is missing or doesn't support the settings."""
     name = automatic_device(node, torch.cuda.device_count()) if config.device == "auto" else config.device
     device = torch.device(name)
     if device.type == "cuda" and (device.index or 0) >= torch.cuda.device_count():
-        raise NodeError(
+        raise Error(
             f"node.device: {name} is not available: this machine has {torch.cuda.device_count()} CUDA device(s). Use --device cpu.",
             ExitCode.CUDA,
         )
@@ -122,9 +122,9 @@ def choose_device(config: NodeConfig, node: int) -> torch.device:
 
 
 def check_deterministic(config: Config, nodes: int) -> None:
-    """Raises UsageError for several nodes: the time of their exchanges differs from run to run."""
+    """Raises ConfigError for several nodes: the time of their exchanges differs from run to run."""
     if config.run.deterministic and nodes > 1:
-        raise UsageError(f"run.deterministic: true works only with one node, not with {nodes}. Start one node, or use false.")
+        raise ConfigError(f"run.deterministic: true works only with one node, not with {nodes}. Start one node, or use false.")
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,14 +140,14 @@ class Parts:
 
 def build_parts(config: Config, spec: EnvironmentSpec, rank: int, device: torch.device) -> Parts:
     """The network (equal initial parameters on every node), its flat vectors, the optimiser and the algorithm, on ``device``."""
-    _check_functions(config)
+    check_functions(config.algorithm)
     network = _network(config, spec, device)
     flat = FlatParameters(network, device)
     optimizer = build_optimizer(optimizer_settings(config.algorithm), flat.numel, device, flat.learning)
     try:
         algorithm = build_algorithm(config.algorithm, network, flat, optimizer, seed=torch_seed(config.run.seed, rank))
-    except AlgorithmError as error:
-        raise UsageError(f"algorithm: {error}.") from error
+    except ConfigError as error:
+        raise ConfigError(f"algorithm: {error}.") from error
     # A GPU computes faster than it stores, and a subclass may learn in another way.
     algorithm.reuse_activations = device.type == "cpu" and algorithm.ONE_STEP and config.algorithm.name in ALGORITHMS
     if device.type == "cuda" and _with_graphs(config):
@@ -157,19 +157,12 @@ def build_parts(config: Config, spec: EnvironmentSpec, rank: int, device: torch.
 
 
 def check_parts(config: Config, spec: EnvironmentSpec) -> Network:
-    """Raises the UsageError that ``build_parts`` would raise. Also creates the user's own algorithm, whose constructor may raise."""
+    """Raises the ConfigError that ``build_parts`` would raise. Also creates the user's own algorithm, whose constructor may raise."""
     device = torch.device("cpu")
     if config.algorithm.name in ALGORITHMS:
-        _check_functions(config)
+        check_functions(config.algorithm)
         return _network(config, spec, device)
     return build_parts(config, spec, 0, device).algorithm.network
-
-
-def _check_functions(config: Config) -> None:
-    try:
-        check_functions(config.algorithm)
-    except ValueError as error:
-        raise UsageError(f"{error}.") from error
 
 
 def _with_graphs(config: Config) -> bool:
@@ -178,14 +171,9 @@ def _with_graphs(config: Config) -> bool:
 
 
 def _network(config: Config, spec: EnvironmentSpec, device: torch.device) -> Network:
-    """The network that the algorithm needs, on the CPU, with the memory layout for ``device``. Raises UsageError if it is unsupported."""
-    try:
-        kind = find_algorithm(config.algorithm.name)
-        refuse_combinations(config.algorithm.label, kind, spec, config.network.values())
-    except AlgorithmError as error:
-        raise UsageError(f"algorithm: {error}.") from error
-    except ValueError as error:
-        raise UsageError(str(error)) from error
+    """The network that the algorithm needs, on the CPU, with the memory layout for ``device``. Raises ConfigError if it is unsupported."""
+    kind = find_algorithm(config.algorithm.name)
+    refuse_combinations(config.algorithm.label, kind, spec, config.network.values())
     try:
         with network_lock:
             network = build_network(
@@ -196,27 +184,27 @@ def _network(config: Config, spec: EnvironmentSpec, device: torch.device) -> Net
                 **config.network.values(),
             )
     except ValueError as error:
-        raise UsageError(f"network: {error}") from error
+        raise ConfigError(f"network: {error}") from error
     try:
         network.freeze(config.network.freeze)
     except ValueError as error:
-        raise UsageError(f"network.freeze: {error}") from error
+        raise ConfigError(f"network.freeze: {error}") from error
     return network
 
 
 def with_own_environments(config: Config, rank: int, nodes: int) -> Config:
-    """``config`` with this node's share of ``environment.cluster_envs`` as its ``num_envs``, if that is set. Raises UsageError."""
+    """``config`` with this node's share of ``environment.cluster_envs`` as its ``num_envs``, if that is set. Raises ConfigError."""
     wanted = config.environment.cluster_envs
     if wanted is None:
         return config
     if wanted < nodes:
-        raise UsageError(f"environment.cluster_envs = {wanted} is not enough for {nodes} nodes. Use at least {nodes}.")
+        raise ConfigError(f"environment.cluster_envs = {wanted} is not enough for {nodes} nodes. Use at least {nodes}.")
     share = wanted * (rank + 1) // nodes - wanted * rank // nodes
     return config.model_copy(update={"environment": config.environment.model_copy(update={"num_envs": share})})
 
 
 def check_memory(config: Config, spec: EnvironmentSpec, nodes_here: int, available: int) -> None:
-    """Raises UsageError if the algorithm's replay buffer exceeds this node's share of the memory.
+    """Raises ConfigError if the algorithm's replay buffer exceeds this node's share of the memory.
 
     Args:
         nodes_here: nodes of the run on this machine.
@@ -228,7 +216,7 @@ def check_memory(config: Config, spec: EnvironmentSpec, nodes_here: int, availab
         kind = find_algorithm(config.algorithm.name)
         kind.check_memory(config.algorithm, spec, config.environment.num_envs, max(0, share - NODE_BYTES))
     except ValueError as error:
-        raise UsageError(f"{error}.") from error
+        raise ConfigError(f"{error}.") from error
 
 
 def build_actors(
@@ -269,7 +257,7 @@ def build_actors(
     for number, columns in enumerate(shards(settings.num_envs, count)):
         seeds = environment_seeds(config.run.seed, rank, number, len(columns), updates)
         states = [learned[column % len(learned)] for column in columns] if learned else []
-        name = f"{ACTOR} {number}"
+        name = f"actor {number}"
         actors.append(Actor(supervisor, name, partial(make, seeds), rollout, columns, settings.timeout_s, interrupted, states, args))
     return actors
 

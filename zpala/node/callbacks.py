@@ -14,23 +14,18 @@ from typing import Any, ClassVar
 
 from zpala.averaging.connection import Connection
 from zpala.callback import Callback, FinishedEpisode
-from zpala.errors import ExitCode, Interrupted, NodeError, UsageError
+from zpala.errors import ConfigError, EnvironmentFailed, Error, ExitCode, Interrupted
 from zpala.gossip.messages import ARGUMENTS_MAX_BYTES
 from zpala.node.actor import Actor
 from zpala.rl.environments.wrapper_state import decoded, encoded
 from zpala.system.global_state import own_settings_kept
-from zpala.system.threads import WorkerFailed
 from zpala.system.user_code.files import file_label
-from zpala.system.user_code.imports import NoSuchModule, import_attribute, parse_call, raised_at
+from zpala.system.user_code.imports import import_attribute, parse_call, raised_at
 
 _ADVICE = "Write a subclass of zpala.Callback"
 _METHODS = [name for name in vars(Callback) if name.startswith("on_")]
 
 _log = logging.getLogger(__name__)
-
-
-class CallbackFailed(NodeError):
-    """A callback raised the exception that is the cause of this one."""
 
 
 class _Metrics(dict[str, Any]):
@@ -49,20 +44,20 @@ def find_callback(text: str) -> Callable[[], Any]:
     """Creates the callback ``path/to/mine.py:Class(key=value)``. The name may also be that of a function or of a callback itself.
 
     Raises:
-        UsageError: there is none, or it has other arguments.
+        ConfigError: there is none, or it has other arguments.
     """
     name, args, kwargs = parse_call(text)
     try:
         module, kind = import_attribute(name)
         if kind is None:
-            raise NoSuchModule(f"{module.__file__ or module.__name__} has no {name.rpartition(':')[2]!r}")
+            raise ConfigError(f"{module.__file__ or module.__name__} has no {name.rpartition(':')[2]!r}")
         if isinstance(kind, Callback):
             return lambda: kind
         if not callable(kind) or (isinstance(kind, type) and not issubclass(kind, Callback)):
-            raise NoSuchModule(f"it is {kind!r}. {_ADVICE}")
+            raise ConfigError(f"it is {kind!r}. {_ADVICE}")
         inspect.signature(kind).bind(*args, **kwargs)
-    except (NoSuchModule, TypeError) as error:
-        raise UsageError(f"run.callbacks: {file_label(text)}: {error}.") from error
+    except (ConfigError, TypeError) as error:
+        raise ConfigError(f"run.callbacks: {file_label(text)}: {error}.") from error
     return functools.partial(kind, *args, **kwargs)
 
 
@@ -76,7 +71,7 @@ class Callbacks:
         state: JSON for a checkpoint: the states of the callbacks by the names of their classes, as of the last ``keep_state``.
 
     Raises:
-        UsageError: a callback is missing, or can't be created.
+        ConfigError: a callback is missing, or can't be created.
     """
 
     def __init__(self, calls: Sequence[str]) -> None:
@@ -97,7 +92,7 @@ class Callbacks:
                 if not isinstance(callback, Callback):
                     raise TypeError(f"it returned {callback!r}. {_ADVICE}")
             except (Exception, SystemExit) as error:  # of any type: it is the user's
-                raise UsageError(f"run.callbacks: {file_label(text)}: {type(error).__name__}: {error}{raised_at(error)}.") from error
+                raise ConfigError(f"run.callbacks: {file_label(text)}: {type(error).__name__}: {error}{raised_at(error)}.") from error
             if unknown := [name for name in dir(callback) if name.lstrip("_").startswith("on_") and name not in _METHODS]:
                 _log.warning("%s: zpala never calls %s. It calls %s", type(callback).__name__, ", ".join(unknown), ", ".join(_METHODS))
             callback._run = self
@@ -118,7 +113,7 @@ class Callbacks:
                     callback.load_state_dict(decoded(left[type(callback).__name__].pop(0)))  # type: ignore[attr-defined]
 
     def keep_state(self) -> None:
-        """Copies the states of all callbacks. Raises CallbackFailed."""
+        """Copies the states of all callbacks. Raises Error."""
         state: dict[str, list[Any]] = {}
         for callback, name in self._callbacks:
             if _has_state(callback):
@@ -127,19 +122,19 @@ class Callbacks:
         self.state = state
 
     def call(self, method: str, *arguments: object) -> None:
-        """Calls ``method`` of every callback. Raises CallbackFailed."""
+        """Calls ``method`` of every callback. Raises Error."""
         for callback, name in self._callbacks:
             with _named(name, method):
                 getattr(callback, method)(*arguments)
 
     def start(self, progress: float = 0.0) -> None:
-        """The run starts, or continues with the used fraction ``progress`` of its budget. Raises CallbackFailed."""
+        """The run starts, or continues with the used fraction ``progress`` of its budget. Raises Error."""
         self.started, self.progress = True, progress
         self._follow()
         self.call("on_run_start")
 
     def updated(self, episodes: Sequence[FinishedEpisode], progress: float) -> None:
-        """An update is done, in which ``episodes`` ended. Raises CallbackFailed."""
+        """An update is done, in which ``episodes`` ended. Raises Error."""
         self.progress = progress
         self._follow()
         for episode in episodes:
@@ -154,12 +149,12 @@ class Callbacks:
         return self.metrics
 
     def _follow(self) -> None:
-        """Sets the arguments of the run's newest decision. Raises NodeError."""
+        """Sets the arguments of the run's newest decision. Raises Error."""
         if (args := self._connection.decision.args) != self._args:
             try:
                 self._set(args)
             except ValueError as error:
-                raise UsageError(f"a callback has set {args} for the environments of all nodes: {error}.") from error
+                raise ConfigError(f"a callback has set {args} for the environments of all nodes: {error}.") from error
 
     def _set(self, args: str) -> None:
         """Raises ValueError: an environment has no such attribute."""
@@ -214,9 +209,9 @@ def _named(callback: str, method: str) -> Iterator[None]:
     """Names the callback and its method in exceptions of the block."""
     try:
         yield
-    except (Interrupted, NodeError, WorkerFailed):  # while the callback waited for the node, as in ``set_env_args``
+    except (Interrupted, EnvironmentFailed):  # while the callback waited for the node, as in ``set_env_args``
         raise
     except (Exception, SystemExit) as error:  # of any type: it is the user's
         text = f"callback {callback}: {method} raised {type(error).__name__}: {error}{raised_at(error)}"
         # It would fail on every node, one after another, each after a wait for those before. With USAGE, launch stops all of them.
-        raise CallbackFailed(text, ExitCode.USAGE if method == "on_run_start" else ExitCode.UNEXPECTED) from error
+        raise Error(text, ExitCode.USAGE if method == "on_run_start" else ExitCode.UNEXPECTED) from error

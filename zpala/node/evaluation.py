@@ -22,9 +22,9 @@ from pathlib import Path
 
 from zpala.config.sections import RunConfig
 from zpala.config.toml_files import toml_source, toml_value
+from zpala.errors import RunDirectoryError
 from zpala.node.metrics import Row
 from zpala.runs.checkpoints import EVALUATION, CheckpointFolder, Content, best_checkpoint, evaluated_return, load_checkpoint
-from zpala.runs.directory import RunDirectoryError
 from zpala.runs.metrics_log import format_return
 from zpala.system.child_process import PARENT_VARIABLE
 

@@ -11,12 +11,11 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from zpala.errors import ConfigError, UsageError
+from zpala.errors import ConfigError, Error
 from zpala.rl.environments.wrapper_state import Learned
 from zpala.rl.models.flat_parameters import matching
 from zpala.rl.models.networks import Network
 from zpala.rl.models.normalizer import STATISTICS
-from zpala.runs.directory import RunDirectoryError
 from zpala.runs.trained_models import (
     agents,
     learned_of,
@@ -48,7 +47,7 @@ class Weights:
             network: the new one.
             parts: patterns, see ``matching``; without any, both networks must be equal.
         Raises:
-            UsageError: a chosen parameter is missing on one side or has another shape, or a pattern matches nothing.
+            ConfigError: a chosen parameter is missing on one side or has another shape, or a pattern matches nothing.
         """
         here = {name: tuple(parameter.shape) for name, parameter in network.named_parameters()}
         there = {name: array.shape for name, array in self.parameters.items()}
@@ -56,13 +55,13 @@ class Weights:
         try:
             wanted = matching(names, parts) if parts else names
         except ValueError as error:
-            raise UsageError(f"run.init_parts: {error}") from None
+            raise ConfigError(f"run.init_parts: {error}") from None
         fitting = {name for name in names if here.get(name) == there.get(name)}
         wrong = [f"{name} {_shape(there.get(name))} -> {_shape(here.get(name))}" for name in wanted if name not in fitting]
         if wrong or not (parts or self.network in ("", network.describe())):
             broken = {name.rpartition(".")[0] or name for name in {*names} - fitting}  # layers, which are taken as a whole
             options = modules_of([name for name in wanted if not {name, name.rpartition(".")[0]} & broken], names)
-            raise UsageError(
+            raise ConfigError(
                 f"run.init_from: the network of {self.source} ({self.network or 'of an earlier zpala'}) doesn't fit that of this run "
                 f"({network.describe()}){': ' if wrong else ''}{', '.join(wrong)}. "
                 + (
@@ -99,18 +98,18 @@ def modules_of(chosen: Collection[str], names: Sequence[str], depth: int = 1) ->
 
 
 def weights(run: Path) -> Weights:
-    """The weights of ``run``, see ``agents``, for ``run.init_from``; RUN/best: of its best model. Raises UsageError if there are none."""
+    """The weights of ``run``, see ``agents``, for ``run.init_from``; RUN/best: of its best model. Raises ConfigError if there are none."""
     checkpoint = "best" if run.name == "best" and not run.exists() and run.parent.exists() else None
     if checkpoint is not None:
         run = run.parent
     elif not run.exists():
-        raise UsageError(
+        raise ConfigError(
             f"run.init_from = {run}: there is no such run on this machine. Copy it, or start this node without --init-from: one node that "
             "has the weights gives them to all others."
         )
     try:
         checkpoints, _ = load_checkpoints(agents([run], None, checkpoint))
-    except (ConfigError, RunDirectoryError) as error:
-        raise UsageError(f"run.init_from: {error}") from None
+    except Error as error:
+        raise ConfigError(f"run.init_from: {error}") from None
     network = str(checkpoints[0].state.get("network", ""))
     return Weights(run, network, mean_parameters(checkpoints), learned_of(checkpoints))

@@ -14,7 +14,7 @@ from safetensors.numpy import save_file
 
 from zpala.averaging.connection import Connection, Progress
 from zpala.config.sections import Config
-from zpala.errors import ExitCode, NodeError
+from zpala.errors import Error, ExitCode
 from zpala.gossip.step_factor import StepFactor
 from zpala.node.actor import Actor
 from zpala.node.metrics import Report, Row
@@ -50,8 +50,7 @@ def train(
     Returns: why training ended ("budget", "target", "patience" or "stop"), and the progress.
     Raises:
         Interrupted: a signal, or the memory limit, ended training.
-        NodeError: the loss or its gradient is not finite, or the peers have rejected this node.
-        WorkerFailed: another thread of the node failed.
+        Error: the loss or its gradient is not finite, the peers have rejected this node, or another thread of the node failed.
     """
     total_env_steps = config.run.total_env_steps
     scaling = StepScaling(config, algorithm)
@@ -74,7 +73,7 @@ def train(
 
     def check(finite: bool) -> None:
         if not finite:
-            raise NodeError(_save_batch(algorithm.last_batch(rollout), faults, updates), ExitCode.NUMERICAL)
+            raise Error(_save_batch(algorithm.last_batch(rollout), faults, updates), ExitCode.NUMERICAL)
 
     algorithm.average = average
     learns_meanwhile = algorithm.LEARNS_MEANWHILE and not config.run.deterministic

@@ -21,7 +21,7 @@ from torch import Tensor
 
 from zpala.averaging.connection import JOIN_MARGIN_S, Connection, Progress
 from zpala.config.sections import Config
-from zpala.errors import ExitCode, Interrupted, NodeError
+from zpala.errors import EnvironmentFailed, Error, ExitCode, Interrupted
 from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.settings import DRAIN_S
 from zpala.gossip.topology import Topology
@@ -41,7 +41,7 @@ from zpala.node.build import (
     specification,
     with_own_environments,
 )
-from zpala.node.callbacks import CallbackFailed, Callbacks
+from zpala.node.callbacks import Callbacks
 from zpala.node.evaluation import Evaluations
 from zpala.node.init_from import Weights, are_others
 from zpala.node.learner import train
@@ -59,7 +59,7 @@ from zpala.runs.directory import NodeDirectory, create_node_directory, default_r
 from zpala.runs.metrics_log import MetricsLog
 from zpala.system.memory import MemoryLimit, available_bytes, free_bytes
 from zpala.system.signals import SAME_SIGNAL_S, signal_name
-from zpala.system.threads import Supervisor, WorkerFailed
+from zpala.system.threads import Supervisor
 from zpala.system.tuning import prepare_process, share_of_cores
 
 _log = logging.getLogger(__name__)
@@ -86,7 +86,7 @@ def run_node(
         resume: "never", "unfinished": see ``run_to_continue``, "auto": resume if ``config.run.directory`` has a checkpoint of this node,
             "must": fail without one.
         read_weights: reads the weights that a new run starts from; None: it starts with random ones.
-    Raises: ``TopologyError``, ``RunDirectoryError``: nothing was started.
+    Raises: ``ConfigError``, ``RunDirectoryError``: nothing was started.
     """
     topology = load_topology(config.gossip.topology, len(hosts))
     json_lines = os.environ.get(FORMAT_VARIABLE) == "json"
@@ -350,7 +350,7 @@ class _Node:
         except Interrupted:
             pass
         except Exception as error:  # of any thread; the checkpoint is written below
-            if not (isinstance(error, WorkerFailed) and ending.wait_for_signal(SAME_SIGNAL_S)):
+            if not (isinstance(error, EnvironmentFailed) and ending.wait_for_signal(SAME_SIGNAL_S)):
                 failure = error
         if missed := bool(self._config.run.targets) and reason == "budget":
             self._report.check_targets()
@@ -405,7 +405,7 @@ class _Node:
     def _restart_environments(self, updates: int) -> None:
         """As a resumed run would do at this update."""
         if not stop_actors(self._actors):
-            raise NodeError("an environment did not stop for the checkpoint", ExitCode.ACTORS)
+            raise EnvironmentFailed("an environment did not stop for the checkpoint")
         self._start_environments(updates)
         self._built.rollout.restarted()
         self._built.parts.algorithm.restarted()
@@ -447,9 +447,9 @@ class _Node:
         try:
             if self._callbacks.started:
                 call(*arguments)
-        except CallbackFailed as error:
+        except Error as error:
             log_error(error)
-            self._ending.exit_code = self._ending.exit_code or exit_code_of(error)
+            self._ending.exit_code = self._ending.exit_code or error.exit_code
 
 
 def _terminate(listener: int) -> None:
@@ -462,8 +462,8 @@ def _claim(config: Config, hosts: HostList, source: Path, name: str | None, mach
     node, keys = config.node, secret_keys(config.node.key) if hosts.keyed else ()
     try:
         return claim_line(hosts, name=name, listen=node.listen, insecure=node.insecure, keys=keys, machine=machine, resumed=resumed)
-    except NodeError as error:
-        raise NodeError(f"{source}: {error.text}", error.exit_code) from error
+    except Error as error:
+        raise type(error)(f"{source}: {error}", error.exit_code) from None
 
 
 def _log_security(config: Config, claim: Claim) -> None:

@@ -9,12 +9,13 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from zpala.config.sections import Config
-from zpala.gossip.hosts import HostList, HostsError, parse_hosts
+from zpala.errors import RunDirectoryError
+from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.network.keys import SecretKey
 from zpala.network.status_client import ask
 from zpala.node.save_and_restore import changed_settings
 from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint
-from zpala.runs.directory import RunDirectoryError, default_run_directory, node_path
+from zpala.runs.directory import default_run_directory, node_path
 
 UNFINISHED = frozenset({"running", "signal", "memory", "failure"})  # reasons for a checkpoint; the others end a run
 ANSWER_S = 1.0
@@ -83,7 +84,7 @@ def _is_same(run: Path, path: Path, config: Config, hosts: HostList) -> bool:
         if config.environment.cluster_envs is not None:
             changed -= {"environment.num_envs"}  # it follows the number of lines
         return before.discontinued(hosts, "") is None and not changed
-    except (OSError, ValueError, HostsError):
+    except (OSError, ValueError):
         return False
 
 

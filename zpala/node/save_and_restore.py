@@ -20,7 +20,7 @@ from torch import Tensor
 from zpala.averaging.connection import Connection, Progress, Resumed
 from zpala.config.sections import Config
 from zpala.config.toml_files import toml_source
-from zpala.errors import UsageError
+from zpala.errors import ConfigError
 from zpala.gossip.events import RunRecord
 from zpala.gossip.messages import Decision
 from zpala.node.build import Parts
@@ -204,13 +204,13 @@ def restore(checkpoint: Checkpoint, config: Config, parts: Parts, report: Report
     """Loads ``checkpoint`` into a new node, and logs the settings that have changed.
 
     Raises:
-        UsageError: the checkpoint is of another network or algorithm.
+        ConfigError: the checkpoint is of another network or algorithm.
     """
     changed = changed_settings(str(checkpoint.state["config"]), config)
     for name in ("algorithm.name", "algorithm.optimizer"):
         if name in changed:
             before, now = changed[name]
-            raise UsageError(f"{checkpoint.path}: {name} can't change when resuming: it was {before!r} and is now {now!r}.")
+            raise ConfigError(f"{checkpoint.path}: {name} can't change when resuming: it was {before!r} and is now {now!r}.")
     try:
         parts.flat.load({name: torch.from_numpy(array) for name, array in checkpoint.model.items()})
         for slot, vector in parts.algorithm.optimizer.state.items():
@@ -225,7 +225,7 @@ def restore(checkpoint: Checkpoint, config: Config, parts: Parts, report: Report
         record = RunRecord(nonce=bytes.fromhex(run["nonce"]), rank=0, incarnation=0, counts=counts, decision=decision)
         resumed = Resumed(int(checkpoint.state["version"]), parts.algorithm.optimizer.steps, record)
     except (ValueError, KeyError, TypeError, RuntimeError) as error:
-        raise UsageError(f"{checkpoint.path}: the checkpoint doesn't match the settings ({error}). {_list(changed)}") from error
+        raise ConfigError(f"{checkpoint.path}: the checkpoint doesn't match the settings ({error}). {_list(changed)}") from error
     _log.info(
         "resuming from %s: %s env_steps, %s updates", checkpoint.path, f"{checkpoint.state['env_steps']:,}", checkpoint.state["updates"]
     )

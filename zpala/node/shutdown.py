@@ -14,14 +14,8 @@ from typing import Any
 
 import torch
 
-from zpala.errors import ExitCode, Interrupted, NodeError
-from zpala.node.actor import ACTOR
-from zpala.node.callbacks import CallbackFailed
-from zpala.rl.environments.names import UnsupportedEnvironment
-from zpala.rl.environments.stepping import EnvironmentFailed
-from zpala.runs.directory import RunDirectoryError
+from zpala.errors import ConfigError, Error, ExitCode, Interrupted, RunDirectoryError
 from zpala.system.signals import SAME_SIGNAL_S, ending_signals, signal_name, status_after
-from zpala.system.threads import WorkerFailed
 
 PREPARATION_LIMIT_S = 3.0
 EXIT_LIMIT_S = 6.0
@@ -115,18 +109,10 @@ class Ending:
 def exit_code_of(error: BaseException) -> int:
     """The exit status for ``error``."""
     match error:
-        case NodeError():
+        case Error():
             return error.exit_code
-        case WorkerFailed(__cause__=NodeError() as cause):
-            return cause.exit_code
-        case WorkerFailed(__cause__=UnsupportedEnvironment()):
-            return ExitCode.USAGE
-        case WorkerFailed() if error.name.startswith(ACTOR):
-            return ExitCode.ACTORS
         case torch.OutOfMemoryError() | torch.AcceleratorError():
             return ExitCode.CUDA
-        case RunDirectoryError():
-            return ExitCode.USAGE
         case _:
             return ExitCode.UNEXPECTED
 
@@ -134,18 +120,21 @@ def exit_code_of(error: BaseException) -> int:
 def log_error(error: Exception) -> None:
     """Logs one paragraph for errors that the user can correct, and a traceback for errors in code."""
     match error:
-        case CallbackFailed():
-            _log.error("%s", error.text, exc_info=error.__cause__)
-        case NodeError():
-            _log.error("%s", error.text)
-        case WorkerFailed():
-            cause = error.__cause__
-            if isinstance(cause, EnvironmentFailed | UnsupportedEnvironment):
-                cause = cause.__cause__  # what the environment's own code raised, if it did
-            _log.error("%s", error, exc_info=None if isinstance(cause, NodeError) else cause)
+        case Error():
+            _log.error("%s", error, exc_info=_error_in_code(error))
         case torch.OutOfMemoryError():
             _log.error("CUDA is out of memory: %s Reduce --num-envs, or use --device cpu.", error)
         case torch.AcceleratorError():
             _log.error("the CUDA device failed: %s", error)
         case _:
             _log.error("unexpected error: %s: %s", type(error).__name__, error, exc_info=error)
+
+
+def _error_in_code(error: Error) -> BaseException | None:
+    """The exception of an environment, a callback or a thread that caused ``error``. None for invalid input, which needs no traceback."""
+    if isinstance(error, ConfigError):
+        return None
+    cause = error.__cause__
+    while isinstance(cause, Error):
+        cause = cause.__cause__
+    return cause

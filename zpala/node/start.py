@@ -19,7 +19,7 @@ from zpala.system.signals import end_on_signals
 def start_node(config: Config, *, peers: Path, resume: str = "never", environ: Mapping[str, str] = os.environ) -> int:
     """Runs one node of the hosts in ``peers`` to its end; returns the exit status. ``resume``: see ``run_node``.
 
-    Raises: ConfigError, HostsError, TopologyError, RunDirectoryError for invalid input (exit status 2), NetworkError (3).
+    Raises: ConfigError, RunDirectoryError for invalid input (exit status 2), NetworkError (3).
     """
     end_on_signals()
     die_with_parent(environ)

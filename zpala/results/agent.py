@@ -10,7 +10,7 @@ import torch
 from numpy.typing import NDArray
 
 from zpala.config.sections import Config, EnvironmentConfig
-from zpala.errors import ConfigError, UsageError
+from zpala.errors import ConfigError, RunDirectoryError
 from zpala.node.build import network_lock, specification
 from zpala.rl.environments.stepping import Environments, EnvironmentSpec, Episode
 from zpala.rl.environments.wrapper_state import Learned
@@ -18,9 +18,8 @@ from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import build_network
-from zpala.rl.registry import AlgorithmError, build_algorithm, find_algorithm
+from zpala.rl.registry import build_algorithm, find_algorithm
 from zpala.rl.rollout import Rollout
-from zpala.runs.directory import RunDirectoryError
 from zpala.runs.trained_models import Parameters
 
 
@@ -56,10 +55,7 @@ def turns(agent: Algorithm, environments: Environments, learned: Sequence[Learne
 
 def specification_here(config: EnvironmentConfig) -> EnvironmentSpec:
     """The spec of a trained run's environment. Raises ConfigError if this machine can't create it, such as without its package."""
-    try:
-        return specification(config, lambda create, limit_s: create())
-    except UsageError as error:
-        raise ConfigError(error.text) from None
+    return specification(config, lambda create, limit_s: create())
 
 
 def load_agent(config: Config, spec: EnvironmentSpec, parameters: Parameters, device: torch.device) -> Algorithm:
@@ -75,5 +71,5 @@ def load_agent(config: Config, spec: EnvironmentSpec, parameters: Parameters, de
     optimizer = build_optimizer(OptimizerSettings(), flat.numel, device)
     try:
         return build_algorithm(config.algorithm, network, flat, optimizer, seed=0)
-    except AlgorithmError as error:
+    except ConfigError as error:
         raise ConfigError(f"algorithm: {error}.") from None

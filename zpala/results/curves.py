@@ -17,8 +17,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from zpala.errors import ConfigError
-from zpala.runs.directory import RunDirectoryError, node_directories
+from zpala.errors import ConfigError, RunDirectoryError
+from zpala.runs.directory import node_directories
 from zpala.runs.metrics_log import read_rows
 from zpala.system.paths import decode_text
 from zpala.system.user_code.files import file_label

@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.onnx.errors import OnnxExporterError
 
-from zpala.errors import ConfigError
+from zpala.errors import ConfigError, RunDirectoryError
 from zpala.results.agent import load_agent, specification_here
 from zpala.results.policy import Policy
 from zpala.rl.environments.action_spaces import sizes, starts
@@ -33,7 +33,7 @@ from zpala.rl.environments.simulators import plain_environment, vector_environme
 from zpala.rl.environments.stepping import MASK, mask_of
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.models.networks import ILLEGAL, ActionValues, ActorCritic
-from zpala.runs.directory import RunDirectoryError, create_folder_of
+from zpala.runs.directory import create_folder_of
 from zpala.runs.trained_models import trained
 from zpala.system.global_state import torch_threads
 

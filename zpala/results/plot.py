@@ -16,9 +16,9 @@ import numpy as np
 from rich import box
 from rich.table import Table
 
-from zpala.errors import ConfigError
+from zpala.errors import ConfigError, RunDirectoryError
 from zpala.results.curves import Curve, RunCurves, Vector, csv_text, iqm_curve, mean_curve, metric_names, read_runs, title
-from zpala.runs.directory import RunDirectoryError, create_folder_of, write_atomically
+from zpala.runs.directory import create_folder_of, write_atomically
 from zpala.runs.metrics_log import format_return
 from zpala.system.terminal import METRICS_SHOWN, text_of
 

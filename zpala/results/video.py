@@ -15,14 +15,13 @@ import torch
 from numpy.typing import NDArray
 
 from zpala.config.sections import Config
-from zpala.errors import ConfigError
+from zpala.errors import ConfigError, RunDirectoryError
 from zpala.results.agent import load_agent, specification_here, turns
 from zpala.rl.environments.atari import atari_vector
 from zpala.rl.environments.make import make_environments
 from zpala.rl.environments.names import AtariGame, Factory, resolve
 from zpala.rl.environments.simulators import plain_environment
 from zpala.rl.environments.stepping import Environments, EnvironmentSpec, PlainEnvironments
-from zpala.runs.directory import RunDirectoryError
 from zpala.runs.trained_models import trained
 from zpala.system.global_state import variables
 from zpala.system.terminal import progress

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from zpala.errors import ConfigError
 from zpala.rl.environments.action_spaces import NO_BOUND, Box, Discrete
 from zpala.rl.environments.stepping import EnvironmentSpec
 from zpala.rl.learning.algorithm import Algorithm
@@ -15,7 +16,7 @@ from zpala.rl.registry import ALGORITHMS
 
 
 def refuse_combinations(name: str, kind: type[Algorithm], spec: EnvironmentSpec, network: Mapping[str, Any]) -> None:
-    """Raises ValueError for the first rule that algorithm ``name`` breaks; the text has the field, the reason and the alternatives.
+    """Raises ConfigError for the first rule that algorithm ``name`` breaks; the text has the field, the reason and the alternatives.
 
     Args:
         network: keyword arguments of ``build_network``.
@@ -55,7 +56,7 @@ def refuse_combinations(name: str, kind: type[Algorithm], spec: EnvironmentSpec,
     )
     for broken, text in rules:
         if broken:
-            raise ValueError(text)
+            raise ConfigError(text)
 
 
 def _names(heads: str) -> str:

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 
 import torch
 
+from zpala.errors import ConfigError
 from zpala.rl.algorithms.a2c import A2C
 from zpala.rl.algorithms.dqn import DQN
 from zpala.rl.algorithms.nstep_q import NStepQ
@@ -21,20 +22,16 @@ from zpala.rl.learning.hyperparameters import AlgorithmSettings
 from zpala.rl.learning.optimizers import Optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import Network
-from zpala.system.user_code.imports import NoSuchModule, import_attribute, raised_at
+from zpala.system.user_code.imports import import_attribute, raised_at
 
 ALGORITHMS: Mapping[str, type[Algorithm]] = {"a2c": A2C, "ppo": PPO, "nstep_q": NStepQ, "dqn": DQN, "sac": SAC}
-
-
-class AlgorithmError(ValueError):
-    """An algorithm can't be used; the text has its name, the problem and the fix."""
 
 
 def find_algorithm(name: str) -> type[Algorithm]:
     """The class for ``name``: one of ``ALGORITHMS``, ``path/to/mine.py:Class`` or ``module:Class``.
 
     Raises:
-        AlgorithmError: it doesn't exist, isn't an algorithm, or its file or module raised.
+        ConfigError: it doesn't exist, isn't an algorithm, or its file or module raised.
     """
     if name in ALGORITHMS:
         return ALGORITHMS[name]
@@ -42,28 +39,26 @@ def find_algorithm(name: str) -> type[Algorithm]:
     if not module_name:
         close = difflib.get_close_matches(name.lower(), ALGORITHMS, n=1, cutoff=0.5)
         hint = f" Did you mean {close[0]!r}?" if close else ""
-        raise AlgorithmError(
+        raise ConfigError(
             f"unknown algorithm {name!r}.{hint} Known: {', '.join(ALGORITHMS)}; your own: path/to/mine.py:Class or module:Class"
         )
     try:
         module, found = import_attribute(name)
-    except NoSuchModule as error:
-        raise AlgorithmError(f"{name}: {error}") from error
+    except ConfigError as error:
+        raise ConfigError(f"{name}: {error}") from error
     if found is None:
         classes = [each for each, value in vars(module).items() if _is_algorithm(value) and value.__module__ == module.__name__]
         have = f"its algorithms are {', '.join(classes)}" if classes else "it has no subclass of zpala.Algorithm"
-        raise AlgorithmError(f"{name}: {module_name} has no class {attribute!r}; {have}")
+        raise ConfigError(f"{name}: {module_name} has no class {attribute!r}; {have}")
     if not _is_algorithm(found):
         what = f"not a subclass of Algorithm: write class {attribute}(Algorithm), and import it with from zpala import Algorithm"
-        raise AlgorithmError(f"{name}: {attribute} is {what if inspect.isclass(found) else f'a {type(found).__name__}, not a class'}")
+        raise ConfigError(f"{name}: {attribute} is {what if inspect.isclass(found) else f'a {type(found).__name__}, not a class'}")
     kind: type[Algorithm] = found
     if missing := sorted(kind.__abstractmethods__):
-        raise AlgorithmError(
-            f"{name}: {attribute} does not define {', '.join(missing)}: zpala/rl/learning/algorithm.py describes the methods"
-        )
+        raise ConfigError(f"{name}: {attribute} does not define {', '.join(missing)}: zpala/rl/learning/algorithm.py describes the methods")
     settings: object = kind.Settings
     if not (inspect.isclass(settings) and issubclass(settings, AlgorithmSettings)):
-        raise AlgorithmError(f"{name}: {attribute}.Settings must be a subclass of zpala.AlgorithmSettings")
+        raise ConfigError(f"{name}: {attribute}.Settings must be a subclass of zpala.AlgorithmSettings")
     return kind
 
 
@@ -71,7 +66,7 @@ def build_algorithm(settings: AlgorithmSettings, network: Network, flat: FlatPar
     """Creates the algorithm ``settings.name``. See ``Algorithm``.
 
     Raises:
-        AlgorithmError: see ``find_algorithm``; or the constructor of the user's class raised.
+        ConfigError: see ``find_algorithm``; or the constructor of the user's class raised.
     """
     kind = find_algorithm(settings.name)
     if flat.parameters.is_cuda:
@@ -81,7 +76,7 @@ def build_algorithm(settings: AlgorithmSettings, network: Network, flat: FlatPar
     except Exception as error:
         if settings.name in ALGORITHMS:
             raise
-        raise AlgorithmError(f"can't create {settings.name}: {type(error).__name__}: {error}{raised_at(error)}") from error
+        raise ConfigError(f"can't create {settings.name}: {type(error).__name__}: {error}{raised_at(error)}") from error
 
 
 def _is_algorithm(value: object) -> bool:

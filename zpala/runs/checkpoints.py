@@ -33,7 +33,7 @@ from numpy.typing import NDArray
 from safetensors import SafetensorError
 from safetensors.numpy import load_file, save, save_file
 
-from zpala.runs.directory import RunDirectoryError
+from zpala.errors import RunDirectoryError
 from zpala.version import __version__
 
 FORMAT_VERSION = 2
@@ -269,7 +269,7 @@ def _read(path: Path, complete: bool) -> Checkpoint:
                 raise RunDirectoryError(f"{file}: damaged: its checksum differs from {_MANIFEST}")
             parts[name] = json.loads(file.read_text(encoding="utf-8")) if name.endswith(".json") else load_file(file)
     except (OSError, ValueError, KeyError, TypeError, AttributeError, SafetensorError) as error:
-        raise RunDirectoryError(f"{file}: can't be read ({error})") from error
+        raise RunDirectoryError(f"{file}: can't be read ({error})") from None
     state = parts[_STATE]
     return Checkpoint(
         model=parts[_MODEL],

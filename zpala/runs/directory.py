@@ -29,16 +29,13 @@ from datetime import UTC, datetime
 from importlib import metadata
 from pathlib import Path
 
+from zpala.errors import RunDirectoryError
 from zpala.version import __version__
 
 FORMAT_VERSION = 1
 RECORDED_VARIABLES = ("CUDA_VISIBLE_DEVICES", "OMP_NUM_THREADS", "SLURM_JOB_ID", "SLURM_PROCID")  # others may be secret
 _log = logging.getLogger(__name__)
 _PACKAGES = ("torch", "numpy", "pyzmq", "msgpack", "gymnasium", "ale-py")
-
-
-class RunDirectoryError(Exception):
-    """A run directory can't be used: it exists already, has no nodes, or a file is damaged (exit status 2)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,12 +12,11 @@ from numpy.typing import NDArray
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config, RunConfig
 from zpala.config.toml_files import toml_source
-from zpala.errors import ConfigError
-from zpala.gossip.hosts import HostsError
+from zpala.errors import ConfigError, RunDirectoryError
 from zpala.network.discovery import read_hosts
 from zpala.rl.environments.wrapper_state import Learned
 from zpala.runs.checkpoints import BEST, Checkpoint, best_checkpoint, checkpoint_paths, is_checkpoint, load_checkpoint, named_folder
-from zpala.runs.directory import RunDirectoryError, directory_name, node_directories
+from zpala.runs.directory import directory_name, node_directories
 
 LATE_S = 600.0  # running nodes write their checkpoints at most this much later than planned
 Parameters = Mapping[str, NDArray[np.float32]]
@@ -146,7 +145,7 @@ def _left_out(directory: Path) -> bool:
     """Whether the hosts.txt of the run no longer has the node of ``directory``."""
     try:
         _, hosts = read_hosts(directory.parents[1] / "hosts.txt")
-    except (ConfigError, HostsError):
+    except ConfigError:
         return False
     return directory.name not in {directory_name(host.name) for host in hosts}
 

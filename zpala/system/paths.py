@@ -6,20 +6,18 @@ import codecs
 import os
 from pathlib import Path
 
-
-class FileNameError(ValueError):
-    """The name of a file is invalid; the text has the reason and the fix."""
+from zpala.errors import ConfigError
 
 
 def user_path(text: str | os.PathLike[str]) -> Path:
     """``text`` as a path. Replaces a ``~`` at its beginning by the home directory, as in ``--run-dir=~/x`` and in run files.
 
     Raises:
-        FileNameError: there is no home directory.
+        ConfigError: there is no home directory.
     """
     expanded = Path(os.path.expanduser(text))
     if expanded.parts[:1] == ("~",):
-        raise FileNameError(f"{os.fspath(text)}: ~ needs the variable HOME, which is not set. Set it, or write the full path")
+        raise ConfigError(f"{os.fspath(text)}: ~ needs the variable HOME, which is not set. Set it, or write the full path")
     return expanded
 
 

@@ -10,35 +10,26 @@ from typing import TypeVar
 
 import torch
 
+from zpala.errors import Error
+
 LOOK_S = 0.1  # interval at which a wait checks whether it should end
 
 _log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 
-class WorkerFailed(RuntimeError):
-    """A thread raised an exception (``__cause__``), or did not start or stop in time. ``name``: of the thread."""
-
-    def __init__(self, name: str, text: str) -> None:
-        super().__init__(f"{name}: {text}")
-        self.name = name
-
-
 class Supervisor:
     """Collects the failures of a node's threads. Any thread may use it."""
 
     def __init__(self) -> None:
-        self.failures: list[WorkerFailed] = []
+        self.failures: list[Error] = []
 
-    def report(self, name: str, error: BaseException) -> None:
-        """Keeps an exception that ended the thread ``name``."""
-        _log.error("%s failed: %s: %s", name, type(error).__name__, error)
-        failed = WorkerFailed(name, f"{type(error).__name__}: {error}")
-        failed.__cause__ = error
-        self.failures.append(failed)
+    def report(self, failure: Error) -> None:
+        """Keeps the error that ended a thread."""
+        self.failures.append(failure)
 
     def raise_if_failed(self) -> None:
-        """Raises the first ``WorkerFailed``, if there is one."""
+        """Raises the first failure, if there is one."""
         if self.failures:
             raise self.failures[0]
 
@@ -47,15 +38,19 @@ class Worker:
     """A thread that runs ``body(worker)``, which calls ``ready()`` once and returns soon after ``stopping`` is set.
 
     It is a daemon: a thread that hangs doesn't keep the process alive.
+
+    Args:
+        failure: Class of the error for a thread that raised an exception, which is then its ``__cause__``, or that timed out.
     """
 
-    def __init__(self, name: str, body: Callable[[Worker], None], supervisor: Supervisor) -> None:
+    def __init__(self, name: str, body: Callable[[Worker], None], supervisor: Supervisor, failure: type[Error] = Error) -> None:
         self.name = name
         self.stopping = threading.Event()
         self._body = body
         self._supervisor = supervisor
+        self._failure = failure
         self._started = threading.Event()  # or failed before that
-        self._start_error: BaseException | None = None
+        self._start_error: Error | None = None
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
 
     def start(self, limit_s: float = 10.0, progress: Callable[[], bool] = lambda: False) -> None:
@@ -63,7 +58,7 @@ class Worker:
 
         Args:
             progress: polled while waiting; may raise; true restarts the timeout of ``limit_s`` seconds.
-        Raises: ``WorkerFailed`` if the body fails before it is ready, with its exception as the cause, or after the timeout.
+        Raises: ``failure`` if the body fails before it is ready, with its exception as the cause, or after the timeout.
         """
         self._thread.start()
         deadline = time.monotonic() + limit_s
@@ -72,21 +67,21 @@ class Worker:
                 deadline = time.monotonic() + limit_s
             elif time.monotonic() > deadline:
                 self.stopping.set()
-                raise WorkerFailed(self.name, f"not ready within {limit_s:g} s")
-        if (error := self._start_error) is not None:
-            raise WorkerFailed(self.name, f"{type(error).__name__}: {error}") from error
+                raise self._failure(f"{self.name}: not ready within {limit_s:g} s")
+        if self._start_error is not None:
+            raise self._start_error
 
     def ready(self) -> None:
         """Called by the body when its setup is complete."""
         self._started.set()
 
     def join(self, limit_s: float = 10.0) -> None:
-        """Stops the thread and waits for its end. Raises ``WorkerFailed`` after ``limit_s`` seconds."""
+        """Stops the thread and waits for its end. Raises ``failure`` after ``limit_s`` seconds."""
         self.stopping.set()
         if self._thread.ident is not None:
             self._thread.join(limit_s)
         if self._thread.is_alive():
-            raise WorkerFailed(self.name, f"did not stop within {limit_s:g} s")
+            raise self._failure(f"{self.name}: did not stop within {limit_s:g} s")
 
     def _run(self) -> None:
         torch.set_flush_denormal(True)  # arithmetic on denormal numbers is tens of times slower
@@ -96,10 +91,18 @@ class Worker:
                 raise RuntimeError("ended unexpectedly")
         except BaseException as error:
             if self._started.is_set():
-                self._supervisor.report(self.name, error)
+                _log.error("%s failed: %s: %s", self.name, type(error).__name__, error)
+                self._supervisor.report(self._failure_from(error))
             else:
-                self._start_error = error
+                self._start_error = self._failure_from(error)
                 self._started.set()
+
+    def _failure_from(self, error: BaseException) -> Error:
+        """Adds the thread's name to ``error``. An ``Error`` keeps its exit status."""
+        exit_code = error.exit_code if isinstance(error, Error) else None
+        failure = self._failure(f"{self.name}: {type(error).__name__}: {error}", exit_code)
+        failure.__cause__ = error
+        return failure
 
 
 def call_in_thread(function: Callable[[], T], limit_s: float, progress: Callable[[], bool] = lambda: False) -> T:
@@ -116,7 +119,7 @@ def call_in_thread(function: Callable[[], T], limit_s: float, progress: Callable
 
     try:
         Worker("environment", body, Supervisor()).start(limit_s, progress)
-    except WorkerFailed as failed:
+    except Error as failed:
         text = f"the environment has not returned from a call for {limit_s:g} s. If it is just slow, increase environment.timeout_s"
         raise failed.__cause__ or TimeoutError(text) from None
     return found[0]

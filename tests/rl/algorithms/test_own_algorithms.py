@@ -14,7 +14,7 @@ from tests.rl.rollouts import agent_of, noisy_rollout
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError
 from zpala.rl.algorithms.ppo import PPO, PPOSettings
-from zpala.rl.registry import ALGORITHMS, AlgorithmError, find_algorithm
+from zpala.rl.registry import ALGORITHMS, find_algorithm
 
 GOOD = """
 from __future__ import annotations
@@ -79,7 +79,7 @@ def write(folder: Path, text: str, name: str = "mine.py") -> Path:
 
 
 def error_of(name: str) -> str:
-    with pytest.raises(AlgorithmError) as caught:
+    with pytest.raises(ConfigError) as caught:
         find_algorithm(name)
     text = str(caught.value)
     assert "\n" not in text

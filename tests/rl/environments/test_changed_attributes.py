@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 import pytest
 
+from zpala.errors import UnsupportedEnvironment
 from zpala.rl.environments.make import make_environments
-from zpala.rl.environments.names import UnsupportedEnvironment
 from zpala.rl.environments.stepping import Environments
 from zpala.rl.rollout import Rollout
 

@@ -14,9 +14,9 @@ from gymnasium.vector import AutoresetMode, SyncVectorEnv
 
 from tests.rl.environments.test_make import play, random_policy
 from tests.rl.scripted import Game, ScriptedEnv
+from zpala.errors import UnsupportedEnvironment
 from zpala.rl.environments.atari import AtariSettings
 from zpala.rl.environments.make import environment_spec, make_environments
-from zpala.rl.environments.names import UnsupportedEnvironment
 from zpala.rl.environments.stepping import Environments, Episode
 from zpala.rl.learning.returns import discounts, n_step_returns
 from zpala.rl.rollout import Rollout

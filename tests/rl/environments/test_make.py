@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 from numpy.typing import NDArray
 
 from tests.rl.scripted import Game, ScriptedEnv
+from zpala.errors import UnsupportedEnvironment
 from zpala.rl.environments.action_spaces import ActionSpace, Discrete
 from zpala.rl.environments.atari import AtariSettings
 from zpala.rl.environments.make import environment_spec, make_environments
-from zpala.rl.environments.names import UnsupportedEnvironment
 from zpala.rl.environments.stepping import Environments, EnvironmentSpec, Episode, VectorEnvironments
 from zpala.rl.learning.returns import discounts, n_step_returns
 from zpala.rl.rollout import Rollout

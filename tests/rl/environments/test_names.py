@@ -10,9 +10,10 @@ import pytest
 
 from tests.rl.environments.test_make import play, random_policy
 from tests.rl.scripted import make_levers
+from zpala.errors import ConfigError, UnsupportedEnvironment
 from zpala.rl.environments.action_spaces import Discrete
 from zpala.rl.environments.make import environment_spec, make_environments
-from zpala.rl.environments.names import AtariGame, Factory, UnknownEnvironment, UnsupportedEnvironment, resolve
+from zpala.rl.environments.names import AtariGame, Factory, resolve
 from zpala.rl.environments.stepping import StepRow
 
 MODULE = "tests.rl.scripted"
@@ -54,7 +55,7 @@ def test_a_package_that_has_to_be_told_to_register_its_environments(tmp_path: Pa
 def test_a_package_with_the_register_function_of_gymnasium(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "attic.py").write_text("from gymnasium import register\n")
     monkeypatch.syspath_prepend(str(tmp_path))
-    with pytest.raises(UnknownEnvironment, match="registers no environment of that name"):
+    with pytest.raises(ConfigError, match="registers no environment of that name"):
         resolve("attic:Chest-v0")
 
 
@@ -81,7 +82,7 @@ def test_a_factory_of_a_module_or_of_a_file() -> None:
     ],
 )
 def test_an_unknown_name_gets_similar_names(name: str, hint: str) -> None:
-    with pytest.raises(UnknownEnvironment, match=re.escape(hint)) as caught:
+    with pytest.raises(ConfigError, match=re.escape(hint)) as caught:
         resolve(name)
     assert name in str(caught.value)
 

@@ -13,9 +13,9 @@ import torch
 from gymnasium import spaces
 from gymnasium.vector import AsyncVectorEnv, AutoresetMode, SyncVectorEnv, VectorEnv
 
+from zpala.errors import EnvironmentFailed, UnsupportedEnvironment
 from zpala.rl.environments.make import make_environments
-from zpala.rl.environments.names import UnsupportedEnvironment
-from zpala.rl.environments.stepping import EnvironmentFailed, Environments
+from zpala.rl.environments.stepping import Environments
 from zpala.rl.rollout import Rollout
 
 SHARED = gymnasium.make("CartPole-v1")

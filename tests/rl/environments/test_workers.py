@@ -15,8 +15,8 @@ import pytest
 import torch
 
 from tests.diagnostics.broken_environments import Walk
+from zpala.errors import EnvironmentFailed
 from zpala.rl.environments.make import make_environments
-from zpala.rl.environments.stepping import EnvironmentFailed
 from zpala.rl.rollout import Rollout
 
 WALK = "tests.diagnostics.broken_environments:Walk"

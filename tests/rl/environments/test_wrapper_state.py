@@ -15,9 +15,9 @@ from gymnasium.vector import AsyncVectorEnv, SyncVectorEnv, VectorEnv
 from gymnasium.wrappers import NormalizeObservation, NormalizeReward
 from gymnasium.wrappers.vector import NormalizeReward as NormalizeRewards
 
+from zpala.errors import UnsupportedEnvironment
 from zpala.rl.environments import workers
 from zpala.rl.environments.make import environment_spec, make_environments
-from zpala.rl.environments.names import UnsupportedEnvironment
 from zpala.rl.environments.stepping import Environments
 from zpala.rl.environments.wrapper_state import learned, load_learned
 from zpala.rl.rollout import Rollout

@@ -10,8 +10,8 @@ import pytest
 from gymnasium.wrappers import FrameStackObservation
 
 from tests.rl.environments.test_make import play, random_policy
+from zpala.errors import UnsupportedEnvironment
 from zpala.rl.environments.make import environment_spec, make_environments
-from zpala.rl.environments.names import UnsupportedEnvironment
 from zpala.rl.environments.wrappers import parse_wrapper
 
 

@@ -12,7 +12,7 @@ from ale_py.vector_env import AtariVectorEnv
 from gymnasium.vector import AutoresetMode, VectorEnv
 from numpy.typing import NDArray
 
-from zpala.rl.environments.names import UnsupportedEnvironment
+from zpala.errors import UnsupportedEnvironment
 from zpala.rl.environments.stepping import EnvironmentSpec, Episode, StepRow, VectorEnvironments
 
 

@@ -12,9 +12,10 @@ import numpy as np
 from gymnasium import spaces
 from gymnasium.vector import AutoresetMode, SyncVectorEnv
 
+from zpala.errors import UnsupportedEnvironment
 from zpala.rl.environments.action_spaces import CHOICES_MAX, action_space
 from zpala.rl.environments.atari import AtariEnvironments, AtariSettings
-from zpala.rl.environments.names import AtariGame, Factory, UnsupportedEnvironment, resolve
+from zpala.rl.environments.names import AtariGame, Factory, resolve
 from zpala.rl.environments.observations import ONE_HOT_MAX, Packing
 from zpala.rl.environments.simulators import plain_environment, vector_environment
 from zpala.rl.environments.stepping import (
@@ -60,7 +61,7 @@ def make_environments(
         stepped: False: only the spaces are needed, so no worker starts.
         alive: called whenever a simulator has been created, reset or stepped, so that the caller can detect hanging ones.
     Raises:
-        UnknownEnvironment, UnsupportedEnvironment: the text has the fix.
+        ConfigError, UnsupportedEnvironment: the text has the fix.
     """
     if num_envs < 1 or len(seeds) != num_envs:
         raise ValueError(f"{num_envs} environments need as many seeds, not {len(seeds)}")

@@ -23,18 +23,11 @@ import ale_py  # registers the Atari ids
 import gymnasium
 from ale_py import roms
 
-from zpala.system.user_code.imports import NoSuchModule, import_named
+from zpala.errors import ConfigError, UnsupportedEnvironment
+from zpala.system.user_code.imports import import_named
 
 PACKAGE_EXAMPLE = "minigrid:MiniGrid-Empty-8x8-v0"
 OLD_GYM = "use --env examples/old_gym.py:make --env-arg id=PACKAGE:NAME"
-
-
-class UnknownEnvironment(ValueError):
-    """No environment has this name; the text has the closest ones."""
-
-
-class UnsupportedEnvironment(ValueError):
-    """The environment exists, but zpala can't use it; the text has the reason."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +45,7 @@ def resolve(env_id: str) -> AtariGame | Factory | str:
     """Resolves ``env_id``; a string is an id of Gymnasium's registry. Imports the module of a ``module:...`` name.
 
     Raises:
-        UnknownEnvironment: nothing has this name.
+        ConfigError: nothing has this name.
         UnsupportedEnvironment: an Atari id whose observations are RAM.
     """
     if ":" in env_id:
@@ -62,7 +55,7 @@ def resolve(env_id: str) -> AtariGame | Factory | str:
     _register_plugin(env_id)
     registered = gymnasium.registry.get(env_id)
     if registered is None:
-        raise UnknownEnvironment(_unknown(env_id))
+        raise ConfigError(_unknown(env_id))
     if str(registered.entry_point).startswith(ale_py.__name__):
         if registered.kwargs.get("obs_type", "rgb") == "ram":
             raise UnsupportedEnvironment(f"environment {env_id!r} has RAM observations; zpala supports only images for Atari")
@@ -74,8 +67,8 @@ def _resolve_in_module(env_id: str) -> Factory | str:
     module_name, _, attribute = env_id.rpartition(":")
     try:
         module = import_named(module_name, attribute)
-    except NoSuchModule as error:
-        raise UnknownEnvironment(f"environment {env_id!r}: {error}") from None
+    except ConfigError as error:
+        raise ConfigError(f"environment {env_id!r}: {error}") from None
     made = getattr(module, attribute, None)
     if callable(made):
         return Factory(f"{Path(module_name).name if module_name.endswith('.py') else module_name}:{attribute}", made)
@@ -91,7 +84,7 @@ def _resolve_in_module(env_id: str) -> Factory | str:
     close = difflib.get_close_matches(attribute, [*gymnasium.registry, *callables], n=3)
     hint = f" Did you mean {', '.join(close)}?" if close else ""
     hint += f" If it registers them in the older package gym, {OLD_GYM}." if "gym" in sys.modules else ""
-    raise UnknownEnvironment(
+    raise ConfigError(
         f"environment {env_id!r}: {module_name} has no function {attribute!r} and registers no environment of that name.{hint}"
     )
 
@@ -102,7 +95,7 @@ def _register_plugin(env_id: str) -> None:
         try:
             plugin.load()()
         except Exception as error:  # whatever it raises is its own error
-            raise UnknownEnvironment(f"environment {env_id!r}: {plugin.value} failed: {type(error).__name__}: {error}") from error
+            raise ConfigError(f"environment {env_id!r}: {plugin.value} failed: {type(error).__name__}: {error}") from error
 
 
 def _unknown(env_id: str) -> str:

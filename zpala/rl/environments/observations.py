@@ -36,8 +36,8 @@ import numpy as np
 from gymnasium import spaces
 from numpy.typing import NDArray
 
+from zpala.errors import UnsupportedEnvironment
 from zpala.rl.environments.action_spaces import NO_BOUND, in_words, sizes, starts
-from zpala.rl.environments.names import UnsupportedEnvironment
 
 ALIGNMENT = 16  # bytes
 IMAGE_MIN = 8  # pixels, of height and width

@@ -11,8 +11,9 @@ import gymnasium
 from gymnasium.vector import VectorEnv
 from gymnasium.wrappers import TimeLimit
 
+from zpala.errors import UnsupportedEnvironment
 from zpala.rl.environments.atari import AtariSettings, atari_vector
-from zpala.rl.environments.names import OLD_GYM, AtariGame, Factory, UnsupportedEnvironment, resolve
+from zpala.rl.environments.names import OLD_GYM, AtariGame, Factory, resolve
 from zpala.rl.environments.wrappers import wrap
 from zpala.system.global_state import own_settings_kept
 
@@ -34,7 +35,7 @@ def vector_environment(
     Returns:
         None if there is none, so that ``make_environments`` steps single ones.
     Raises:
-        UnknownEnvironment, UnsupportedEnvironment.
+        ConfigError, UnsupportedEnvironment.
     """
     named, atari = resolve(env_id), atari or AtariSettings()
     if single and (isinstance(named, AtariGame) or (isinstance(named, Factory) and _is_vector_factory(named))):
@@ -83,7 +84,7 @@ def plain_environment(
     Returns:
         None for Atari and for factories that take ``num_envs``.
     Raises:
-        UnknownEnvironment, UnsupportedEnvironment.
+        ConfigError, UnsupportedEnvironment.
     """
     named = resolve(env_id)
     given: dict[str, Any] = dict(args or {})

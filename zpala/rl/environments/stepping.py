@@ -27,9 +27,10 @@ import numpy as np
 from gymnasium.vector import AsyncVectorEnv, AutoresetMode, SyncVectorEnv, VectorEnv
 from numpy.typing import NDArray
 
+from zpala.errors import EnvironmentFailed, UnsupportedEnvironment
 from zpala.rl.environments.action_spaces import ActionSpace, Box, for_simulator
 from zpala.rl.environments.episode_metrics import WHOLE, last_info, metrics_of
-from zpala.rl.environments.names import OLD_GYM, UnsupportedEnvironment
+from zpala.rl.environments.names import OLD_GYM
 from zpala.rl.environments.observations import ObservationPart, Packing, aligned, describe_array, is_image, unpack
 from zpala.rl.environments.wrapper_state import Learned, learned, load_learned
 from zpala.system.user_code.imports import raised_at
@@ -38,10 +39,6 @@ NOT_FINITE = "which is not a finite number"
 _VALUES = {"reset": ("observation", "info"), "step": ("observation", "reward", "terminated", "truncated", "info")}
 _MISSING = object()  # an attribute
 MASK, _METHOD = "action_mask", "action_masks"  # in ``info`` or an observation, and of the environment
-
-
-class EnvironmentFailed(RuntimeError):
-    """An environment raised an exception or returned an invalid value; the text names the environment and its env_step."""
 
 
 class MaskedRow(NamedTuple):

@@ -25,8 +25,8 @@ from typing import Any
 import torch
 from numpy.typing import NDArray
 
-from zpala.rl.environments.names import UnknownEnvironment, UnsupportedEnvironment
-from zpala.rl.environments.stepping import EnvironmentFailed, Environments, Episode, StepRow
+from zpala.errors import EnvironmentFailed, Error, UnsupportedEnvironment
+from zpala.rl.environments.stepping import Environments, Episode, StepRow
 from zpala.rl.environments.wrapper_state import Learned
 from zpala.rl.seeding import seed_process
 from zpala.system.user_code.files import script_hidden
@@ -229,7 +229,7 @@ def _serve(connection: Connection, making: dict[str, Any], first: int, total: in
                 episodes = environments.step(request, row)
                 connection.send((tuple(row), episodes))
     except Exception as error:  # of any type, which the other process may not know
-        known = isinstance(error, EnvironmentFailed | UnknownEnvironment | UnsupportedEnvironment)
+        known = isinstance(error, Error)
         with suppress(OSError, EOFError):  # the pipe is closed: this is the regular end
             connection.send(error if known else EnvironmentFailed(f"{type(error).__name__}: {error}{raised_at(error)}"))
             while environments is not None:  # for the last checkpoint

@@ -22,7 +22,7 @@ import numpy as np
 import torch
 from gymnasium.vector import AsyncVectorEnv, VectorEnv
 
-from zpala.rl.environments.names import UnsupportedEnvironment
+from zpala.errors import UnsupportedEnvironment
 
 Learned = dict[str, list[Any]]  # JSON: states by the names of class and attribute, the outermost wrapper first
 

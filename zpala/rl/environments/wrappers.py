@@ -12,11 +12,10 @@ from typing import Any
 import gymnasium
 import gymnasium.wrappers
 
-from zpala.errors import closest
-from zpala.rl.environments.names import UnsupportedEnvironment
+from zpala.errors import ConfigError, UnsupportedEnvironment, closest
 from zpala.rl.environments.stepping import InnerRewards
 from zpala.system.global_state import own_settings_kept
-from zpala.system.user_code.imports import NoSuchModule, import_named, parse_call, raised_at
+from zpala.system.user_code.imports import import_named, parse_call, raised_at
 
 
 def parse_wrapper(text: str) -> tuple[str, list[Any], dict[str, Any]]:
@@ -46,11 +45,11 @@ def wrap(env: gymnasium.Env[Any, Any], wrappers: Iterable[str]) -> gymnasium.Env
             module, _, attribute = name.rpartition(":")
             found = getattr(import_named(module, attribute) if module else gymnasium.wrappers, attribute, None)
             if found is None:
-                raise NoSuchModule(f"{module} has no {attribute!r}")
+                raise ConfigError(f"{module} has no {attribute!r}")
             with own_settings_kept():
                 env = found(env if number else InnerRewards(env), *args, **kwargs)
         except Exception as error:  # of any type: it may be the user's own
-            kind = "" if isinstance(error, ValueError | NoSuchModule) else f"{type(error).__name__}: "
+            kind = "" if isinstance(error, ValueError) else f"{type(error).__name__}: "
             raise UnsupportedEnvironment(f"wrapper {text}: {kind}{error}{raised_at(error)}") from error
         if not isinstance(env, gymnasium.Env):
             raise UnsupportedEnvironment(f"wrapper {text} returned {env!r}, not a gymnasium.Env")

@@ -10,6 +10,7 @@ from typing import Annotated, Literal, get_args
 
 from pydantic import AfterValidator, Field
 
+from zpala.errors import ConfigError
 from zpala.settings_base import Section
 from zpala.system.user_code.files import absolute_file, file_label
 from zpala.system.user_code.objects import function_named
@@ -58,7 +59,7 @@ def value_at(schedule: Schedule, progress: float) -> float:
 
 
 def check_functions(settings: AlgorithmSettings) -> None:
-    """Calls the functions in ``settings`` for 101 points of the run. Raises ValueError, which names the setting, as ``value_at`` does."""
+    """Calls the functions in ``settings`` for 101 points of the run. Raises ConfigError, which names the setting, if one fails."""
     for name, field in type(settings).model_fields.items():
         schedule = getattr(settings, name)
         if field.annotation == get_args(Schedule)[0] and isinstance(schedule, str):
@@ -66,7 +67,7 @@ def check_functions(settings: AlgorithmSettings) -> None:
                 try:
                     value_at(schedule, percent / 100)
                 except ValueError as error:
-                    raise ValueError(f"algorithm.{name}: {error}") from error
+                    raise ConfigError(f"algorithm.{name}: {error}.") from error
 
 
 def schedule_points(schedule: float | tuple[float, ...]) -> tuple[float, float, float]:

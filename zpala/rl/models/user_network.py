@@ -18,9 +18,10 @@ import torch
 from torch import Tensor, nn
 from torch.func import functional_call
 
+from zpala.errors import ConfigError
 from zpala.rl.environments.stepping import EnvironmentSpec
 from zpala.rl.models.trunks import Trunk, as_numbers, part_of
-from zpala.system.user_code.imports import NoSuchModule, import_attribute, raised_at
+from zpala.system.user_code.imports import import_attribute, raised_at
 
 _BATCH = 3
 
@@ -44,7 +45,7 @@ class OwnTrunk(Trunk):
         shape: Any = {part.name: part.shape for part in spec.parts} or spec.observation_shape
         try:
             _, make = import_attribute(name)
-        except NoSuchModule as error:
+        except ConfigError as error:
             raise ValueError(f"{name}: {error}") from error
         if not isinstance(make, type) or not issubclass(make, nn.Module):
             raise ValueError(f"{name}: {module} has no subclass of torch.nn.Module called {kind!r}")

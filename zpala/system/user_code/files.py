@@ -21,7 +21,8 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path
 from types import ModuleType
 
-from zpala.system.paths import FileNameError, user_path
+from zpala.errors import ConfigError
+from zpala.system.paths import user_path
 
 OBJECTS = "zpala.system.user_code.objects"  # the module with objects that no file has
 SCRIPT = sys.modules["__main__"]  # of the program that imports zpala
@@ -89,13 +90,13 @@ def import_file(path: Path) -> ModuleType:
 
     Raises:
         FileNotFoundError: the file doesn't exist.
-        FileNameError: the file's name can't be a module name.
+        ConfigError: the file's name can't be a module name.
     """
     path = path.resolve(strict=True)
     if str(path) == script_file():
         return SCRIPT
     if "." in path.stem:
-        raise FileNameError(f"can't import {path.name}: a module name can't contain dots. Rename the file")
+        raise ConfigError(f"can't import {path.name}: a module name can't contain dots. Rename the file")
     root = path.parent
     while (root / "__init__.py").is_file() and "." not in root.name:
         root = root.parent

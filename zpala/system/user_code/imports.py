@@ -14,18 +14,14 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from zpala.errors import ConfigError, Error
 from zpala.system.global_state import own_settings_kept
-from zpala.system.paths import FileNameError, user_path
-from zpala.system.user_code import files as user_files
+from zpala.system.paths import user_path
 from zpala.system.user_code.files import OBJECTS, import_file, searched_first
 from zpala.system.user_code.objects import missing
 
 PACKAGE = Path(__file__).resolve().parents[2]
 _INSTALLED = [Path(sysconfig.get_path(kind)) for kind in ("stdlib", "purelib", "platlib")]
-
-
-class NoSuchModule(Exception):
-    """A module or file is missing or raised an exception; the text has the fix."""
 
 
 @own_settings_kept(importing=True)
@@ -35,19 +31,19 @@ def import_named(name: str, attribute: str) -> ModuleType:
     Args:
         attribute: name that the caller needs from it, for error texts.
     Raises:
-        NoSuchModule: there is none.
+        ConfigError: there is none.
     """
     if name.endswith(".py"):
         return _import_file(name)
     if name == OBJECTS and not hasattr(importlib.import_module(name), attribute):
-        raise NoSuchModule(missing(f"{name}:{attribute}"))
+        raise ConfigError(missing(f"{name}:{attribute}"))
     try:
         with searched_first():
             return importlib.import_module(name)
     except ModuleNotFoundError as error:
         if error.name is None or not (name == error.name or name.startswith(f"{error.name}.")):
             raise
-        raise NoSuchModule(
+        raise ConfigError(
             f"module {name!r} not found. Install it, add its folder to PYTHONPATH, or name the file: path/to/{name}.py:{attribute}"
         ) from None
 
@@ -56,15 +52,15 @@ def import_attribute(name: str) -> tuple[ModuleType, Any]:
     """Module and attribute of ``module:attribute`` or ``path/to/file.py:attribute``; the attribute is None if it is missing.
 
     Raises:
-        NoSuchModule: there is none, or it raised.
+        ConfigError: there is none, or it raised.
     """
     module_name, _, attribute = name.rpartition(":")
     try:
         module = import_named(module_name, attribute)
+    except ConfigError:
+        raise
     except (Exception, SystemExit) as error:  # of the user's code
-        if isinstance(error, NoSuchModule):
-            raise
-        raise NoSuchModule(f"can't import {module_name}: {type(error).__name__}: {error}{raised_at(error)}") from error
+        raise ConfigError(f"can't import {module_name}: {type(error).__name__}: {error}{raised_at(error)}") from error
     return module, getattr(module, attribute, None)
 
 
@@ -103,17 +99,12 @@ def _is_within(file: str, folders: Iterable[Path]) -> bool:
 
 
 def _import_file(name: str) -> ModuleType:
-    try:
-        path = user_path(name)
-        if not path.is_file():
-            raise NoSuchModule(f"file {str(path)!r} not found" + ("" if path.is_absolute() else f" in {Path.cwd()}"))
-        return import_file(path)
-    except FileNameError as error:
-        raise NoSuchModule(str(error)) from None
+    path = user_path(name)
+    if not path.is_file():
+        raise ConfigError(f"file {str(path)!r} not found" + ("" if path.is_absolute() else f" in {Path.cwd()}"))
+    return import_file(path)
 
 
 def describe(error: Exception) -> str:
     """Type, text, and the line that raised it, if the text has no place already."""
-    module = type(error).__module__
-    ours = module.startswith("zpala.") and not module.startswith(f"{user_files.__name__}.")
-    return str(error) if ours else f"{type(error).__name__}: {error}{raised_at(error)}"
+    return str(error) if isinstance(error, Error) else f"{type(error).__name__}: {error}{raised_at(error)}"
