@@ -12,7 +12,6 @@ import sys
 import tempfile
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
 
 import pytest
 import typer
@@ -20,7 +19,7 @@ from typer.testing import CliRunner
 
 from zpala import __version__
 from zpala.cli import commands as cli
-from zpala.cli.error_handling import INSTEAD, Command
+from zpala.cli.error_handling import Command
 from zpala.cluster import launch
 from zpala.config.sections import Config
 from zpala.errors import ExitCode
@@ -356,26 +355,16 @@ def test_help_names_every_command(run: Run) -> None:
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        (["train"], "'train'. Use zpala launch"),
         (["examples/pong.toml", "-n", "2"], "Use zpala launch examples/pong.toml"),
-        (["version"], "Use zpala --version"),
         (["lanch"], "'launch'"),
         (["env", "train"], "The commands are list, check."),
-        (["xyzzy"], "The commands are node, launch, eval"),
+        (["train"], "The commands are node, launch, eval"),
     ],
 )
 def test_an_unknown_command_names_the_right_one(run: Run, arguments: list[str], words: str) -> None:
     status, _, err = run(*arguments)
     assert status == ExitCode.USAGE
     assert words in " ".join(err.replace("│", " ").split())
-
-
-def test_commands_that_are_named_instead_exist() -> None:
-    root: Any = typer.main.get_command(cli.app)
-    assert not set(INSTEAD) & set(root.commands)
-    for instead in INSTEAD.values():
-        for command in re.findall(r"zpala ([a-z]+)", instead):
-            assert command in root.commands
 
 
 def test_status_without_hosts_checks_this_machine(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,36 +14,15 @@ from typer.core import TyperCommand, TyperGroup
 from zpala.errors import Error, ExitCode
 from zpala.system.stdio import print_error, separate_output
 
-# Commands that people try first, and what does the same.
-INSTEAD = {
-    **dict.fromkeys(("train", "run", "start", "learn", "fit", "simulate"), "zpala launch"),
-    **dict.fromkeys(("resume", "continue"), "zpala launch RUN --resume"),
-    **dict.fromkeys(("join", "worker", "serve"), "zpala node"),
-    **dict.fromkeys(("test", "score", "evaluate"), "zpala eval"),
-    **dict.fromkeys(("play", "enjoy"), "zpala eval, or zpala video"),
-    **dict.fromkeys(("film", "record", "render", "watch"), "zpala video"),
-    **dict.fromkeys(("doctor", "check", "health", "info", "ps"), "zpala status"),
-    **dict.fromkeys(("halt", "kill", "end", "shutdown"), "zpala stop"),
-    **dict.fromkeys(("monitor", "tensorboard", "ui"), "zpala dashboard"),
-    **dict.fromkeys(("onnx", "save"), "zpala export"),
-    **dict.fromkeys(("profile", "speed"), "zpala bench"),
-    **dict.fromkeys(("settings", "show"), "zpala config show"),
-    **dict.fromkeys(("topology", "topologies"), "zpala launch --topology NAME; topologies/README.md has the names"),
-    "presets": "zpala config presets",
-    "version": "zpala --version",
-    "help": "zpala --help",
-}
-
 
 class Commands(TyperGroup):
-    """Names the right command for an unknown one. Typer does that only for misspelt ones."""
+    """Lists the commands when one is unknown. Typer only suggests a command for a misspelt one."""
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         name = args[0]
         if name not in self.commands and not ctx.resilient_parsing:
-            instead = f"zpala launch {name}" if name.endswith(".toml") else INSTEAD.get(name)
-            if instead and ctx.parent is None:
-                ctx.fail(f"No such command {name!r}. Use {instead}")
+            if name.endswith(".toml") and ctx.parent is None:
+                ctx.fail(f"No such command {name!r}. Use zpala launch {name}")
             if not get_close_matches(name, self.commands):
                 ctx.fail(f"No such command {name!r}. The commands are {', '.join(self.commands)}.")
         return super().resolve_command(ctx, args)
