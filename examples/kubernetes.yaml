@@ -31,11 +31,12 @@ spec:
             - --resume=auto
             - --preset=pala
             - --env=ALE/Pong-v5
+            - --set=node.threads=$(CPUS)    # Kubernetes inserts the variable below
             - --set=node.metrics_port=9090  # for the probes, and Prometheus
             - --set=gossip.wait_for=3       # training starts with 3 nodes; more can join later
           env:
             - {name: ZPALA_PEERS, value: /etc/zpala/hosts.txt}
-            - {name: ZPALA_NODE_THREADS, valueFrom: {resourceFieldRef: {resource: requests.cpu}}}
+            - {name: CPUS, valueFrom: {resourceFieldRef: {resource: requests.cpu}}}
           resources:
             requests: {cpu: 4, memory: 8Gi}
             limits: {memory: 8Gi}           # add nvidia.com/gpu: 1 for a GPU

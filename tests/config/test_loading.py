@@ -18,6 +18,7 @@ from zpala.config.toml_files import key_lines, preset_names, toml_source
 from zpala.errors import ConfigError
 from zpala.rl.algorithms.a2c import A2CSettings
 from zpala.rl.algorithms.dqn import DQNSettings
+from zpala.rl.algorithms.ppo import PPOSettings
 from zpala.rl.algorithms.sac import SACSettings
 from zpala.rl.environments.make import environment_spec
 from zpala.rl.learning.hyperparameters import Schedule, check_functions, value_at
@@ -46,16 +47,16 @@ def write(directory: Path, text: str) -> Path:
 
 
 def test_each_source_wins_over_the_ones_after_it(tmp_path: Path) -> None:
-    run_file = write(tmp_path, 'preset = "cartpole"\n[algorithm]\ngamma = 0.2\n[environment]\nnum_envs = 3\n')
-    assert load_config(None, {}, {}).algorithm.gamma == 0.99
-    from_preset = load_config(None, {"preset": "cartpole"}, {})
-    assert from_preset.algorithm.gamma == 0.98
+    run_file = write(tmp_path, 'preset = "ppo-cartpole"\n[algorithm]\nnum_steps = 20\n[environment]\nnum_envs = 3\n')
+    assert load_config(None, {"algorithm.name": "ppo"}, {}).algorithm.num_steps == PPOSettings().num_steps != 32
+    from_preset = load_config(None, {"preset": "ppo-cartpole"}, {})
+    assert from_preset.algorithm.num_steps == 32
     from_file = load_config(run_file, {}, {})
-    assert (from_file.algorithm.gamma, from_file.environment.num_envs, from_file.network.name) == (0.2, 3, "mlp")
-    from_variable = load_config(run_file, {}, {"ZPALA_ALGORITHM_GAMMA": "0.3"})
-    assert (from_variable.algorithm.gamma, from_variable.environment.num_envs) == (0.3, 3)
-    from_option = load_config(run_file, {"algorithm.gamma": 0.4}, {"ZPALA_ALGORITHM_GAMMA": "0.3", "ZPALA_NUM_ENVS": "5"})
-    assert (from_option.algorithm.gamma, from_option.environment.num_envs) == (0.4, 5)
+    assert (from_file.algorithm.num_steps, from_file.environment.num_envs, from_file.algorithm.gamma) == (20, 3, 0.98)
+    from_variable = load_config(run_file, {}, {"ZPALA_NUM_STEPS": "30"})
+    assert (from_variable.algorithm.num_steps, from_variable.environment.num_envs) == (30, 3)
+    from_option = load_config(run_file, {"algorithm.num_steps": 40}, {"ZPALA_NUM_STEPS": "30", "ZPALA_NUM_ENVS": "5"})
+    assert (from_option.algorithm.num_steps, from_option.environment.num_envs) == (40, 5)
 
 
 def test_the_preset_itself_follows_the_precedence(tmp_path: Path) -> None:
@@ -155,9 +156,7 @@ def test_a_function_that_is_no_schedule_is_rejected_when_training_starts(code: s
 @pytest.mark.parametrize(
     ("key", "words"),
     [
-        ("optimizer.lr", "optimizer.lr is now algorithm.lr."),
-        ("optimizer.name", "optimizer.name is now algorithm.optimizer."),
-        ("ppo.epochs", "ppo.epochs is now algorithm.epochs."),
+        ("optimizer.lr", "unknown field 'optimizer.lr'. Did you mean algorithm.lr?"),
         ("algorithm.epochs", "unknown field 'epochs' in [algorithm] of a2c. It is a setting of ppo."),
         ("algorithm.gama", "unknown field 'gama' in [algorithm] of a2c. Did you mean gamma or name?"),
         ("algorithm.learning_rate", "unknown field 'learning_rate' in [algorithm] of a2c. Did you mean lr?"),
@@ -185,18 +184,28 @@ def test_a_variable_for_a_text_is_never_read_as_a_number() -> None:
     assert load_config(None, {}, {"ZPALA_NAME": "5"}).node.name == "5"
 
 
-def test_every_field_has_a_variable_of_its_own() -> None:
-    environ = {"ZPALA_GOSSIP_MAX_STALENESS": "7", "ZPALA_NETWORK_HIDDEN_SIZES": "[8, 9]", "ZPALA_GOSSIP": "false", "ZPALA_WAIT_FOR": "2"}
-    config = load_config(None, {}, environ)
-    assert config.gossip.max_staleness == 7
-    assert config.network.hidden_sizes == (8, 9)
-    assert config.gossip.enabled is False
-    assert config.gossip.wait_for == 2
+def test_a_variable_is_named_after_its_option(caplog: pytest.LogCaptureFixture) -> None:
+    config = load_config(None, {}, {"ZPALA_MAX_STALENESS": "7", "ZPALA_GOSSIP": "false", "ZPALA_RUN_DIR": "runs/x"})
+    assert (config.gossip.max_staleness, config.gossip.enabled, config.run.directory) == (7, False, Path("runs/x"))
+    assert not caplog.messages
 
 
-def test_variables_that_are_not_settings_are_left_alone() -> None:
-    environ = {"ZPALA_LOG_FORMAT": "json", "ZPALA_NODE_SERVICE_HOST": "10.0.0.1", "ZPALA_NODE_PORT_5670_TCP": "x", "HOME": "/"}
-    assert load_config(None, {}, environ) == Config()
+@pytest.mark.parametrize("variable", ["ZPALA_NODE_THREADS", "ZPALA_NODE_METRICS_PORT", "ZPALA_ALGORITHM_EPOCHS"])
+def test_a_variable_named_after_a_field_is_ignored_with_a_warning(variable: str, caplog: pytest.LogCaptureFixture) -> None:
+    assert load_config(None, {}, {variable: "4"}) == Config()
+    (message,) = caplog.messages
+    assert variable in message
+
+
+def test_variables_that_are_not_settings_are_left_alone(caplog: pytest.LogCaptureFixture) -> None:
+    of_kubernetes = {
+        "ZPALA_NODE_SERVICE_HOST": "10.0.0.1",
+        "ZPALA_NODE_PORT": "tcp://10.0.0.1:5670",
+        "ZPALA_NODE_PORT_5670_TCP_PORT": "5670",
+        "ZPALA_NODE_METRICS_PORT": "tcp://10.0.0.1:9090",
+    }
+    assert load_config(None, {}, {"ZPALA_LOG_FORMAT": "json", "HOME": "/", **of_kubernetes}) == Config()
+    assert not caplog.messages
 
 
 @pytest.mark.parametrize("text", ["gossip.max_staleness=32", " gossip.max_staleness = 32"])
@@ -365,8 +374,6 @@ def test_errors_name_the_option_or_the_variable() -> None:
     assert error_of(overrides={"algorithm.lr": "fast"}).startswith("--lr ")
     assert error_of(overrides={"gossip.dead_s": "long"}).startswith("--set gossip.dead_s")
     assert error_of(environ={"ZPALA_LR": "fast"}).startswith("environment variable ZPALA_LR")
-    assert "ZPALA_GOSSIP_MAX_STALENESS" in error_of(environ={"ZPALA_GOSSIP_MAX_STALENES": "3"})
-    assert error_of(environ={"ZPALA_PPO_EPOCHS": "3"}) == "environment variable ZPALA_PPO_EPOCHS: ppo.epochs is now algorithm.epochs."
     assert error_of(overrides={"network.hidden_sizes": 64}).partition(": expected ")[2].startswith("a list of numbers. (")
     assert "at most 1" in error_of(overrides={"algorithm.name": "dqn", "algorithm.epsilon": [1.0, 2.0]})
 

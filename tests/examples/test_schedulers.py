@@ -73,7 +73,7 @@ class Pods:
         inside = 'hostname "$0"; mount --bind "$1" /etc/hosts; shift; exec "$@"'
         command = ("ip", "netns", "exec", name, "unshare", "--uts", "sh", "-ec", inside, host, str(self._names), *ZPALA)
         variables: dict[str, str] = {entry["name"]: self._path(entry.get("value", "1"), host) for entry in self._container["env"]}
-        arguments = [self._path(argument, host) for argument in self._container["args"]]
+        arguments = [self._path(argument, host).replace("$(CPUS)", variables["CPUS"]) for argument in self._container["args"]]
         process = self._processes(*arguments, *SMALL, *SLOW, "--total-env-steps", 10**9, cwd=None, command=command, **variables)
         self.running.insert(ordinal, process)
         self.started.append(process)

@@ -40,7 +40,8 @@ app.add_typer(config_app, name="config")
 app.add_typer(keys_app, name="keys")
 
 EPILOG = (
-    "Every setting can also be an environment variable: ZPALA_<OPTION>. Precedence: command line, variable, run file, preset, default. "
+    "The option of a single setting can also be an environment variable, ZPALA_<OPTION>: ZPALA_NUM_ENVS=8 for --num-envs 8. "
+    "Precedence: command line, variable, run file, preset, default. "
     "A VALUE can be a number, true, none, \\[1, a] or {a = 1}. Everything else is text. Quotes force text: '\"12\"'."
 )
 BENCH_EPILOG = "The other settings of zpala node can be given too, for example --algorithm ppo."

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import logging
 import math
 import re
 import tomllib
@@ -15,8 +16,10 @@ from typing import Any, Final, get_args, get_origin
 from zpala.config.sections import SECTIONS, fields
 from zpala.config.source import Source
 from zpala.config.toml_files import restore_none
-from zpala.errors import ConfigError, closest
+from zpala.errors import ConfigError
 from zpala.rl.learning.hyperparameters import Schedule
+
+_log = logging.getLogger(__name__)
 
 # Settings with a command-line option of their own: option -> field. ``ZPALA_<OPTION>`` sets the same field.
 OPTION_FIELDS: Mapping[str, str] = {
@@ -59,9 +62,10 @@ TABLES: Mapping[str, str] = {
     "run.target": "target",
 }
 
-FORMER_SECTIONS = ("optimizer", "ppo", "nstep_q", "dqn", "sac")
-
 OTHER_NAMES = {"total_timesteps": "total_env_steps", "env_id": "env", "learning_rate": "lr"}  # of options, as in other libraries
+
+# Kubernetes sets variables for every service. Those of a service named zpala-node begin with ZPALA_NODE_.
+_KUBERNETES_VARIABLE = re.compile(r"\w*(_SERVICE_|_PORT_\d|_PORT=\w+://)")
 
 
 def command_line_source(overrides: Mapping[str, object]) -> Source:
@@ -75,23 +79,17 @@ def command_line_source(overrides: Mapping[str, object]) -> Source:
 
 
 def variables_source(environ: Mapping[str, str]) -> Source:
-    """``ZPALA_<OPTION>`` and ``ZPALA_<SECTION>_<FIELD>``. Misspelt fields of a known section are errors; other variables are ignored."""
-    variables = {f"ZPALA_{name.replace('.', '_').upper()}": name for name, _ in fields()}
-    variables |= {f"ZPALA_{option.upper()}": field for option, field in OPTION_FIELDS.items()}
+    """The settings in the variables ``ZPALA_<OPTION>``. Logs a warning for a variable that is named after a section's field instead."""
+    field_by_variable = {f"ZPALA_{option.upper()}": field for option, field in OPTION_FIELDS.items()}
+    section_prefixes = tuple(f"ZPALA_{section.upper()}_" for section in SECTIONS)
     values: dict[str, object] = {}
     places: dict[str, str] = {}
-    for variable in sorted(environ):
-        key = variables.get(variable)
-        section = next((section for section in (*SECTIONS, *FORMER_SECTIONS) if variable.startswith(f"ZPALA_{section.upper()}_")), None)
-        of_kubernetes = re.search(r"_SERVICE_|_PORT(_|$)", variable) is not None  # Kubernetes sets these for a service named zpala-node
-        if key is None and (section is None or of_kubernetes):
-            continue
-        if key is None and section in ("algorithm", *FORMER_SECTIONS):  # checked with the other sources
-            key = f"{section}.{variable.removeprefix(f'ZPALA_{section.upper()}_').lower()}"
-        if key is None:
-            raise ConfigError(f"environment variable {variable}: unknown setting. {closest(variable, variables)}")
-        values[key] = option_value(key, environ[variable])
-        places[key] = f"environment variable {variable}"
+    for variable, text in sorted(environ.items()):
+        if field := field_by_variable.get(variable):
+            values[field] = option_value(field, text)
+            places[field] = f"environment variable {variable}"
+        elif variable.startswith(section_prefixes) and not _KUBERNETES_VARIABLE.match(f"{variable}={text}"):
+            _log.warning("environment variable %s is ignored: no option has this name. Use --set section.field=value.", variable)
     return Source("", values, places)
 
 

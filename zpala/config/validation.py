@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, get_args, get_origin
 
 from pydantic import ValidationError
 
-from zpala.config.options_and_variables import FORMER_SECTIONS, OTHER_NAMES, table_of
+from zpala.config.options_and_variables import OTHER_NAMES, table_of
 from zpala.config.sections import SECTIONS, fields
 from zpala.config.source import Source
 from zpala.config.toml_files import toml_value
@@ -22,45 +22,12 @@ from zpala.rl.learning.hyperparameters import AlgorithmSettings
 if TYPE_CHECKING:
     from zpala.rl.learning.algorithm import Algorithm
 
-# Former settings and what they are now. Other fields of the former sections are in [algorithm] under the same name.
-REMOVED: Mapping[str, str] = {
-    "optimizer.name": "algorithm.optimizer",
-    "optimizer.epsilon": "algorithm.optimizer_epsilon",
-    "optimizer.epsilon_inside_root": 'algorithm.optimizer = "rmsprop_tf"',
-    "optimizer.anneal": "algorithm.lr = [start, 0]",
-    "optimizer.alpha": "always 0.99",
-    "optimizer.beta1": "always 0.9",
-    "optimizer.beta2": "always 0.999",
-    "ppo.anneal_clip_range": "algorithm.clip_range = [start, 0]",
-    "dqn.final_epsilon": "algorithm.epsilon = [1, end, fraction of the run]",
-    "dqn.exploration_fraction": "algorithm.epsilon = [1, end, fraction of the run]",
-    "dqn.target_update_weight": "always 1",
-    "dqn.priority_exponent": "always 0.6",
-    "dqn.priority_beta": "always 0.4",
-    "nstep_q.exploration_fraction": "algorithm.epsilon = [1, end, fraction of the run]",
-    "nstep_q.target_update_weight": "always 1",
-    "nstep_q.epsilon_shares": "equal for all of algorithm.final_epsilons",
-    "environment.frame_skip": "always 4",
-    "environment.noop_max": "always 30",
-    "environment.max_episode_frames": "always 108000; see environment.max_episode_steps",
-    "environment.full_action_space": "always false",
-    "network.core": "network.lstm_size",
-    "network.core_size": "network.lstm_size",
-    "network.channels_last": "automatic",
-    "algorithm.args": "in [algorithm] itself",
-    "algorithm.reuse_activations": "automatic",
-    "node.actors": "always 1",
-    "node.groups": "automatic",
-}
-
 
 def check_keys(source: Source) -> None:
     """Reject unknown names and suggest the closest ones."""
     for key in source.values:
         section, _, field = key.partition(".")
         place = source.place(key)
-        if key in REMOVED or section in FORMER_SECTIONS:
-            raise ConfigError(f"{place}: {key} is now {REMOVED.get(key, f'algorithm.{field}' if field else 'in [algorithm]')}.")
         if key in _known() or table_of(key) is not None or (section == "algorithm" and field):  # the algorithm's own: see below
             continue
         if field and section in SECTIONS:
