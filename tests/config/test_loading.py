@@ -6,6 +6,7 @@ import math
 import re
 import tomllib
 from pathlib import Path
+from pprint import pformat
 
 import pytest
 from hypothesis import given, settings
@@ -14,7 +15,7 @@ from hypothesis import strategies as st
 from zpala.config.options_and_variables import OPTION_FIELDS, parse_argument, parse_assignment, parse_value
 from zpala.config.precedence import load_config
 from zpala.config.sections import SECTIONS, Config, fields
-from zpala.config.toml_files import key_lines, preset_names, toml_source
+from zpala.config.toml_files import key_lines, preset_names, toml_source, toml_value
 from zpala.errors import ConfigError
 from zpala.rl.algorithms.a2c import A2CSettings
 from zpala.rl.algorithms.dqn import DQNSettings
@@ -426,7 +427,14 @@ def values(texts: st.SearchStrategy[str], others: st.SearchStrategy[object]) -> 
 def test_arguments_survive_the_run_file_that_nodes_read(args: dict[str, object]) -> None:
     """``launch`` writes it, its nodes and ``eval`` read it."""
     config = load_config(None, {f"environment.args.{name}": value for name, value in args.items()}, {})
-    assert repr(toml_source(config.to_toml(), "config.toml").values["environment.args"]) == repr(args)
+    loaded = toml_source(config.to_toml(), "config.toml").values["environment.args"]
+    assert pformat(loaded) == pformat(args)  # tells 1 from 1.0 and True, and sorts the keys, which have no order in TOML
+
+
+@settings(max_examples=100, deadline=None, derandomize=True, database=None)
+@given(values(st.text(), st.nothing()))
+def test_a_value_survives_the_option_of_a_child_process(value: object) -> None:
+    assert repr(parse_value(toml_value(value))) == repr(value)
 
 
 @settings(max_examples=100, deadline=None, derandomize=True, database=None)
@@ -435,7 +443,10 @@ def test_what_python_prints_can_be_typed(value: object) -> None:
     assert repr(parse_value(repr([value]))) == repr([value])
 
 
-@pytest.mark.parametrize(("text", "words"), [("{1: 2}", "keys of a table must be strings, not 1"), ("\udcff", "not valid UTF-8")])
+@pytest.mark.parametrize(
+    ("text", "words"),
+    [("{1: 2}", "keys of a table must be strings, not 1"), ("{('a', 'b'): 2}", "must be strings"), ("\udcff", "not valid UTF-8")],
+)
 def test_an_argument_that_no_run_file_can_hold_is_rejected(text: str, words: str) -> None:
     error = error_of(overrides=dict([parse_argument("environment.args", f"x={text}")]))
     assert error.startswith("--env-arg x: ")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import sys
 from collections.abc import Callable, Iterator
@@ -11,6 +12,7 @@ import numpy as np
 import pytest
 
 from tests.end_to_end.processes import alive
+from zpala.config.options_and_variables import parse_argument
 from zpala.config.sections import RunConfig
 from zpala.node import evaluation
 from zpala.node.evaluation import Evaluations
@@ -90,8 +92,10 @@ def test_the_best_model_is_kept_and_patience_counts_the_others(make: Make, model
     assert evaluations.out_of_patience
     assert [path.name for path in (node / "checkpoints").iterdir()] == ["best"]
     assert not checkpoint_paths(node / "checkpoints"), "a run can't resume from it"
-    arguments = (node / "arguments").read_text()
-    assert '"--json", "--episodes", "3", "--env-arg", "size=[1, {none = true}]", "--env-arg", "name=\\"a b\\""' in arguments
+    *options, first_flag, first, second_flag, second = json.loads((node / "arguments").read_text())
+    assert (options[-3:], first_flag, second_flag) == (["--json", "--episodes", "3"], "--env-arg", "--env-arg")
+    assert [parse_argument("run.eval_args", text)[1] for text in (first, second)] == [[1, None], "a b"]
+    assert [text.partition("=")[0] for text in (first, second)] == ["size", "name"]
 
     # Another node continues after this one has died, with the best of both.
     other = tmp_path / "nodes/n1"

@@ -5,12 +5,12 @@ python -m tests.pages.settings_page > examples/settings.md
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable
 from typing import Any, Literal, get_args, get_origin
 
 from zpala.config.options_and_variables import OPTION_FIELDS
 from zpala.config.sections import SECTIONS, fields
-from zpala.config.toml_files import toml_value
 from zpala.rl.registry import ALGORITHMS
 from zpala.system.stdio import print_result
 
@@ -31,7 +31,7 @@ def page() -> str:
             for name, kind in ALGORITHMS.items():
                 file = f"../zpala/rl/algorithms/{name}.py"
                 lines += _table(f'[algorithm] name = "{name}"', section, fields(kind.Settings))
-                others = ", ".join(f"`{key} = {toml_value(value)}`" for key, value in kind.DEFAULTS.items())
+                others = ", ".join(f"`{key} = {json.dumps(value)}`" for key, value in kind.DEFAULTS.items())
                 lines += ["", f"Declared in [{name}.py]({file})." + (f" Other defaults with {name}: {others}." if others else "")]
         else:
             lines += _table(f"[{section}]" if section else "Top of the file", section, common)
@@ -50,7 +50,7 @@ def _table(title: str, section: str, settings: Iterable[tuple[str, Any]]) -> lis
 
 def _default(field: Any) -> str:
     value = field.get_default(call_default_factory=True)
-    return "" if value is None or value == {} else f"`{toml_value(value)}`"
+    return "" if value is None or value == {} else f"`{json.dumps(value)}`"
 
 
 def _meaning(field: Any) -> str:

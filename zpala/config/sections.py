@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field, SerializeAsAny, field_validator, model_validator
 
-from zpala.config.toml_files import toml_value
+from zpala.config.toml_files import toml_document
 from zpala.gossip.messages import METRICS_MAX
 from zpala.gossip.settings import GossipSettings
 from zpala.rl.learning.hyperparameters import AlgorithmSettings
@@ -369,21 +369,19 @@ class Config(Section):
         Args:
             everything: also the settings that no source has set, except for those of the algorithm, which are always there.
         """
-        lines = ["# All settings of a zpala run." if everything else "# Settings of this run. All others have their defaults."]
-        if self.preset is not None:
-            lines.append(f"preset = {toml_value(self.preset)}")
+        tables: dict[str, object] = {} if self.preset is None else {"preset": self.preset}
         for name in SECTIONS:
             section = getattr(self, name)
-            shown = [
-                field
-                for field in type(section).model_fields
-                if everything or name == "algorithm" or field in section.model_fields_set or f"{name}.{field}" in _ALWAYS
-            ]
-            # TOML has neither the enumerations nor the sets that the user's own settings may be.
-            written = section.model_dump(mode="json") if name == "algorithm" else dict(section)
-            values = [f"{field} = {toml_value(written[field])}" for field in shown if written[field] is not None]
-            lines += ["", f"[{name}]", *values] if values else []
-        return "\n".join(lines) + "\n"
+            if name == "algorithm":
+                values = section.model_dump(mode="json")  # TOML has neither the enumerations nor the sets of the user's own settings
+            elif everything:
+                values = dict(section)
+            else:
+                values = {field: value for field, value in section if field in section.model_fields_set or f"{name}.{field}" in _ALWAYS}
+            if table := {field: value for field, value in values.items() if value is not None}:
+                tables[name] = table
+        comment = "# All settings of a zpala run." if everything else "# Settings of this run. All others have their defaults."
+        return f"{comment}\n\n{toml_document(tables)}"
 
 
 SECTIONS: tuple[str, ...] = tuple(name for name in Config.model_fields if name != "preset")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import tomllib
 from collections.abc import Mapping
@@ -11,6 +10,8 @@ from importlib import resources
 from importlib.resources.abc import Traversable
 from pathlib import Path
 from typing import Any
+
+import tomli_w
 
 from zpala.config.source import Source
 from zpala.errors import ConfigError, closest
@@ -66,25 +67,16 @@ def key_lines(text: str) -> dict[str, int]:
     return lines
 
 
-def toml_value(value: object) -> str:
-    """``value`` in TOML, so that ``toml_source`` reads the same. None becomes the table { none = true }, because TOML has no null.
+def toml_document(tables: Mapping[str, object]) -> str:
+    """``tables`` as a TOML document, from which ``toml_source`` reads the same values. Raises ValueError if TOML can't represent them."""
+    return tomli_w.dumps(_storable(tables))
 
-    Raises:
-        ValueError: TOML can't represent it; the text has the reason.
-    """
-    if value is None:
-        return "{none = true}"
-    if isinstance(value, bool):
-        return "true" if value else "false"
-    if isinstance(value, int | float):
-        return repr(value)
-    if isinstance(value, date | time):
-        return value.isoformat()
-    if isinstance(value, list | tuple):
-        return "[" + ", ".join(toml_value(entry) for entry in value) + "]"
-    if isinstance(value, Mapping):
-        return "{" + ", ".join(f"{_toml_key(key)} = {toml_value(entry)}" for key, entry in value.items()) + "}"
-    return _toml_text(str(value))
+
+def toml_value(value: object) -> str:
+    """``value`` in TOML, for an option such as ``--env-arg``. Raises ValueError if TOML can't represent it."""
+    # tomli-w writes only whole documents, and keeps a table inline only in a list that has another kind of entry, too.
+    document = tomli_w.dumps({"list": [_storable(value), 0]}, indent=0)
+    return document.removeprefix("list = [\n").removesuffix(",\n0,\n]\n")
 
 
 def restore_none(value: Any) -> Any:
@@ -111,15 +103,25 @@ def _dotted(key: str) -> str:
     return ".".join(part.strip().strip("\"'") for part in key.split("."))
 
 
-def _toml_key(key: object) -> str:
-    if not isinstance(key, str):
-        raise ValueError(f"the keys of a table must be strings, not {key!r}")
-    return _toml_text(key)
+def _storable(value: object) -> Any:
+    """``value`` with the types of TOML. None becomes the table { none = true }, and other objects, such as paths, become strings."""
+    if value is None:
+        return {"none": True}
+    if isinstance(value, int | float | date | time):
+        return value
+    if isinstance(value, list | tuple):
+        return [_storable(entry) for entry in value]
+    if isinstance(value, Mapping):
+        return {_utf8_string(key): _storable(entry) for key, entry in value.items()}
+    return _utf8_string(str(value))
 
 
-def _toml_text(text: str) -> str:
+def _utf8_string(text: object) -> str:
+    """``text`` itself. Raises ValueError for the keys and strings that tomli-w would turn into an unreadable file."""
+    if not isinstance(text, str):
+        raise ValueError(f"the keys of a table must be strings, not {text!r}")
     try:
         text.encode()
     except UnicodeEncodeError:
         raise ValueError(f"{text!r} is not valid UTF-8") from None
-    return json.dumps(text, ensure_ascii=False).replace("\x7f", "\\u007f")
+    return text
