@@ -1,0 +1,43 @@
+"""Fixtures that call ``zpala`` in this process."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.cli.helpers import Run
+from zpala.cli import commands as cli
+from zpala.config.sections import Config
+from zpala.node import start
+
+
+@pytest.fixture
+def run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Run:
+    """Calls the command in this process; returns exit status, stdout and stderr."""
+    for variable in ("ZPALA_PEERS", "ZPALA_LR"):
+        monkeypatch.delenv(variable, raising=False)
+
+    def call(*arguments: str) -> tuple[int, str, str]:
+        monkeypatch.setattr(sys, "argv", ["zpala", *arguments])
+        with pytest.raises(SystemExit) as caught:
+            cli.main()
+        output = capsys.readouterr()
+        return int(caught.value.code or 0), output.out, output.err
+
+    return call
+
+
+@pytest.fixture
+def started(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Config, Path]]:
+    """What ``zpala node`` would have started."""
+    calls: list[tuple[Config, Path]] = []
+
+    def record(config: Config, *, peers: Path, resume: str) -> int:
+        assert resume == "unfinished"
+        calls.append((config, peers))
+        return 0
+
+    monkeypatch.setattr(start, "start_node", record)
+    return calls

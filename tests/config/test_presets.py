@@ -1,0 +1,55 @@
+"""The presets: their sources, and their agreement with the papers."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from tests.config.helpers import error_of, write
+from zpala.config.precedence import load_config
+from zpala.config.sections import fields
+from zpala.config.toml_files import preset_names
+from zpala.rl.environments.make import environment_spec
+from zpala.rl.learning.optimizers import optimizer_settings
+from zpala.rl.models.networks import build_network
+
+PRESETS = Path(__file__).parents[2] / "zpala/config/presets"
+
+
+def test_a_preset_that_does_not_exist(tmp_path: Path) -> None:
+    assert "Did you mean cartpole or " in error_of(write(tmp_path, 'preset = "cartpol"\n'))
+    assert error_of(overrides={"preset": "x"}).startswith("--preset")
+
+
+@pytest.mark.parametrize("name", preset_names())
+def test_every_value_of_a_preset_has_its_source_beside_it(name: str) -> None:
+    for line in (PRESETS / f"{name}.toml").read_text().splitlines():
+        if "=" in line and not line.startswith("#") and line != 'name = "a2c"':
+            assert re.search(r"=.*\S\s+# \S", line), line
+
+
+def test_presets_set_no_field_that_a_run_file_could_not_unset() -> None:
+    optional = {name for name, field in fields() if field.default is None}
+    for name in preset_names():
+        tree = tomllib.loads((PRESETS / f"{name}.toml").read_text())
+        assert not {f"{section}.{field}" for section, table in tree.items() for field in table} & optional
+
+
+def test_gala_and_paac_differ_where_their_optimisers_do() -> None:
+    gala, paac = (optimizer_settings(load_config(None, {"preset": name}, {}).algorithm) for name in ("gala", "paac"))
+    assert (gala.epsilon_inside_root, paac.epsilon_inside_root) == (False, True)
+    assert (gala.initial_square_average, gala.epsilon) == (0.0, 1e-5)
+    assert paac.initial_square_average == pytest.approx(1 / 5**2)
+    assert paac.epsilon == pytest.approx(0.1 / 5**2)
+
+
+def test_paac_has_the_network_of_its_code() -> None:
+    """train.py: --arch is NIPS unless told otherwise; networks.py: 16 filters 8 x 8, 32 filters 4 x 4, 256 units; both heads on them."""
+    paac = load_config(None, {"preset": "paac"}, {})
+    n = paac.network
+    spec = environment_spec(paac.environment.id, {}, paac.environment.atari_settings())
+    network = build_network(spec, n.name, n.hidden_sizes, n.activation, False, 1, separate_critic=n.separate_critic)
+    assert network.describe() == "nips_cnn 4-16-32-2592-256 relu, policy 6, value 1"

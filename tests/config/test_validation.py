@@ -1,0 +1,94 @@
+"""An unknown name or an invalid value is an error that names its source and its field."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.config.helpers import error_of, write
+from zpala.config.options_and_variables import parse_assignment
+
+
+@pytest.mark.parametrize("schedule", ["fast", "[1]", "[1, 0, 0.5, 1]", "[0, 1]", "[1, -1]", "[1, 0, 0]", "[1, 0, 2]", "true"])
+def test_a_schedule_that_is_none_is_rejected(schedule: str) -> None:
+    error = error_of(overrides=dict([parse_assignment(f"algorithm.lr={schedule}")]))
+    assert error.startswith("--lr (or --set algorithm.lr): algorithm.lr = ")
+    assert re.search("expected a number|must exceed 0", error)
+
+
+@pytest.mark.parametrize(
+    ("key", "words"),
+    [
+        ("optimizer.lr", "unknown field 'optimizer.lr'. Did you mean algorithm.lr?"),
+        ("algorithm.epochs", "unknown field 'epochs' in [algorithm] of a2c. It is a setting of ppo."),
+        ("algorithm.gama", "unknown field 'gama' in [algorithm] of a2c. Did you mean gamma or name?"),
+        ("algorithm.learning_rate", "unknown field 'learning_rate' in [algorithm] of a2c. Did you mean lr?"),
+    ],
+)
+def test_a_setting_in_the_wrong_place_is_shown_its_place(key: str, words: str) -> None:
+    assert error_of(overrides={key: 1}) == f"--set {key}: {words}"
+
+
+@pytest.mark.parametrize("name", ["pp", "mine.py", ":Mine"])
+def test_a_name_that_is_no_algorithm_offers_what_there_is(name: str) -> None:
+    text = error_of(overrides={"algorithm.name": name})
+    assert text.startswith("--algorithm (or --set algorithm.name): algorithm.name: ")
+    assert "path/to/mine.py:Class or module:Class" in text
+
+
+def test_an_unknown_field_names_file_line_and_the_closest_field(tmp_path: Path) -> None:
+    run_file = write(tmp_path, "[run]\nseed = 3\n\n[gossip]\n# a comment\nmax_stalness = 3\n")
+    text = error_of(run_file)
+    assert text.startswith(f"{run_file}, line 6: ")
+    assert "[gossip]" in text
+    assert "max_staleness" in text
+
+
+def test_an_unknown_section_offers_the_closest(tmp_path: Path) -> None:
+    text = error_of(write(tmp_path, "[gosip]\nmax_staleness = 3\n"))
+    assert "line 2" in text
+    assert "gossip" in text
+
+
+def test_a_field_outside_its_section_is_shown_its_section(tmp_path: Path) -> None:
+    assert "Did you mean gossip.max_staleness?" in error_of(write(tmp_path, "max_staleness = 3\n"))
+
+
+@pytest.mark.parametrize(
+    ("line", "words"),
+    [
+        ('max_staleness = "3"', ["gossip.max_staleness", "'3'", "whole number"]),
+        ("max_staleness = 0", ["gossip.max_staleness", "0", "greater than or equal to 1"]),
+        ("max_staleness = true", ["gossip.max_staleness", "True", "whole number"]),
+        ("max_staleness = 1.5", ["gossip.max_staleness", "1.5", "whole number"]),
+        ('wait_for = "most"', ["gossip.wait_for", '"all"']),
+        ('enabled = "yes"', ["gossip.enabled", "true or false"]),
+        ("max_share = nan", ["gossip.max_share", "nan"]),
+        ("dead_s = inf", ["gossip.dead_s", "inf"]),
+    ],
+)
+def test_a_wrong_value_names_line_field_value_and_what_is_allowed(tmp_path: Path, line: str, words: list[str]) -> None:
+    text = error_of(write(tmp_path, f"[gossip]\n\n{line}\n"))
+    assert "run.toml, line 3" in text
+    for word in words:
+        assert word in text
+
+
+def test_the_error_for_a_missing_device_lists_the_existing_ones() -> None:
+    text = error_of(overrides={"node.device": "gpu"})
+    assert text.startswith("--device")
+    assert '"cuda"' in text
+
+
+def test_errors_name_the_option_or_the_variable() -> None:
+    assert error_of(overrides={"algorithm.lr": "fast"}).startswith("--lr ")
+    assert error_of(overrides={"gossip.dead_s": "long"}).startswith("--set gossip.dead_s")
+    assert error_of(environ={"ZPALA_LR": "fast"}).startswith("environment variable ZPALA_LR")
+    assert error_of(overrides={"network.hidden_sizes": 64}).partition(": expected ")[2].startswith("a list of numbers. (")
+    assert "at most 1" in error_of(overrides={"algorithm.name": "dqn", "algorithm.epsilon": [1.0, 2.0]})
+
+
+def test_a_section_that_is_no_table(tmp_path: Path) -> None:
+    assert "Write [gossip]" in error_of(write(tmp_path, "gossip = 3\n"))
