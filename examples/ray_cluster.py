@@ -14,11 +14,9 @@ With several learning rates, Ray Tune trains one node with each of them:
 from __future__ import annotations
 
 import argparse
-import os
 import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
 
 import ray
@@ -28,7 +26,7 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 import zpala
 from zpala.errors import ExitCode
-from zpala.system.child_process import PARENT_VARIABLE
+from zpala.system.child_process import ChildProcess, run_command
 
 ZPALA = (sys.executable, "-m", "zpala")
 LOOK_S = 1.0  # interval at which the addresses of the bundles are checked
@@ -50,15 +48,14 @@ def run_node(bundle: int, group: PlacementGroup, port: int, run_file: str, argum
         settings.write_text(run_file)
         peers.write_text(hosts(group, port))
         options = ("--peers", str(peers), "--name", f"n{bundle}", "--insecure", "--resume", "auto")
-        command = [*ZPALA, "node", str(settings), *options, *arguments]
-        node = subprocess.Popen(command, env={**os.environ, PARENT_VARIABLE: str(os.getpid())})  # it ends with this process
-        while node.poll() is None:
-            time.sleep(LOOK_S)
-            if (text := hosts(group, port)) != peers.read_text():
-                peers.write_text(text)
-        if node.returncode == ExitCode.STOPPED or node.returncode < 0:
+        command = ["node", str(settings), *options, *arguments]
+        with ChildProcess(run_command, command, grace_s=END_S) as node:  # it ends with this process, even if that is killed
+            while (status := node.wait(LOOK_S)) is None:
+                if (text := hosts(group, port)) != peers.read_text():
+                    peers.write_text(text)
+        if status == ExitCode.STOPPED or status > 128:
             raise ChildProcessError(f"node n{bundle} was stopped; Ray starts it again")
-        return node.returncode
+        return status
 
 
 def train(options: argparse.Namespace, arguments: list[str]) -> int:

@@ -1,7 +1,4 @@
-"""``python -m zpala`` is the command ``zpala``.
-
-``python -m zpala fork-server FD`` becomes such a command for every request, see ``tools.fork_server``.
-"""
+"""``python -m zpala`` is the command ``zpala``."""
 
 from __future__ import annotations
 
@@ -23,8 +20,4 @@ def run() -> NoReturn:
 
 
 if __name__ == "__main__":
-    if sys.argv[1:2] == ["fork-server"]:
-        from zpala.cluster.fork_server import serve
-
-        sys.argv = serve(int(sys.argv[2]))
     run()

@@ -19,12 +19,11 @@ from pathlib import Path
 
 from examples.benchmarks.pairs import orders, ratio
 from examples.benchmarks.slow_environments import CARTPOLE, SLOWNESS_VARIABLE
-from examples.benchmarks.speeds import LearnerSpeed, measure, measure_nodes
+from examples.benchmarks.speeds import LearnerSpeed, Program, measure, measure_nodes
 from zpala.config.options_and_variables import parse_assignment
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.diagnostics.bench import endless, machine, machine_text
-from zpala.system.child_process import Child
 from zpala.system.torch_variables import prepare_import
 
 DEFAULTS = {"environment.id": CARTPOLE, "environment.args.step_s": 0.02, "environment.num_envs": 8, "gossip.max_share": 1.0}
@@ -32,7 +31,7 @@ WARMUP_S = 2.0
 
 
 def measure_cluster(kind: str, config: Config, nodes: int, slow: float, seconds: float) -> list[LearnerSpeed]:
-    """``kind``: zpala, or see ``cluster_rivals``; ``slow``: factor of the last node's steps. Raises ChildFailed."""
+    """``kind``: zpala, or see ``cluster_rivals``; ``slow``: factor of the last node's steps. Raises RuntimeError."""
     variables = {nodes - 1: {SLOWNESS_VARIABLE: str(slow)}}
     if kind == "zpala":
         return measure_nodes(config, nodes, seconds=seconds, warmup_s=WARMUP_S, variables=variables)
@@ -40,8 +39,10 @@ def measure_cluster(kind: str, config: Config, nodes: int, slow: float, seconds:
         run_file = Path(folder, "run.toml")
         run_file.write_text(endless(config).to_toml(), encoding="utf-8")
         command = [sys.executable, "-m", "examples.benchmarks.cluster_rivals", kind, str(run_file), folder]
-        children = [Child(f"{kind} {rank}", [*command, str(rank), str(nodes)], variables.get(rank, {})) for rank in range(nodes)]
-        return measure(children, [f"n{rank}" for rank in range(nodes)], seconds=seconds, warmup_s=WARMUP_S)
+        programs = [
+            Program([*command, str(rank), str(nodes)], Path(folder, f"n{rank}.jsonl"), variables.get(rank, {})) for rank in range(nodes)
+        ]
+        return measure(programs, seconds=seconds, warmup_s=WARMUP_S)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

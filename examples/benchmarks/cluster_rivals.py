@@ -22,7 +22,6 @@ from torch import Tensor
 from examples.benchmarks.learner import Learner
 from zpala.config.precedence import load_config
 from zpala.rl.learning import optimizers
-from zpala.system.child_process import begin
 
 TIMEOUT_S = 180.0
 POLL_S = 0.0002
@@ -93,7 +92,6 @@ class Ring:
 
 def main() -> None:
     """Learns until the process is ended."""
-    begin()
     kind, run_file, folder, rank, learners = sys.argv[1], Path(sys.argv[2]), Path(sys.argv[3]), int(sys.argv[4]), int(sys.argv[5])
     config = load_config(run_file, {}, {})
     learner = Learner(config, rank, learners)
@@ -106,7 +104,7 @@ def main() -> None:
     while True:
         learner.update()
         communication.updated()
-        learner.print_metrics(exchanges=communication.exchanges, gate_wait_s=communication.waited_s)
+        learner.write_metrics(folder / f"n{rank}.jsonl", exchanges=communication.exchanges, gate_wait_s=communication.waited_s)
 
 
 if __name__ == "__main__":

@@ -14,7 +14,6 @@ import json
 import multiprocessing
 import socket
 import statistics
-import sys
 import tempfile
 import threading
 import time
@@ -29,14 +28,12 @@ import numpy as np
 
 from examples.benchmarks.pairs import orders, ratio
 from examples.benchmarks.slow_environments import CARTPOLE
-from examples.benchmarks.speeds import measure
+from examples.benchmarks.speeds import measure, node_program
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.diagnostics.bench import endless, machine, machine_text
 from zpala.network.binding import free_ports
 from zpala.network.keys import new_key
-from zpala.node.logs import FORMAT_VARIABLE
-from zpala.system.child_process import Child
 
 TIMEOUT_S = 120.0
 REPETITIONS = 50
@@ -58,7 +55,7 @@ def configuration(size: int) -> Config:
 
 
 def zpala_ms(size: int, seconds: float, *, keys: bool) -> float:
-    """Median duration of an exchange between two nodes. Raises ChildFailed."""
+    """Median duration of an exchange between two nodes. Raises RuntimeError."""
     names = ["n0", "n1"]
     with tempfile.TemporaryDirectory(prefix="zpala-bench-") as name:
         folder = Path(name)
@@ -67,13 +64,9 @@ def zpala_ms(size: int, seconds: float, *, keys: bool) -> float:
         lines = [f"{node} 127.0.0.1:{port}{key}\n" for node, port, key in zip(names, free_ports(2), public, strict=True)]
         (folder / "hosts.txt").write_text("".join(lines))
         (folder / "run.toml").write_text(endless(configuration(size)).to_toml())
-        command = ["-m", "zpala", "node", "--peers", f"{folder}/hosts.txt", f"{folder}/run.toml", "--run-dir", f"{folder}/run"]
         own = [["--key", str(key.path)] for key in secrets] or [[], []]
-        children = [
-            Child(f"zpala node {node}", [sys.executable, *command, "--name", node, *options], {FORMAT_VARIABLE: "json"})
-            for node, options in zip(names, own, strict=True)
-        ]
-        return statistics.fmean(speed.exchange_ms for speed in measure(children, names, seconds=seconds, warmup_s=1.0))
+        programs = [node_program(folder, node, *options) for node, options in zip(names, own, strict=True)]
+        return statistics.fmean(speed.exchange_ms for speed in measure(programs, seconds=seconds, warmup_s=1.0))
 
 
 # ---- plain TCP and gloo: a function runs in two processes and times its repetitions ----

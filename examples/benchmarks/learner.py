@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import time
+from pathlib import Path
 
+from examples.benchmarks.speeds import append_row
 from zpala.config.sections import Config
 from zpala.node.build import build_parts, choose_device, specification, with_own_environments
 from zpala.node.metrics import Report
@@ -11,7 +13,6 @@ from zpala.rl.environments.make import make_environments
 from zpala.rl.learning.hyperparameters import value_at
 from zpala.rl.rollout import Rollout
 from zpala.rl.seeding import environment_seeds
-from zpala.system.child_process import say
 from zpala.system.tuning import prepare_process, share_of_cores
 
 
@@ -78,11 +79,11 @@ class Learner:
             with self.report.timed("env_step"):
                 self._environments.step(rollout.action(t, 0, stop), rollout.row(t, 0, stop))
 
-    def print_metrics(self, **more: float) -> None:
-        """Prints a row of metrics when one is due, with the values of ``more`` as ``gossip/<name>``."""
+    def write_metrics(self, file: Path, **more: float) -> None:
+        """Appends a row of metrics to ``file`` when one is due, with the values of ``more`` as ``gossip/<name>``."""
         if self.report.due(now := time.monotonic()):
             row = self.report.row(now, env_steps=self._env_steps, updates=self.updates)
-            say({"event": "metrics", "node": self._name, **row, **{f"gossip/{name}": value for name, value in more.items()}})
+            append_row(file, {"node": self._name, **row, **{f"gossip/{name}": value for name, value in more.items()}})
 
     def close(self) -> None:
         """Closes the environments."""

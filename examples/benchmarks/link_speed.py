@@ -32,7 +32,7 @@ from typing import Any
 from examples.benchmarks.learning import source_commit
 from examples.benchmarks.pairs import orders, ratio
 from examples.benchmarks.slow_environments import CARTPOLE
-from examples.benchmarks.speeds import LearnerSpeed
+from examples.benchmarks.speeds import LearnerSpeed, node_program
 from examples.benchmarks.speeds import measure as measure_speeds
 from tests.end_to_end.processes import ZPALA, vector
 from tests.faults import namespaces
@@ -40,8 +40,6 @@ from tests.faults.namespaces import Cable, Host
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.diagnostics.bench import endless, machine
-from zpala.node.logs import FORMAT_VARIABLE
-from zpala.system.child_process import Child
 
 PORT = 5670
 BURST_S = 0.002  # of the token bucket
@@ -64,19 +62,18 @@ def configuration(hidden: int, step_s: float, gossip: bool) -> Config:
 
 
 def learn(cable: Cable, config: Config, seconds: float, warmup_s: float) -> tuple[list[LearnerSpeed], int]:
-    """One run of two nodes, and the bytes of a model, float32. Raises ChildFailed."""
+    """One run of two nodes, and the bytes of a model, float32. Raises RuntimeError."""
     labels = ["n0", "n1"]
     with tempfile.TemporaryDirectory(prefix="zpala-link-") as name:
         folder = Path(name)
         (folder / "run.toml").write_text(endless(config).to_toml(), encoding="utf-8")
         lines = [f"{label} {host.address}:{PORT}\n" for label, host in zip(labels, cable.hosts, strict=True)]
         (folder / "hosts.txt").write_text("".join(lines), encoding="utf-8")
-        words = ["node", "--peers", str(folder / "hosts.txt"), str(folder / "run.toml"), "--run-dir", str(folder / "run"), "--insecure"]
-        children = [
-            Child(f"zpala node {label}", [*host.command, *ZPALA, *words, "--name", label], {FORMAT_VARIABLE: "json"})
+        programs = [
+            node_program(folder, label, "--insecure", zpala=[*host.command, *ZPALA])
             for label, host in zip(labels, cable.hosts, strict=True)
         ]
-        return measure_speeds(children, labels, seconds=seconds, warmup_s=warmup_s), 4 * vector(folder / "run/nodes" / labels[0]).size
+        return measure_speeds(programs, seconds=seconds, warmup_s=warmup_s), 4 * vector(folder / "run/nodes" / labels[0]).size
 
 
 def link_s(hosts: Sequence[Host], nbytes: int) -> float:

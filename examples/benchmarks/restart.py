@@ -68,7 +68,7 @@ def run(seed: int, median: int, disturbed: bool, step_s: float) -> int:
                 if plan and ended + sum(env_steps.values()) >= plan[0] * median:
                     if plan.pop(0) == KILL:
                         running[victim][0].send(signal.SIGKILL)
-                        assert running[victim][0].end() == -signal.SIGKILL
+                        assert running[victim][0].end() == 128 + signal.SIGKILL
                         ended = env_steps.pop(victim, 0)
                     else:
                         start(victim)

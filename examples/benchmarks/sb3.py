@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from examples.benchmarks.pairs import orders, ratio
-from examples.benchmarks.speeds import measure, measure_nodes
+from examples.benchmarks.speeds import Program, append_row, measure, measure_nodes
 from zpala.config.options_and_variables import parse_assignment
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
@@ -33,7 +33,6 @@ from zpala.rl.algorithms.ppo import PPOSettings
 from zpala.rl.environments.names import AtariGame, resolve
 from zpala.rl.environments.simulators import plain_environment
 from zpala.rl.learning.hyperparameters import value_at
-from zpala.system.child_process import Child, begin, say
 
 WARMUP_S = 2.0
 VECTORS = ("subproc", "dummy")
@@ -152,8 +151,8 @@ def _plain(config: Config, kind: dict[str, Any]) -> Any:
     return make_vec_env(make, n_envs=e.num_envs, seed=config.run.seed, **kind)
 
 
-def print_rows(config: Config) -> Callback:
-    """Prints the speed as a node does, after whole updates."""
+def write_rows(config: Config, metrics: Path) -> Callback:
+    """Writes the speed to ``metrics`` as a node does, after whole updates."""
     began = last = 0.0
     steps = 0
 
@@ -165,27 +164,26 @@ def print_rows(config: Config) -> Callback:
         if steps % config.algorithm.num_steps == 0 and now - last >= ROW_INTERVAL_S:
             last = now
             row = {"time_s": now - began, "env_steps": steps * config.environment.num_envs, "updates": steps // config.algorithm.num_steps}
-            say({"event": "metrics", "node": "sb3", **row, "system/cpu_share": 0.0, "system/rss_mb": 0.0})
+            append_row(metrics, {"node": "sb3", **row, "system/cpu_share": 0.0, "system/rss_mb": 0.0})
         return True
 
     return callback
 
 
 def sps(config: Config, threads: int, vector: str, seconds: float) -> float:
-    """env_steps/s of stable-baselines3 in a process of its own. Raises ChildFailed."""
+    """env_steps/s of stable-baselines3 in a process of its own. Raises RuntimeError."""
     with tempfile.TemporaryDirectory(prefix="zpala-bench-") as folder:
         run_file = Path(folder, "run.toml")
         run_file.write_text(endless(config).to_toml(), encoding="utf-8")
         code = "import sys; from examples.benchmarks.sb3 import learn; learn(*sys.argv[1:])"
-        child = Child("stable-baselines3", [sys.executable, "-c", code, str(run_file), str(threads), vector], {})
-        return measure([child], ["sb3"], seconds=seconds, warmup_s=WARMUP_S)[0].sps
+        program = Program([sys.executable, "-c", code, str(run_file), str(threads), vector], Path(folder, "metrics.jsonl"))
+        return measure([program], seconds=seconds, warmup_s=WARMUP_S)[0].sps
 
 
 def learn(run_file: str, threads: str, vector: str) -> None:
     """The process of ``sps``."""
-    begin()
     config = load_config(Path(run_file), {}, {})
-    train(config, int(threads), vector, print_rows(config))
+    train(config, int(threads), vector, write_rows(config, Path(run_file).with_name("metrics.jsonl")))
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

@@ -1,27 +1,36 @@
-"""Runs learners on this machine for some seconds and computes their speed from the rows of metrics that they print."""
+"""Runs learners on this machine for some seconds and computes their speed from the rows of metrics that they write."""
 
 from __future__ import annotations
 
+import json
+import signal
+import sys
 import tempfile
-import threading
 import time
-from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from contextlib import ExitStack
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
-from zpala.cluster.launch import COMMAND
+from tests.programs import run_program
 from zpala.config.sections import Config
 from zpala.diagnostics import bench
 from zpala.diagnostics.bench import NodeSpeed, Row, endless, measured
-from zpala.errors import ExitCode
 from zpala.network.binding import free_ports
-from zpala.node.logs import FORMAT_VARIABLE
-from zpala.system.child_process import Child, ChildFailed
+from zpala.runs.metrics_log import read_rows
+from zpala.system.child_process import ChildProcess
 
 START_TIMEOUT_S = 180.0  # every process imports torch and creates its environments, and they share the cores
+ZPALA = (sys.executable, "-m", "zpala")
+
+
+@dataclass(frozen=True, slots=True)
+class Program:
+    """The command of one learner, which appends rows to the file ``metrics``. ``variables`` are added to its environment."""
+
+    command: Sequence[str]
+    metrics: Path
+    variables: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +56,7 @@ def measure_nodes(
     Args:
         variables: environment variables of single nodes, by rank.
     Raises:
-        ChildFailed: a node ended; the text has its last output.
+        RuntimeError: a node ended; the text has its last output.
     """
     names = [f"n{rank}" for rank in range(nodes)]
     own = variables or {}
@@ -55,52 +64,51 @@ def measure_nodes(
         run_file, hosts = Path(folder, "run.toml"), Path(folder, "hosts.txt")
         run_file.write_text(endless(config).to_toml(), encoding="utf-8")
         hosts.write_text("".join(f"{name} 127.0.0.1:{port}\n" for name, port in zip(names, free_ports(nodes), strict=True)))
-        command = [*COMMAND, "node", "--peers", str(hosts), str(run_file), "--run-dir", f"{folder}/run", "--name"]
-        children = [
-            Child(f"zpala node {name}", [*command, name], {FORMAT_VARIABLE: "json", **own.get(rank, {})}) for rank, name in enumerate(names)
-        ]
-        return measure(children, names, seconds=seconds, warmup_s=warmup_s)
+        programs = [node_program(Path(folder), name, variables=own.get(rank, {})) for rank, name in enumerate(names)]
+        return measure(programs, seconds=seconds, warmup_s=warmup_s)
 
 
-def measure(children: Sequence[Child], names: Sequence[str], *, seconds: float, warmup_s: float) -> list[LearnerSpeed]:
-    """Reads the rows of metrics of ``children`` until every learner of ``names`` is measured, and ends all processes.
+def node_program(
+    folder: Path, name: str, *options: str, zpala: Sequence[str] = ZPALA, variables: Mapping[str, str] | None = None
+) -> Program:
+    """Returns the program of the node ``name``, which reads hosts.txt and run.toml in ``folder``."""
+    files = ["--peers", f"{folder}/hosts.txt", f"{folder}/run.toml", "--run-dir", f"{folder}/run"]
+    return Program([*zpala, "node", *files, "--name", name, *options], folder / "run/nodes" / name / "metrics.jsonl", variables or {})
 
-    Returns: one speed per name.
-    Raises: ChildFailed: of the first process that failed.
+
+def measure(programs: Sequence[Program], *, seconds: float, warmup_s: float) -> list[LearnerSpeed]:
+    """Runs ``programs`` until each of them is measured, and returns their speeds.
+
+    Raises:
+        RuntimeError: A program ended before it was measured, or took too long. The text has the output of all programs.
     """
-    rows: dict[str, list[Row]] = defaultdict(list)
-    missing = set(names)
-    over = threading.Event()
     deadline = time.monotonic() + START_TIMEOUT_S + 10 * (warmup_s + seconds)
-
-    def read(child: Child) -> None:
-        for event in child.events(START_TIMEOUT_S):
-            if over.is_set():
-                return
-            if time.monotonic() > deadline:
-                raise ChildFailed("no speed was measured in time: an update takes too long", ExitCode.UNEXPECTED)
-            if event.get("event") == "metrics":
-                name = str(event["node"])
-                rows[name].append(event)
-                if measured(rows[name], seconds, warmup_s):
-                    missing.discard(name)
-                    if not missing:
-                        over.set()
-        if not over.is_set():
-            raise ChildFailed("a process ended before it was measured", ExitCode.UNEXPECTED)
-
-    with ExitStack() as stack, ThreadPoolExecutor(len(children), "bench") as pool:
+    with tempfile.NamedTemporaryFile() as output, ExitStack() as stack:
+        children = []
+        for program in programs:
+            child = ChildProcess(run_program, program.command, stdout=output.fileno(), stderr=output.fileno(), variables=program.variables)
+            children.append(stack.enter_context(child))
+        while not all(intervals := [measured(_rows(program.metrics), seconds, warmup_s) for program in programs]):
+            statuses = [child.poll() for child in children]
+            if time.monotonic() > deadline or any(status is not None for status in statuses):
+                text = Path(output.name).read_text(encoding="utf-8", errors="replace")
+                raise RuntimeError(f"no speed was measured. The exit statuses are {statuses}, and the output was:\n{text}")
+            time.sleep(bench.ROW_INTERVAL_S)
         for child in children:
-            stack.enter_context(child)
-        readers = [pool.submit(read, child) for child in children]
-        finished, _ = wait(readers, return_when=FIRST_EXCEPTION)
-        over.set()
-        if failed := [reader for reader in finished if reader.exception() is not None]:
-            for child in children:
-                child.kill()  # the others wait for the failed one and print nothing more
-            failed[0].result()
-        list(pool.map(Child.stop, children))
-    return [speed_of(measured(rows[name], seconds, warmup_s)) for name in names]
+            child.send_signal(signal.SIGTERM)  # nodes write their checkpoints
+        for child in children:
+            child.wait(bench.STOP_LIMIT_S)
+    return [speed_of(rows) for rows in intervals]
+
+
+def _rows(metrics: Path) -> list[Row]:
+    return list(read_rows(metrics)) if metrics.exists() else []
+
+
+def append_row(metrics: Path, row: Row) -> None:
+    """Writes one row of a learner that is no node."""
+    with metrics.open("a", encoding="utf-8") as file:
+        print(json.dumps(row), file=file)
 
 
 def speed_of(rows: Sequence[Row]) -> LearnerSpeed:

@@ -6,23 +6,33 @@ The plan is the file plan.json beside the run directory: node name -> what to do
 from __future__ import annotations
 
 import json
+import multiprocessing
 import os
 import signal
 import sys
 import time
+from collections.abc import Sequence
+from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
-
-from zpala.system.child_process import die_with_parent
 
 
 def say(**event: Any) -> None:
     print(json.dumps(event), flush=True)
 
 
-def main() -> int:
-    die_with_parent(os.environ)
-    arguments = sys.argv[1:]
+def main(connection: Connection, arguments: Sequence[str]) -> None:
+    sys.exit(follow_plan(arguments))
+
+
+def signal_launch(number: int) -> None:
+    launch = multiprocessing.parent_process()
+    assert launch is not None
+    assert launch.pid is not None
+    os.kill(launch.pid, number)
+
+
+def follow_plan(arguments: Sequence[str]) -> int:
     assert arguments[0] == "node"
     name = arguments[arguments.index("--name") + 1]
     run = Path(arguments[arguments.index("--run-dir") + 1])
@@ -43,7 +53,7 @@ def main() -> int:
         case "wait":  # until SIGTERM, which ends it at once
             (run / f"{name}.pid").write_text(str(os.getpid()))
             say(event="log", level="WARNING", text=f"{name}: waits")
-            signal.sigwait({signal.SIGUSR1})
+            signal.pause()
         case "obey":  # leave in order when told
             signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM})
             say(event="metrics", **row)
@@ -53,7 +63,7 @@ def main() -> int:
             signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM})
             (run.parent / "ready").read_text()
             for _ in range(2):  # a terminal signals the group, and a tool the process
-                os.kill(os.getppid(), signal.SIGINT)
+                signal_launch(signal.SIGINT)
                 time.sleep(0.1)
             return 128 + signal.sigwait({signal.SIGINT, signal.SIGTERM})
         case "hangup":  # the terminal closes once the other one is ready or over; leaves in order if told to
@@ -61,7 +71,7 @@ def main() -> int:
             other = json.loads((run.parent / "plan.json").read_text())["n1"]
             if other == "obey":
                 (run.parent / "ready").read_text()
-            os.kill(os.getppid(), signal.SIGHUP)
+            signal_launch(signal.SIGHUP)
             told = signal.sigtimedwait({signal.SIGINT, signal.SIGTERM}, 30.0 if other == "obey" else 1.0)
             if told:
                 return 128 + told.si_signo
@@ -77,7 +87,3 @@ def main() -> int:
             (run.parent / "ready").write_text("")
             signal.sigwait({signal.SIGUSR1})
     return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

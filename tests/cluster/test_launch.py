@@ -5,25 +5,23 @@ from __future__ import annotations
 import io
 import json
 import os
-import re
-import select
 import signal
 import socket
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
+import torch
 
+from tests.cluster import fake_node
 from zpala.cluster import launch as launching
-from zpala.cluster.launch import launch, run_to_resume
+from zpala.cluster.launch import launch, needs_copy, run_to_resume
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.errors import ConfigError, ExitCode, RunDirectoryError
-from zpala.network.binding import free_ports
+from zpala.network.binding import PORTS, free_ports
 from zpala.runs.directory import lock
-
-FAKE = Path(__file__).parent / "fake_node.py"
+from zpala.system.user_code import objects as user_objects
+from zpala.system.user_code.objects import name_of
 
 
 def configure(tmp_path: Path, **plan: int | str) -> Config:
@@ -35,7 +33,7 @@ def configure(tmp_path: Path, **plan: int | str) -> Config:
 
 def start(config: Config, *, verbose: bool = False) -> tuple[int, str]:
     output = io.StringIO()
-    status = launch(config, nodes=2, verbose=verbose, command=(sys.executable, str(FAKE)), output=output)
+    status = launch(config, nodes=2, verbose=verbose, node_main=fake_node.main, output=output)
     return status, output.getvalue()
 
 
@@ -82,7 +80,7 @@ def test_a_child_that_ends_early_with_status_0_has_failed(tmp_path: Path) -> Non
 def test_a_child_that_cannot_start_ends_the_others(tmp_path: Path) -> None:
     status, text = start(configure(tmp_path, n0="wait", n1=3))
     assert status == 3
-    assert "[n0] ended with exit status 143" in text
+    assert "[n0] ended with exit status 75" in text
 
 
 def test_ctrl_c_reaches_every_child_and_ends_all(tmp_path: Path) -> None:
@@ -148,33 +146,7 @@ def test_a_reader_that_has_gone_ends_nothing(tmp_path: Path) -> None:
     reading, writing = os.pipe()
     os.close(reading)
     with os.fdopen(writing, "w") as output:
-        assert launch(configure(tmp_path, n0=0, n1=0), nodes=2, command=(sys.executable, str(FAKE)), output=output) == 0
-
-
-@pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="the kernel ties a child's life to its parent's on Linux only")
-def test_children_end_when_launch_is_killed(tmp_path: Path) -> None:
-    configure(tmp_path, n0="wait", n1="wait")
-    code = (
-        "import sys; from zpala.config.precedence import load_config; from zpala.cluster.launch import launch\n"
-        f"launch(load_config(None, {{'run.directory': {str(tmp_path / 'run')!r}}}, {{}}), nodes=2, command=(sys.executable, {str(FAKE)!r}))"
-    )
-    process = subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True, env={**os.environ, "PYTHONUNBUFFERED": "1"})
-    assert process.stdout is not None
-    waiting: set[str] = set()
-    for line in process.stdout:
-        if line.startswith("[") and "waits" in line:
-            waiting.update(re.findall(r"n\d", line))
-        if len(waiting) == 2:
-            break
-    descriptors = [os.pidfd_open(int((tmp_path / f"run/n{index}.pid").read_text())) for index in range(2)]
-    process.kill()
-    process.wait(10)
-    process.stdout.close()
-    for descriptor in descriptors:
-        ended, _, _ = select.select([descriptor], [], [], 10)
-        os.close(descriptor)
-        assert ended, "a node outlives the launch that started it"
+        assert launch(configure(tmp_path, n0=0, n1=0), nodes=2, node_main=fake_node.main, output=output) == 0
 
 
 def test_a_run_directory_in_use_is_rejected_before_anything_starts(tmp_path: Path) -> None:
@@ -196,7 +168,7 @@ def test_settings_that_the_nodes_reject_are_not_kept_for_the_next_resume(tmp_pat
         (tmp_path / "run/nodes" / name).mkdir(parents=True)
     (tmp_path / "plan.json").write_text('{"n0": 2, "n1": 2}')
     other = load_config(tmp_path / "run/config.toml", {"algorithm.name": "ppo"}, {})
-    assert launch(other, nodes=2, resume=True, command=(sys.executable, str(FAKE)), output=io.StringIO()) == ExitCode.USAGE
+    assert launch(other, nodes=2, resume=True, node_main=fake_node.main, output=io.StringIO()) == ExitCode.USAGE
     assert [file.read_text() for file in files] == before
 
 
@@ -207,7 +179,7 @@ def test_a_running_run_is_not_resumed(tmp_path: Path) -> None:
     hosts = (tmp_path / "run/hosts.txt").read_text()
     descriptor = lock(tmp_path / "run/nodes/n1")
     with pytest.raises(RunDirectoryError, match="still running"):
-        launch(config, nodes=2, resume=True, command=(sys.executable, str(FAKE)), output=io.StringIO())
+        launch(config, nodes=2, resume=True, node_main=fake_node.main, output=io.StringIO())
     os.close(descriptor)
     assert (tmp_path / "run/hosts.txt").read_text() == hosts, "its nodes read this file"
 
@@ -216,6 +188,21 @@ def test_ports_are_free_different_and_not_those_of_outgoing_connections() -> Non
     ports = free_ports(20)
     assert len(set(ports)) == 20
     for port in ports:
-        assert port in launching.PORTS
+        assert port in PORTS
         with socket.socket() as probe:
             probe.bind(("127.0.0.1", port))
+
+
+def test_a_program_that_has_used_cuda_is_not_copied(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse() -> None:
+        raise RuntimeError("Cannot re-initialize CUDA in forked subprocess")
+
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
+    monkeypatch.setattr(torch.cuda, "init", lambda: None)
+    config = load_config(None, {"environment.id": name_of(lambda: None)}, {})
+    assert needs_copy(config)
+    monkeypatch.setattr(torch.cuda, "init", refuse)
+    with pytest.raises(ConfigError, match="has used CUDA"):
+        needs_copy(config)
+    monkeypatch.setattr(user_objects, "script_file", lambda: "/a/train.py")
+    assert not needs_copy(load_config(None, {"environment.id": "/a/train.py:make"}, {})), "another process can import it"

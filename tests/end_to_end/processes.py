@@ -2,24 +2,25 @@
 
 from __future__ import annotations
 
-import functools
 import os
 import re
 import select
 import signal
-import subprocess
 import sys
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from tempfile import TemporaryFile
+from typing import Any
 
 import numpy as np
 
-from zpala.cluster.fork_server import AVAILABLE, ForkedProcess, ForkServer
+from tests.programs import run_program
+from zpala.cluster.launch import preload_nodes
 from zpala.network.binding import free_ports
 from zpala.runs.checkpoints import load_checkpoint
 from zpala.runs.metrics_log import read_rows
+from zpala.system.child_process import ChildProcess, run_command
 
 LIMIT_S = 40.0  # a process needs some seconds to load torch; on a busy machine it may be many
 ZPALA = (sys.executable, "-m", "zpala")
@@ -27,27 +28,15 @@ ZPALA = (sys.executable, "-m", "zpala")
 SMALL = ("--preset", "cartpole", "--num-envs", "4", "--set", "network.hidden_sizes=[16]", "--set", "run.log_interval_s=0.25")
 
 
-@functools.cache
-def _fork_server() -> ForkServer:
-    """One for all tests of this interpreter; it ends with it."""
-    return ForkServer(_environment())
+def start(command: Sequence[str], stdout: int, stderr: int, cwd: Path, variables: Mapping[str, str]) -> ChildProcess:
+    """Runs ``command`` in a child. Most nodes are copies of the fork server: importing PyTorch once halves the time of these tests.
 
-
-def _environment() -> dict[str, str]:
-    return {name: value for name, value in os.environ.items() if not name.startswith("ZPALA_")}
-
-
-def _start(
-    command: Sequence[str], stdout: int, stderr: int, cwd: Path, variables: Mapping[str, str]
-) -> ForkedProcess | subprocess.Popen[bytes]:
-    """Most nodes are forked: to import PyTorch once for all saves half of the time of these tests.
-
-    ``variables`` of libraries need an interpreter of their own: the libraries read them when they are imported.
+    ``variables`` of libraries need an interpreter of their own, because the libraries read them when they are imported.
     """
-    if AVAILABLE and tuple(command[: len(ZPALA)]) == ZPALA and all(name.startswith(("ZPALA_", "XDG_")) for name in variables):
-        return _fork_server().start(command[len(ZPALA) :], stdout, stderr, cwd=cwd, variables=variables)
-    environment = {**_environment(), **variables}
-    return subprocess.Popen(command, cwd=cwd, env=environment, stdin=subprocess.DEVNULL, stdout=stdout, stderr=stderr)
+    options: dict[str, Any] = {"stdout": stdout, "stderr": stderr, "cwd": cwd, "variables": variables}
+    if tuple(command[: len(ZPALA)]) == ZPALA and all(name.startswith(("ZPALA_", "XDG_")) for name in variables):
+        return ChildProcess(run_command, command[len(ZPALA) :], start_method=preload_nodes(), **options)
+    return ChildProcess(run_program, command, **options)
 
 
 class Process:
@@ -56,14 +45,14 @@ class Process:
     def __init__(self, command: Sequence[str], cwd: Path, variables: Mapping[str, str]) -> None:
         stdout, end = os.pipe()
         try:
-            self._popen = _start(command, end, end, cwd, variables)
+            self._child = start(command, end, end, cwd, variables)
         finally:
             os.close(end)
         self._stdout = os.fdopen(stdout, "rb", 0)
         os.set_blocking(stdout, False)
         self._rest = b""
         self._open = True
-        self.pid = self._popen.pid
+        self.pid = self._child.pid
         self.lines: list[str] = []
         self.ended_at: float | None = None
 
@@ -89,25 +78,24 @@ class Process:
             assert self._read(deadline), f"no line with {pattern!r} within {limit_s:g} s:\n{self.text}"
 
     def end(self, limit_s: float = LIMIT_S) -> int:
-        """Waits for the end; the exit status, negative after an uncaught signal."""
+        """Waits for the end; returns the exit status, which is 128 + N after an uncaught signal N."""
         deadline = time.monotonic() + limit_s
         while self._open:
             assert self._read(deadline), f"still running after {limit_s:g} s:\n{self.text}"
-        status = self._popen.wait(max(deadline - time.monotonic(), 1.0))
+        status = self._child.wait(max(deadline - time.monotonic(), 1.0))
+        assert status is not None, f"it has closed its output, but still runs:\n{self.text}"
         self.ended_at = self.ended_at or time.monotonic()
         return status
 
     def running(self) -> bool:
-        return self._popen.poll() is None
+        return self._child.poll() is None
 
     def send(self, number: signal.Signals) -> None:
-        self._popen.send_signal(number)
+        self._child.send_signal(number)
 
     def close(self) -> None:
         """Kills what is left."""
-        if self.running():
-            self._popen.send_signal(signal.SIGKILL)
-        self._popen.wait(10)
+        self._child.close()
         self._stdout.close()
 
     def _read(self, deadline: float) -> bool:
@@ -156,11 +144,8 @@ class Processes:
 def stdout_of(*arguments: object, cwd: Path, limit_s: float = 2 * LIMIT_S) -> str:
     """What ``zpala`` with ``arguments`` writes to stdout. It must end with status 0 within ``limit_s`` seconds."""
     with TemporaryFile() as stdout, TemporaryFile() as stderr:
-        process = _start((*ZPALA, *map(str, arguments)), stdout.fileno(), stderr.fileno(), cwd, {})
-        try:
+        with start((*ZPALA, *map(str, arguments)), stdout.fileno(), stderr.fileno(), cwd, {}) as process:
             status = process.wait(limit_s)
-        finally:
-            process.send_signal(signal.SIGKILL)
         out, error = (os.pread(file.fileno(), 1 << 24, 0).decode() for file in (stdout, stderr))
     assert status == 0, out + error
     return out
@@ -186,12 +171,12 @@ def column(node_directory: Path, key: str) -> list[float]:
 
 def children(pid: int) -> list[int]:
     """The processes that ``pid`` has started and that live."""
-    return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
+    return [int(child) for child in " ".join(file.read_text() for file in Path(f"/proc/{pid}/task").glob("*/children")).split()]
 
 
 def launched_nodes(pid: int) -> list[int]:
     """The nodes of the ``zpala launch`` that is process ``pid``."""
-    return [node for server in children(pid) for node in children(server)] if AVAILABLE else children(pid)
+    return [node for server in children(pid) for node in children(server)]
 
 
 def alive(pid: int) -> bool:

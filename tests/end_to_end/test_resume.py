@@ -58,7 +58,7 @@ def test_a_killed_deterministic_run_ends_as_if_nothing_had_happened(processes: P
     killed = processes.node(processes.hosts(1, "b.txt"), *options, "--run-dir", "b")
     wait_for_checkpoints(processes.folder / "b/nodes/n0", 1)
     killed.send(signal.SIGKILL)
-    assert killed.end() == -signal.SIGKILL
+    assert killed.end() == 128 + signal.SIGKILL
     resumed = processes.node(processes.folder / "b.txt", *options, "--run-dir", "b", "--resume", "must")
     assert [undisturbed.end(), resumed.end()] == [ExitCode.FINISHED] * 2
     resumed.wait_for("resuming from b/nodes/n0/checkpoints/0")

@@ -182,7 +182,7 @@ def goes_on_alone(stays: Process, directory: Path) -> None:
 def test_a_node_that_loses_its_peer_continues_alone(processes: Processes, pair: tuple[Process, Process]) -> None:
     stays, goes = pair
     goes.send(signal.SIGKILL)
-    assert goes.end() == -signal.SIGKILL
+    assert goes.end() == 128 + signal.SIGKILL
     stays.wait_for("n1 is silent")
     stays.wait_for("n1 is dead: nothing heard for 2 s")
     directory = processes.folder / "run/nodes/n0"
@@ -254,7 +254,7 @@ def test_nodes_end_in_order_when_launch_is_killed(processes: Processes) -> None:
         ended, _, _ = select.select([descriptor], [], [], max(deadline - time.monotonic(), 0.0))
         os.close(descriptor)
         assert ended, "a node outlives the launch that started it"
-    assert process.end() == -signal.SIGKILL
+    assert process.end() == 128 + signal.SIGKILL
     for name in ("n0", "n1"):
         assert status_of(processes.folder / "run/nodes" / name) == ExitCode.STOPPED
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import os
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 
 from tests.end_to_end.processes import alive
+from tests.programs import run_python
 from zpala.config.options_and_variables import parse_argument
 from zpala.config.sections import RunConfig
 from zpala.node import evaluation
@@ -23,8 +24,8 @@ PLAY = """
 import json, os, sys, time
 from pathlib import Path
 from safetensors.numpy import load_file
-value = float(load_file(Path(sys.argv[1]) / "model.safetensors")["w"][0])
-Path(sys.argv[1]).parents[1].joinpath("arguments").write_text(json.dumps([os.getpid(), os.getpriority(os.PRIO_PROCESS, 0), *sys.argv[2:]]))
+value = float(load_file(Path(sys.argv[2]) / "model.safetensors")["w"][0])
+Path(sys.argv[2]).parents[1].joinpath("arguments").write_text(json.dumps([os.getpid(), os.getpriority(os.PRIO_PROCESS, 0), *sys.argv[3:]]))
 if value == -1:
     sys.exit("the arm is not connected")
 if value == -2:
@@ -58,8 +59,8 @@ def make(tmp_path: Path, model: Model) -> Iterator[Make]:
         directory = tmp_path / "nodes" / node
         run = RunConfig.model_validate({"eval_every": 100, **settings})
         folder = CheckpointFolder(directory / "checkpoints", node, 1.0)
-        command = (sys.executable, "-c", PLAY)
-        made.append(Evaluations(run, directory, folder, model, step_s=step_s, env_steps=env_steps, command=command))
+        play = functools.partial(run_python, PLAY)
+        made.append(Evaluations(run, directory, folder, model, step_s=step_s, env_steps=env_steps, child_main=play))
         return made[-1]
 
     yield factory

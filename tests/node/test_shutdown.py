@@ -42,7 +42,8 @@ def test_a_closed_terminal_is_a_reason_to_end_unless_nohup_ignores_it() -> None:
 def test_a_second_signal_ends_the_process_at_once() -> None:
     program = textwrap.dedent("""
         import signal, time
-        from zpala.node.shutdown import SAME_SIGNAL_S, Ending
+        from zpala.system.signals import SAME_SIGNAL_S
+        from zpala.node.shutdown import Ending
         with Ending() as ending:
             print("ready", flush=True)
             while ending.signal is None:

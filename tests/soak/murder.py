@@ -142,7 +142,7 @@ class Soak:
             return True
         life.process.send(signal.SIGKILL if kind == "kill" else signal.SIGTERM)
         status = life.process.end(20.0)
-        if status != (-signal.SIGKILL if kind == "kill" else ExitCode.STOPPED):
+        if status != (128 + signal.SIGKILL if kind == "kill" else ExitCode.STOPPED):
             self.violations.append(f"{self.at()} {life.name} ended with {status} after {kind}: {life.process.text[-500:]}")
         del self.present[life.name]
         self.due.append((time.monotonic() + self.rng.uniform(0.0, 3.0), "start", life.name))

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from zpala.system import cgroups as control_groups
+from zpala.system import torch_variables
 from zpala.system.cgroups import available_cores, cpu_quota
 
 V1, V2 = "sys/fs/cgroup/cpu,cpuacct", "sys/fs/cgroup"
@@ -48,13 +49,8 @@ def test_the_smallest_quota_limits_the_cores(
 
 
 def test_openmp_and_blas_start_no_more_threads_than_the_quota_allows(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
-    monkeypatch.setattr(control_groups, "cpu_quota", lambda root=None: None)
-    control_groups.limit_threads()
-    assert "OMP_NUM_THREADS" not in os.environ
-    monkeypatch.setattr(control_groups, "cpu_quota", lambda root=None: 1.0)
-    control_groups.limit_threads()
-    assert os.environ["OMP_NUM_THREADS"] == "1"
-    monkeypatch.setenv("OMP_NUM_THREADS", "7")
-    control_groups.limit_threads()
-    assert os.environ["OMP_NUM_THREADS"] == "7", "the user has set it"
+    monkeypatch.setattr(torch_variables, "cpu_quota", lambda: None)
+    assert "OMP_NUM_THREADS" not in torch_variables.torch_variables()
+    for module in (torch_variables, control_groups):
+        monkeypatch.setattr(module, "cpu_quota", lambda root=None: 1.0)
+    assert torch_variables.torch_variables()["OMP_NUM_THREADS"] == "1"

@@ -1,51 +1,134 @@
-"""Copies of the program, in which nodes can use its functions and classes."""
+"""``ChildProcess`` with each start method: what a child inherits, and that no process of its group is left."""
 
 from __future__ import annotations
 
+import atexit
+import multiprocessing
+import os
+import select
+import signal
+import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from multiprocessing.connection import Connection
 from pathlib import Path
+from typing import Any, get_args
 
 import pytest
 import torch
 
-from zpala.cluster.fork_server import AVAILABLE, Copy, copies_can_train
-from zpala.cluster.launch import needs_copy
-from zpala.config.precedence import load_config
-from zpala.errors import ConfigError
-from zpala.system.user_code import objects as user_objects
-from zpala.system.user_code.objects import name_of
+from tests.system import child_functions
+from zpala.cluster.launch import preload_nodes
+from zpala.system.child_process import ChildProcess, StartMethod
 
-pytestmark = pytest.mark.skipif(not AVAILABLE, reason="only Linux copies processes that have loaded PyTorch")
+LIMIT_S = 30.0
+ROOT = Path(__file__).resolve().parents[2]
 
 
-@pytest.mark.timeout(60)
-def test_a_copy_computes_in_parallel_and_leaves_the_files_of_the_program() -> None:
-    torch.set_num_threads(2)
-    matrix = torch.ones(400, 400, dtype=torch.float32)
+def receive(child: ChildProcess) -> Any:
+    assert child.connection.poll(LIMIT_S)
+    return child.connection.recv()
+
+
+@contextmanager
+def must_end(pids: Sequence[int]) -> Iterator[None]:
+    """Asserts that the processes run at the start of the block, and end soon after it."""
+    descriptors = [os.pidfd_open(pid) for pid in pids]
     try:
-        with tempfile.TemporaryDirectory() as folder:
-            result = Path(folder) / "result"
+        assert not select.select(descriptors, [], [], 0.0)[0]
+        yield
+        left = [pid for pid, descriptor in zip(pids, descriptors, strict=True) if not select.select([descriptor], [], [], LIMIT_S)[0]]
+        assert not left
+    finally:
+        for descriptor in descriptors:
+            os.close(descriptor)
 
-            def compute() -> None:
-                result.write_text(str(float((matrix @ matrix).exp().clamp(max=2).sum())))
-                sys.exit(7)
 
-            matrix @ matrix  # starts threads, which the copy doesn't have
-            assert Copy(compute).wait(30.0) == 7
-            assert result.read_text() == "320000.0"
+@pytest.mark.parametrize("start_method", get_args(StartMethod))
+def test_a_child_gets_streams_directory_and_variables(start_method: StartMethod, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    preload_nodes()
+    monkeypatch.setenv("ZPALA_LR", "0.1")
+    monkeypatch.setenv("SET_AFTER_THE_SERVER_STARTED", "yes")
+    options: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "variables": {"LICENCE": "7"}, "cwd": tmp_path}
+    with ChildProcess(child_functions.describe_process, start_method=start_method, **options) as child:
+        cwd, environment, inherited_start_method = receive(child)
+        assert child.wait(LIMIT_S) == 7
+        assert [stream.read() for stream in (child.stdout, child.stderr) if stream] == [b"to stdout\n", b"to stderr\n"]
+    assert cwd == str(tmp_path)
+    assert (environment["LICENCE"], environment["SET_AFTER_THE_SERVER_STARTED"]) == ("7", "yes")
+    assert not {"ZPALA_LR", "PYTHONSAFEPATH"} & environment.keys()
+    assert inherited_start_method is None
+
+
+def test_close_ends_a_hanging_child_and_what_it_has_started() -> None:
+    with ChildProcess(child_functions.start_simulator_and_hang) as child:
+        with must_end([child.pid, receive(child)]):
+            assert child.wait(0.1) is None
+            child.close()
+        assert child.poll() == 128 + signal.SIGKILL
+
+
+@pytest.mark.parametrize("start_method", get_args(StartMethod))
+def test_all_processes_end_when_the_parent_is_killed(start_method: StartMethod, tmp_path: Path) -> None:
+    with ChildProcess(child_functions.start_two_children, start_method, tmp_path / "checkpoint") as parent, must_end(receive(parent)):
+        parent.send_signal(signal.SIGKILL)
+    assert (tmp_path / "checkpoint").read_text() == "saved"
+
+
+def multiply(parent: Connection) -> None:
+    matrix = torch.ones(400, 400, dtype=torch.float32)
+    parent.send(float((matrix @ matrix).exp().clamp(max=2).sum()))
+
+
+def test_a_copy_computes_in_parallel_after_the_program_has() -> None:
+    torch.set_num_threads(2)
+    try:
+        torch.ones(400, 400) @ torch.ones(400, 400)  # starts threads, which the copy doesn't have
+        with ChildProcess(multiply, start_method="fork") as child:
+            assert receive(child) == 320_000.0
     finally:
         torch.set_num_threads(1)
 
 
-@pytest.mark.timeout(60)
-def test_a_program_that_has_used_cuda_is_not_copied(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
-    config = load_config(None, {"environment.id": name_of(lambda: None)}, {})
-    assert copies_can_train()
-    assert needs_copy(config)
-    monkeypatch.setattr(torch.cuda, "_is_in_bad_fork", lambda: True)
-    with pytest.raises(ConfigError, match=r"^function: only this program has it, and the program has used CUDA"):
-        needs_copy(config)
-    monkeypatch.setattr(user_objects, "script_file", lambda: "/a/train.py")
-    assert not needs_copy(load_config(None, {"environment.id": "/a/train.py:make"}, {})), "another process can import it"
+def test_a_copy_runs_its_own_exit_functions_and_not_those_of_the_program(tmp_path: Path) -> None:
+    """This fails if ``atexit._clear`` or ``atexit._run_exitfuncs`` disappears."""
+    exit_function = atexit.register((tmp_path / "program").touch)
+    try:
+        with (
+            tempfile.TemporaryDirectory(dir=tmp_path) as folder,
+            ChildProcess(child_functions.end_with_exit_function, tmp_path / "child", start_method="fork") as child,
+        ):
+            assert child.wait(LIMIT_S) == 3
+            assert set(tmp_path.iterdir()) == {tmp_path / "child", Path(folder)}
+    finally:
+        atexit.unregister(exit_function)
+
+
+def test_a_worker_of_a_pool_starts_children() -> None:
+    with multiprocessing.get_context("spawn").Pool(1) as pool:
+        assert pool.apply_async(child_functions.status_of_a_child).get(LIMIT_S) == 7
+
+
+@pytest.mark.parametrize(("temporary_folder", "start_method"), [("x" * 100, "forkserver"), ("missing", "spawn")], ids=["long", "missing"])
+def test_a_script_is_neither_run_again_nor_changed(tmp_path: Path, temporary_folder: str, start_method: str) -> None:
+    """The script's working directory has a file that hides a module of Python, and its folder for temporary files is unusual."""
+    long, working_directory = tmp_path / ("x" * 100), tmp_path / "work"
+    long.mkdir()
+    working_directory.mkdir()
+    (working_directory / "selectors.py").write_text("raise SystemExit('the wrong module')")
+    (tmp_path / "script.py").write_text(f"""
+import multiprocessing, subprocess, sys, tempfile
+sys.path.append({str(ROOT)!r})
+from tests.system.child_functions import describe_process
+from zpala.system.child_process import ChildProcess, start_fork_server
+tempfile.tempdir = {str(tmp_path / temporary_folder)!r}
+start_method = start_fork_server()
+child = ChildProcess(describe_process, start_method=start_method, stdout=subprocess.DEVNULL)
+print(start_method, child.wait(30))
+multiprocessing.set_start_method("fork")
+""")
+    ended = subprocess.run([sys.executable, tmp_path / "script.py"], capture_output=True, text=True, check=False, cwd=working_directory)
+    assert (ended.returncode, ended.stdout) == (0, f"{start_method} 7\n"), ended.stderr
+    assert not list(long.iterdir())

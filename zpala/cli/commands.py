@@ -139,8 +139,8 @@ def launch(
     overrides: dict[str, object],
 ) -> None:
     """Train with several nodes on this machine."""
-    from zpala.cluster.launch import early_server, nodes_before, run_to_resume
     from zpala.cluster.launch import launch as launch_nodes
+    from zpala.cluster.launch import nodes_before, preload_nodes, run_to_resume
     from zpala.system.signals import end_on_signals
 
     if resume:
@@ -148,9 +148,9 @@ def launch(
         run_file, overrides = run / "config.toml", {**overrides, "run.directory": str(run)}
         nodes = nodes or nodes_before(run)
     end_on_signals((signal.SIGTERM, signal.SIGUSR1))  # until it has nodes; Ctrl-C restores the terminal
-    with early_server() as server:
-        settings = load_config(run_file, overrides, os.environ)
-        raise typer.Exit(launch_nodes(settings, nodes=nodes or 4, resume=resume, verbose=verbose, server=server))
+    preload_nodes()  # the fork server imports PyTorch while this process reads the settings, which takes as long
+    settings = load_config(run_file, overrides, os.environ)
+    raise typer.Exit(launch_nodes(settings, nodes=nodes or 4, resume=resume, verbose=verbose))
 
 
 @app.command("eval")
@@ -173,10 +173,8 @@ def evaluate(
     as_json: Json = False,
 ) -> None:
     """Evaluate the final agents and their average."""
-    from zpala.system.child_process import die_with_parent
     from zpala.system.terminal import progress
 
-    die_with_parent(os.environ)  # of a node that evaluates during training
     overrides = dict(parse_argument("environment.args", text) for text in env_arg or [])
     with progress("loading PyTorch"):
         from zpala.results.evaluate import evaluate_runs
@@ -420,9 +418,9 @@ def env_check(
     overrides.update(parse_argument("environment.args", text) for text in env_arg or [])
     overrides.update(parse_assignment(text) for text in set_ or [])
     settings = load_config(None, overrides, os.environ).environment
-    from zpala.diagnostics.environment_report import examine_apart
+    from zpala.diagnostics.environment_check import examine_in_child
 
-    examination = examine_apart(settings, steps)
+    examination = examine_in_child(settings, steps)
     print_result(examination.json() if as_json else examination.text())
     raise typer.Exit(ExitCode.FINISHED if examination.usable else ExitCode.USAGE)
 

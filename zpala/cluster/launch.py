@@ -1,31 +1,31 @@
 """``zpala launch``: starts several ``zpala node`` processes on this machine, shows their progress and stops them together.
 
 One thread waits for output, timers and signals. Each child writes one JSON object per line on stdout (see ``node.logs``). The output of
-environments is on its stderr, which is shown up to a limit. Children have their own process groups, so that they get Ctrl-C only once, from
-this process; the kernel ends them if this process is killed (see ``start.die_with_parent``).
+environments is on its stderr, which is shown up to a limit. Nodes get Ctrl-C only from this process. If it is killed, they end with a
+checkpoint (see ``ChildProcess``).
 """
 
 from __future__ import annotations
 
+import importlib
 import json
 import os
 import selectors
 import shlex
 import signal
 import subprocess
-import sys
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from io import IOBase
+from multiprocessing.connection import Connection
 from pathlib import Path
 from types import FrameType
 from typing import IO
 
-from zpala.cluster.fork_server import AVAILABLE, ForkedProcess, ForkServer, copies_can_train
 from zpala.cluster.launch_display import Display, ShownNode
 from zpala.config.sections import Config
 from zpala.errors import ConfigError, ExitCode, RunDirectoryError, describe_status
@@ -36,7 +36,7 @@ from zpala.node.logs import FORMAT_VARIABLE
 from zpala.node.start import check_wandb
 from zpala.runs.directory import default_run_directory, lock, node_path, write_atomically, write_run_files
 from zpala.runs.metrics_log import read_rows
-from zpala.system.child_process import PARENT_VARIABLE
+from zpala.system.child_process import CAN_FORK, START_LIMIT_S, ChildProcess, StartMethod, run_command, start_fork_server
 from zpala.system.pipes import PIPE_BYTES, Lines, ProcessOutput
 from zpala.system.signals import SAME_SIGNAL_S, ending_signals, signal_name, status_after
 from zpala.system.stdio import own_stdout
@@ -49,18 +49,14 @@ REPLAY_LIMIT_S = 600.0  # the same with a replay buffer
 TICK_S = 0.25
 SETUP_FAILURES = {ExitCode.USAGE, ExitCode.NETWORK, ExitCode.SECURITY}  # if a child ends with one of these, stop the others
 HOSTS_HEADER = "# Written by zpala launch: all nodes on this machine.\n"
-COMMAND = (sys.executable, "-P", "-m", "zpala")  # -P: don't import from the working directory, which may have a random.py
-Process = subprocess.Popen[bytes] | ForkedProcess
-Start = Callable[[Sequence[str], int, int], Process]  # from arguments, and descriptors for stdout and stderr
+NodeMain = Callable[[Connection, Sequence[str]], object]  # runs in a node's process, with the arguments of the command zpala
 
 
 @dataclass(slots=True)
 class NodeProcess:
     """One node's process and its output."""
 
-    process: Process
-    stdout: IO[bytes]
-    stderr: IO[bytes]
+    process: ChildProcess
     state: ShownNode
     killed: bool = False  # by this process
     events: Lines = field(default_factory=Lines)  # stdout
@@ -94,9 +90,8 @@ def launch(
     nodes: int,
     resume: bool = False,
     verbose: bool = False,
-    command: Sequence[str] | None = None,
+    node_main: NodeMain = run_command,
     output: IO[str] | None = None,
-    server: ForkServer | None = None,
 ) -> int:
     """Starts ``nodes`` nodes and stays until all of them have ended.
 
@@ -104,35 +99,47 @@ def launch(
         nodes: 1 to 256.
         resume: resume the run in ``config.run.directory``; additional nodes join it.
         verbose: show every column and the nodes' INFO lines, which are always in their log.txt.
-        command: starts each node with this before ``node`` in its command line; by default a ``ForkServer`` does where there can be one.
+        node_main: runs in the process of each node; tests replace it.
         output: where the display goes; stdout by default.
-        server: starts the nodes, see ``early_server``.
-
     Returns: the exit status of the first child that failed, 130 or 75 after a signal, else 0.
 
     Raises: ConfigError, RunDirectoryError before anything is started.
     """
     check_wandb(config)
     load_topology(config.gossip.topology, nodes)
-    with _starter(config, command, server) as start:  # it prepares while the settings are checked
-        with progress("loading PyTorch"):
-            spaces = _check_parts(config, nodes, resume)
-        shared = [config.run.directory / name for name in ("config.toml", "hosts.txt")] if resume and config.run.directory else []
-        before = {file: file.read_text(encoding="utf-8") for file in shared if file.exists()}
-        run, names = _create_run(config, nodes, resume)
-        display = Display(config, run, names, output or own_stdout(), spaces=spaces, verbose=verbose)
-        if resume:
-            for state in display.states.values():
-                state.row.update(_counts_before(run, state.name))
-        with _signals() as received, display, selectors.DefaultSelector() as selector:
-            ports = [None if config.node.metrics_port is None else config.node.metrics_port + index for index in range(nodes)]
-            children = [_start(start, run, name, port, resume, selector, display) for name, port in zip(names, ports, strict=True)]
-            limit_s = REPLAY_LIMIT_S if getattr(config.algorithm, "keep_replay", False) else STOP_LIMIT_S
-            status = _watch(children, selector, received, display, limit_s)
-        if status in SETUP_FAILURES and not any(state.rows for state in display.states.values()):
-            for file, text in before.items():  # the new settings don't fit the checkpoints
-                write_atomically(file, text)
-        return status
+    start_method = "fork" if needs_copy(config) else preload_nodes()  # the fork server prepares while the settings are checked
+    with progress("loading PyTorch"):
+        spaces = _check_parts(config, nodes, resume)
+    shared = [config.run.directory / name for name in ("config.toml", "hosts.txt")] if resume and config.run.directory else []
+    before = {file: file.read_text(encoding="utf-8") for file in shared if file.exists()}
+    run, names = _create_run(config, nodes, resume)
+    display = Display(config, run, names, output or own_stdout(), spaces=spaces, verbose=verbose)
+    if resume:
+        for state in display.states.values():
+            state.row.update(_counts_before(run, state.name))
+    limit_s = REPLAY_LIMIT_S if getattr(config.algorithm, "keep_replay", False) else STOP_LIMIT_S
+    with _signals() as received, display, selectors.DefaultSelector() as selector, ExitStack() as processes:
+        children = []
+        for rank, name in enumerate(names):
+            process = ChildProcess(
+                node_main,
+                _node_arguments(config, run, rank, name, resume),
+                start_method=start_method,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.PIPE,
+                variables={FORMAT_VARIABLE: "json"},
+                grace_s=limit_s,
+            )
+            child = NodeProcess(processes.enter_context(process), display.states[name])
+            children.append(child)
+            for stream in filter(None, (process.stdout, process.stderr)):
+                os.set_blocking(stream.fileno(), False)
+                selector.register(stream, selectors.EVENT_READ, child)
+        status = _watch(children, selector, received, display, limit_s)
+    if status in SETUP_FAILURES and not any(state.rows for state in display.states.values()):
+        for file, text in before.items():  # the new settings don't fit the checkpoints
+            write_atomically(file, text)
+    return status
 
 
 def _counts_before(run: Path, node: str) -> dict[str, object]:
@@ -193,67 +200,52 @@ def needs_copy(config: Config) -> bool:
     Raises ConfigError where they would have to be, but can't.
     """
     used = [name for name in config.own_names() if is_of_program(name)]
-    if not used or copies_can_train():
-        return bool(used)
+    if not used:
+        return False
+    importlib.import_module("zpala.node.node")  # a copy would wait forever for an import that another thread has begun
+    if _copies_can_train():
+        return True
     if missing := [file_label(name) for name in used if not has_file(name)]:
-        reason = "has used CUDA, so its copies can't train" if AVAILABLE else "can't be copied on this system"
+        reason = "has used CUDA, so its copies can't train" if CAN_FORK else "can't be copied on this system"
         raise ConfigError(
             f"{', '.join(missing)}: only this program has it, and the program {reason}. Write it in a file and import it"
-            + (", or train before the program uses CUDA." if AVAILABLE else ".")
+            + (", or train before the program uses CUDA." if CAN_FORK else ".")
         )
     return False
 
 
-def early_server() -> AbstractContextManager[ForkServer | None]:
-    """Starts nodes for ``launch``. It loads PyTorch while this process reads the settings, which takes as long."""
-    return ForkServer(_environment()) if AVAILABLE else nullcontext()
+def _copies_can_train() -> bool:
+    """Whether a copy of this process can use PyTorch. It can't if this process has used CUDA, and only a trial tells that."""
+    import torch
+
+    if not CAN_FORK:
+        return False
+    if not torch.cuda.device_count():
+        return True
+    with ChildProcess(_try_torch, start_method="fork", stderr=subprocess.DEVNULL) as copy:
+        return copy.wait(START_LIMIT_S) == 0
 
 
-def _environment() -> dict[str, str]:
-    """Of the nodes: without the settings in this process's environment, because config.toml has them."""
-    return {key: value for key, value in os.environ.items() if not key.startswith("ZPALA_")} | {FORMAT_VARIABLE: "json"}
+def _try_torch(connection: Connection) -> None:
+    import torch
+
+    torch.cuda.init()  # type: ignore[no-untyped-call]
+    torch.ones(1, dtype=torch.float32, requires_grad=True).sum().backward()  # type: ignore[no-untyped-call]
 
 
-@contextmanager
-def _starter(config: Config, command: Sequence[str] | None, server: ForkServer | None) -> Iterator[Start]:
-    """A function that starts a process."""
-    environment = _environment()
-    copy = needs_copy(config)
-    if server is not None and not copy:
-        yield server.start
-        return
-    if command is None and AVAILABLE:
-        with ForkServer(environment, copy=copy) as server:
-            yield server.start
-        return
-    environment[PARENT_VARIABLE] = str(os.getpid())
-
-    def start(arguments: Sequence[str], stdout: int, stderr: int) -> Process:
-        line = [*(command or COMMAND), *arguments]
-        return subprocess.Popen(line, stdin=subprocess.DEVNULL, stdout=stdout, stderr=stderr, env=environment, process_group=0)
-
-    yield start
+def preload_nodes() -> StartMethod:
+    """Starts the fork server, which imports PyTorch once for all nodes. Returns the start method for their processes."""
+    return start_fork_server("zpala.node.node", "zpala.cli.main", "torch.utils.tensorboard")
 
 
-def _start(
-    start: Start, run: Path, name: str, metrics_port: int | None, resume: bool, selector: selectors.BaseSelector, display: Display
-) -> NodeProcess:
+def _node_arguments(config: Config, run: Path, rank: int, name: str, resume: bool) -> list[str]:
+    """Returns the arguments of the command ``zpala`` for one node."""
     arguments = ["node", "--peers", str(run / "hosts.txt"), str(run / "config.toml"), "--name", name, "--run-dir", str(run)]
     if resume:
         arguments += ["--resume", "auto"]
-    if metrics_port is not None:
-        arguments += ["--set", f"node.metrics_port={metrics_port}"]
-    (stdout, stdout_end), (stderr, stderr_end) = os.pipe(), os.pipe()
-    try:
-        process = start(arguments, stdout_end, stderr_end)
-    finally:
-        os.close(stdout_end)
-        os.close(stderr_end)
-    child = NodeProcess(process, os.fdopen(stdout, "rb", 0), os.fdopen(stderr, "rb", 0), display.states[name])
-    for stream in (child.stdout, child.stderr):
-        os.set_blocking(stream.fileno(), False)
-        selector.register(stream, selectors.EVENT_READ, child)
-    return child
+    if config.node.metrics_port is not None:
+        arguments += ["--set", f"node.metrics_port={config.node.metrics_port + rank}"]
+    return arguments
 
 
 def _watch(children: list[NodeProcess], selector: selectors.BaseSelector, received: list[int], display: Display, limit_s: float) -> int:
@@ -301,7 +293,7 @@ def _read(key: selectors.SelectorKey, selector: selectors.BaseSelector, display:
         data = os.read(key.fd, PIPE_BYTES)
     except BlockingIOError:
         return
-    if key.fileobj is child.stdout:
+    if key.fileobj is child.process.stdout:
         for line in child.events.take(data) if data else child.events.end():
             _take(child, line, display)
     else:
@@ -320,9 +312,9 @@ def _take_end(child: NodeProcess, selector: selectors.BaseSelector, display: Dis
                 _close(selector, key.fileobj)
     for line in child.output.take(b"", time.monotonic()):
         display.note(child.state.name, line)
-    status = child.process.returncode
-    assert status is not None  # noqa: S101  # it has ended
-    exit_code = status if status >= 0 else 128 - status
+    child.process.close()  # ends the processes that its environments have left
+    exit_code = child.process.poll()
+    assert exit_code is not None  # noqa: S101  # it has ended
     finished = exit_code in (ExitCode.FINISHED, ExitCode.TARGET_MISSED) and child.state.summary is not None
     stopped = exit_code == ExitCode.STOPPED and child.state.summary is not None  # it has logged the reason
     if finished or stopped or child.killed or (received and exit_code == status_after(received[0])):

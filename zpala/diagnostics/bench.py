@@ -9,20 +9,19 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from zpala.cluster.launch import COMMAND
 from zpala.config.sections import Config
 from zpala.errors import Error, ExitCode, describe_status
 from zpala.network.binding import free_ports
 from zpala.runs.directory import process_facts
 from zpala.runs.metrics_log import read_rows
-from zpala.system.child_process import PARENT_VARIABLE
+from zpala.system.cgroups import available_cores, cpu_name
+from zpala.system.child_process import ChildProcess, run_command
 from zpala.system.terminal import progress
 
 SECONDS, WARMUP_S = 10.0, 3.0  # of the measurement, and of the training before it
@@ -90,28 +89,24 @@ def bench(config: Config, *, as_json: bool = False) -> str:
 
 def measure(config: Config) -> NodeSpeed:
     """Runs a node in a process of its own until it is measured. Raises Error."""
-    environment = {key: value for key, value in os.environ.items() if not key.startswith("ZPALA_")}
     with tempfile.TemporaryDirectory(prefix="zpala-bench-") as name:
         folder = Path(name)
         run_file, hosts, errors = folder / "run.toml", folder / "hosts.txt", folder / "errors.txt"
         run_file.write_text(endless(config).to_toml(), encoding="utf-8")
         hosts.write_text(f"n0 127.0.0.1:{free_ports(1)[0]}\n", encoding="utf-8")
-        with errors.open("wb") as stderr:
-            node = subprocess.Popen(
-                [*COMMAND, "node", "--peers", str(hosts), str(run_file), "--run-dir", str(folder / "run")],
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.DEVNULL,
-                stderr=stderr,
-                env=environment | {PARENT_VARIABLE: str(os.getpid())},
-                process_group=0,
-            )
-        try:
-            return speed_of(_rows(node, folder / "run/nodes/n0/metrics.jsonl", errors))
-        finally:
-            _stop(node)
+        arguments = ["node", "--peers", str(hosts), str(run_file), "--run-dir", str(folder / "run")]
+        with (
+            errors.open("wb") as stderr,
+            ChildProcess(run_command, arguments, stdout=subprocess.DEVNULL, stderr=stderr.fileno(), grace_s=STOP_LIMIT_S) as node,
+        ):
+            try:
+                return speed_of(_rows(node, folder / "run/nodes/n0/metrics.jsonl", errors))
+            finally:
+                node.send_signal(signal.SIGTERM)  # so that it closes its environments
+                node.wait(STOP_LIMIT_S)
 
 
-def _rows(node: subprocess.Popen[bytes], metrics: Path, errors: Path) -> Sequence[Row]:
+def _rows(node: ChildProcess, metrics: Path, errors: Path) -> Sequence[Row]:
     """The rows of the measured interval, as soon as the node has written them."""
     deadline = time.monotonic() + LIMIT_S
     with progress("measuring a node") as advance:
@@ -121,7 +116,7 @@ def _rows(node: subprocess.Popen[bytes], metrics: Path, errors: Path) -> Sequenc
             if interval := measured(rows, SECONDS, WARMUP_S):
                 return interval
             if ended is not None:
-                status = ended if ended > 0 else 128 - ended if ended else int(ExitCode.UNEXPECTED)
+                status = ended or int(ExitCode.UNEXPECTED)
                 last = "\n".join(errors.read_text(encoding="utf-8", errors="replace").splitlines()[-SHOWN_LINES:])
                 raise Error(f"the node ended with exit status {status} ({describe_status(status)}). Its last output:\n{last}", status)
             if time.monotonic() > deadline:
@@ -129,16 +124,6 @@ def _rows(node: subprocess.Popen[bytes], metrics: Path, errors: Path) -> Sequenc
             if rows:
                 advance(min(rows[-1]["time_s"] / (WARMUP_S + SECONDS), 1.0))
             time.sleep(ROW_INTERVAL_S / 2)
-
-
-def _stop(node: subprocess.Popen[bytes]) -> None:
-    """Ends the node and all processes that its environments have started."""
-    node.terminate()
-    with suppress(subprocess.TimeoutExpired):
-        node.wait(STOP_LIMIT_S)
-    with suppress(ProcessLookupError):
-        os.killpg(node.pid, signal.SIGKILL)
-    node.wait(STOP_LIMIT_S)
 
 
 def endless(config: Config) -> Config:
@@ -191,11 +176,8 @@ def speed_of(rows: Sequence[Row]) -> NodeSpeed:
 def machine() -> dict[str, Any]:
     """Facts about this machine and the code, with which measurements can be compared."""
     facts = process_facts()
-    about_cpu = Path("/proc/cpuinfo")
-    lines = about_cpu.read_text(encoding="utf-8", errors="replace").splitlines() if about_cpu.exists() else []
-    cpu = next((line.partition(":")[2].strip() for line in lines if line.startswith("model name")), "unknown CPU")
-    cores = len(os.sched_getaffinity(0))
-    return {"cpu": cpu, "cores": cores, "load": round(os.getloadavg()[0], 2), **{key: facts[key] for key in ("commit", "versions")}}
+    load = round(os.getloadavg()[0], 2)
+    return {"cpu": cpu_name(), "cores": available_cores(), "load": load, "commit": facts["commit"], "versions": facts["versions"]}
 
 
 def machine_text(facts: Mapping[str, Any]) -> str:

@@ -1,22 +1,27 @@
 """``zpala env check``: steps environments with random actions, exactly as a node does, and reports what it finds.
 
 An error would stop a run or make it learn from wrong data; the report has wrappers that solve it. Everything else is a warning.
+The check runs in a child process, so that it ends with a reason whatever the environment does to its process.
 """
 
 from __future__ import annotations
 
 import math
+import os
 import random
 import re
-import sys
+import subprocess
 import threading
 import time
 import warnings
 import zlib
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
+from enum import StrEnum
 from functools import partial
+from multiprocessing.connection import Connection, wait
 from typing import Any
 
 import gymnasium
@@ -25,9 +30,8 @@ from gymnasium.utils.env_checker import check_env
 from numpy.typing import NDArray
 
 from zpala.config.sections import Config, EnvironmentConfig
-from zpala.config.toml_files import toml_source
-from zpala.diagnostics.environment_report import CHECKING, CREATING, DONE, REPEATING, STEPPING, Examination
-from zpala.errors import ConfigError, UnsupportedEnvironment
+from zpala.diagnostics.environment_report import Examination
+from zpala.errors import ConfigError, UnsupportedEnvironment, describe_status
 from zpala.node.build import check_parts, specification
 from zpala.rl.environments.action_spaces import ActionSpace, Box
 from zpala.rl.environments.make import helpful_wrappers, make_environments
@@ -37,8 +41,9 @@ from zpala.rl.environments.simulators import plain_environment
 from zpala.rl.environments.stepping import MASK, EnvironmentSpec, Episode, VectorEnvironments, mask_of
 from zpala.rl.rollout import Rollout
 from zpala.system.cgroups import available_cores
-from zpala.system.child_process import begin, say
-from zpala.system.stdio import end_process
+from zpala.system.child_process import START_LIMIT_S, ChildProcess
+from zpala.system.pipes import KEPT_LINES, LINE_MAX, PIPE_BYTES, Lines
+from zpala.system.stdio import end_process, print_error, separate_output
 from zpala.system.threads import call_in_thread
 from zpala.system.user_code.imports import describe
 
@@ -47,13 +52,45 @@ LIMIT_S = 5.0  # slow environments take fewer steps within this time
 LARGE_OBSERVATION = 100.0
 LARGE_IMAGE = 160 * 160  # pixels
 SLOW_STEP_S = 1e-3
+MARGIN_S = 10.0  # beyond environment.timeout_s, after which the child itself names the call that hangs
+ADVICE_LIMIT_S = 20.0  # for the search for wrappers and options that help, when there is an error
 _FIRST_SEED = 1_000
 # Warnings of Gymnasium's checker that don't matter here.
 _HARMLESS = re.compile(r"infinity|symmetric|unwrapped|render|passive|deprecat|out of date|not having a spec|cannot be recreated")
 
 
+class Stage(StrEnum):
+    """The stages of a check. A value tells the user when the environment crashed or hung."""
+
+    CREATING = "when it was imported or created"
+    STEPPING = "when it was stepped"
+    REPEATING = "when it was created and stepped again"
+    CHECKING = "Gymnasium's checker"
+    DONE = "done"
+
+
+@dataclass(frozen=True)
+class Alive:
+    """The child's message that an environment has returned from a call."""
+
+
+@dataclass(frozen=True)
+class Reached:
+    """The child's message that it begins ``stage``, with the findings so far."""
+
+    stage: Stage
+    findings: Examination
+
+
+@dataclass(frozen=True)
+class Rejected:
+    """The child's message that there is no such environment."""
+
+    error: ConfigError
+
+
 def _alive() -> None:
-    """Called when environments have returned from a call; ``main`` replaces it."""
+    """Called when environments have returned from a call; ``_examine_for_parent`` replaces it."""
 
 
 @dataclass(slots=True)
@@ -71,7 +108,7 @@ class Played:
 
 
 def examine(
-    config: EnvironmentConfig, steps: int = STEPS, reached: Callable[[str, Examination], None] = lambda stage, found: None
+    config: EnvironmentConfig, steps: int = STEPS, reached: Callable[[Stage, Examination], None] = lambda stage, found: None
 ) -> Examination:
     """Checks the environment that ``config`` names.
 
@@ -85,14 +122,14 @@ def examine(
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         masked = False
-        stage = CREATING
+        stage = Stage.CREATING
         try:
             spec = specification(config)
             found.observation, found.action = spec.observation(), spec.actions.describe()
             masked = spec.masked is not None
             check_parts(Config(environment=config), spec)
-            stage = STEPPING
-            reached(STEPPING, found)
+            stage = Stage.STEPPING
+            reached(Stage.STEPPING, found)
             played = _play(config, spec, config.num_envs, max(2, steps // config.num_envs))
             _summarise(config, spec, played, found)
             found.warnings += [
@@ -100,10 +137,10 @@ def examine(
                 for part in spec.parts
                 if not masked and part.name.endswith(MASK) and not isinstance(spec.actions, Box)
             ]
-            reached(REPEATING, found)
+            reached(Stage.REPEATING, found)
             _repeat(config, spec, played, found)
         except Exception as error:  # of the environment
-            cause = error.__cause__ if stage == CREATING else None  # ``specification`` has added the setting's name to it
+            cause = error.__cause__ if stage == Stage.CREATING else None  # ``specification`` has added the setting's name to it
             if type(cause) is ConfigError:  # the name is unknown, so there is nothing to report on
                 raise
             found.errors.append(describe(error))
@@ -113,7 +150,7 @@ def examine(
             elif not isinstance(cause, TimeoutError | ImportError) and not isinstance(error, TimeoutError):
                 found.use = _find_workers(config, max(2, steps // config.num_envs))
         if not found.errors and not masked:  # it takes any action
-            reached(CHECKING, found)
+            reached(Stage.CHECKING, found)
             found.warnings += _warnings_alone(config)
     return found
 
@@ -346,24 +383,83 @@ def _plain_text(value: object) -> str:
     return re.sub(r"\s+", " ", text).removeprefix("WARN: ").strip()
 
 
-def main(toml: str, steps: str) -> None:
-    """Prints the findings for ``examination.examine_apart`` as they come."""
+def examine_in_child(config: EnvironmentConfig, steps: int) -> Examination:
+    """Runs ``examine`` in a child process, and prints the last output of the environment on stderr.
+
+    Raises:
+        ConfigError: The name is unknown.
+    """
+    output: deque[str] = deque(maxlen=KEPT_LINES)
+    last = Reached(Stage.CREATING, Examination(config.id, config.wrappers, num_envs=config.num_envs))
+    with ChildProcess(_examine_for_parent, config, steps, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE) as child:
+        for message in _messages(child, config.timeout_s + MARGIN_S, output):
+            if isinstance(message, Rejected):
+                raise message.error
+            last = message
+        status = child.poll()
+    stage, findings = last.stage, last.findings
+    if stage is Stage.DONE or not findings.errors:  # otherwise the output is that of a failed search for advice
+        for line in output:
+            print_error(line)
+    if stage is not Stage.DONE and not findings.errors:
+        problems = findings.warnings if stage is Stage.CHECKING else findings.errors
+        problems.append(f"{stage}: {_failure(status, config.timeout_s)}")
+    return findings
+
+
+def _messages(child: ChildProcess, limit_s: float, output: deque[str]) -> Iterator[Reached | Rejected]:
+    """Yields the child's messages until it ends or is silent for ``limit_s`` seconds. Appends the lines of its stderr to ``output``."""
+    assert child.stderr is not None  # noqa: S101  # it is a pipe
+    sources: list[Any] = [child.connection, child.stderr]
+    lines = Lines(LINE_MAX)
+    deadline, advice_deadline = time.monotonic() + START_LIMIT_S, math.inf
+    while time.monotonic() < min(deadline, advice_deadline):
+        has_ended = child.poll() is not None
+        ready = wait(sources, timeout=0.1)
+        if has_ended and not ready:
+            break
+        if child.stderr in ready:
+            data = os.read(child.stderr.fileno(), PIPE_BYTES)
+            output.extend(lines.take(data))
+            if not data:
+                sources.remove(child.stderr)
+        if child.connection in ready:
+            try:
+                message = child.connection.recv()
+            except (EOFError, ConnectionError):
+                sources.remove(child.connection)
+                continue
+            deadline = time.monotonic() + limit_s
+            if isinstance(message, Reached) and message.findings.errors:  # the child now looks for wrappers and options that help
+                advice_deadline = min(advice_deadline, time.monotonic() + ADVICE_LIMIT_S)
+            if not isinstance(message, Alive):
+                yield message
+    output.extend(lines.end())
+
+
+def _failure(status: int | None, timeout_s: float) -> str:
+    """Explains why a child didn't finish its check. ``status`` is its exit status, or None if it hangs."""
+    if status is None:
+        return f"it has not returned from a call for {timeout_s:g} s. If it is just slow, increase environment.timeout_s"
+    if status == 0:
+        return "it called exit()"
+    if status > 128:
+        return describe_status(status)
+    return f"it ended its process with exit status {status}"
+
+
+def _examine_for_parent(parent: Connection, config: EnvironmentConfig, steps: int) -> None:
+    """Runs in the child, and sends the findings as they come."""
     global _alive
 
-    def reached(stage: str, found: Examination) -> None:
-        say({"stage": stage, "found": asdict(found)})
+    def reached(stage: Stage, findings: Examination) -> None:
+        parent.send(Reached(stage, findings))
 
-    begin()
-    _alive = partial(say, {})
-    values = toml_source(toml, "").values.items()
-    config = EnvironmentConfig(**{key.removeprefix("environment."): value for key, value in values if key.startswith("environment.")})
-    say({})
+    separate_output()
+    _alive = partial(parent.send, Alive())
+    _alive()
     try:
-        reached(DONE, examine(config, int(steps), reached))
+        reached(Stage.DONE, examine(config, steps, reached))
     except ConfigError as error:
-        say({"invalid": str(error)})
+        parent.send(Rejected(error))
     end_process(0)
-
-
-if __name__ == "__main__":
-    main(*sys.argv[1:])

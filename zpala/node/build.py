@@ -12,7 +12,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from threading import Lock
 from typing import Any
 
 import torch
@@ -38,12 +37,13 @@ from zpala.rl.models.networks import Network, build_network
 from zpala.rl.registry import ALGORITHMS, build_algorithm, find_algorithm
 from zpala.rl.rollout import Rollout
 from zpala.rl.seeding import environment_seeds, seed_process, torch_seed
+from zpala.system.locks import ForkSafeLock
 from zpala.system.memory import STOP_SHARE
 from zpala.system.threads import Supervisor, call_in_thread
 from zpala.system.user_code.files import OBJECTS, file_digests, file_label
 from zpala.system.user_code.imports import raised_at
 
-network_lock = Lock()  # held while a network is built: PyTorch draws its weights from the generator of the process
+network_lock = ForkSafeLock()  # held while a network is built: PyTorch draws its weights from the generator of the process
 NODE_BYTES = 500_000_000  # memory of a node without its replay buffer: PyTorch, a network for images and a rollout
 
 

@@ -10,14 +10,12 @@ import logging
 import os
 import resource
 import shutil
-import signal
-import subprocess
-import sys
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from multiprocessing.connection import Connection
 from pathlib import Path
 
 from zpala.config.sections import RunConfig
@@ -26,9 +24,8 @@ from zpala.errors import RunDirectoryError
 from zpala.node.metrics import Row
 from zpala.runs.checkpoints import EVALUATION, CheckpointFolder, Content, best_checkpoint, evaluated_return, load_checkpoint
 from zpala.runs.metrics_log import format_return
-from zpala.system.child_process import PARENT_VARIABLE
+from zpala.system.child_process import ChildProcess, run_command
 
-COMMAND = (sys.executable, "-P", "-m", "zpala", "eval")
 NICE = 5  # a quarter of a core that training uses, too; with less, only loading PyTorch would take minutes
 TIMEOUTS = 10.0  # longest evaluation, in timeouts of one step
 STOP_S = 2.0
@@ -44,7 +41,7 @@ class Evaluations:
         capture: copies the model.
         step_s: timeout of one step of the environment; an evaluation may take ``TIMEOUTS`` times as long.
         env_steps: of all nodes, when this one starts.
-        command: to which the checkpoint and options are added.
+        child_main: runs in the evaluation's process, with the arguments of the command ``zpala``; tests replace it.
     """
 
     def __init__(
@@ -56,20 +53,20 @@ class Evaluations:
         *,
         step_s: float,
         env_steps: int = 0,
-        command: Sequence[str] = COMMAND,
+        child_main: Callable[[Connection, Sequence[str]], object] = run_command,
     ) -> None:
         self._run = run
         self._node = node
         self._folder = folder
         self._capture = capture
         self._limit_s = TIMEOUTS * step_s
-        self._command = command
+        self._child_main = child_main
         self._working_directory = Path.cwd()  # environments change it for a time
         self._passed = env_steps // run.eval_every if run.eval_every else 0
         self._due = self._first = False
         self._skips = False  # it has been logged that evaluations are skipped
         self._thread: threading.Thread | None = None
-        self._process: subprocess.Popen[bytes] | None = None
+        self._process: ChildProcess | None = None
         self._stopped = False
         self._news: deque[Row] = deque()
         self._without_better = 0
@@ -124,7 +121,8 @@ class Evaluations:
         """Ends a running evaluation without a result."""
         self._stopped = True
         if self._thread is not None and self._thread.is_alive():
-            self._kill()
+            if self._process is not None:
+                self._process.kill()
             self._thread.join(STOP_S)
 
     def _running(self) -> bool:
@@ -176,40 +174,22 @@ class Evaluations:
         """Evaluates the checkpoint ``path``; the result is in its ``EVALUATION``. Raises RuntimeError."""
         arguments = [f"{name}={toml_value(value)}" for name, value in self._run.eval_args.items()]
         options = ["--json", "--episodes", str(self._run.eval_episodes), *(word for each in arguments for word in ("--env-arg", each))]
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("ZPALA_")}
         output = self._node / "evaluation.txt"
         with (path / EVALUATION).open("wb") as result, output.open("wb") as errors:
-            self._process = subprocess.Popen(
-                [*self._command, str(path), *options],
-                stdin=subprocess.DEVNULL,
-                stdout=result,
-                stderr=errors,
-                cwd=self._working_directory,
-                env=environment | {PARENT_VARIABLE: str(os.getpid())},
-                process_group=0,  # not a session: Linux shares the cores equally among sessions, whatever their priority
+            process = self._process = ChildProcess(
+                self._child_main, ["eval", str(path), *options], stdout=result.fileno(), stderr=errors.fileno(), cwd=self._working_directory
             )
-        try:
+        with process:
             with suppress(OSError):
-                os.setpriority(os.PRIO_PROCESS, self._process.pid, min(19, os.getpriority(os.PRIO_PROCESS, 0) + NICE))
+                os.setpriority(os.PRIO_PROCESS, process.pid, min(19, os.getpriority(os.PRIO_PROCESS, 0) + NICE))
             if self._stopped:
                 return
-            status = self._process.wait(self._limit_s)
-        except subprocess.TimeoutExpired:
-            raise RuntimeError(
-                f"it took longer than {self._limit_s:g} s. Reduce run.eval_episodes, or increase environment.timeout_s"
-            ) from None
-        finally:
-            self._kill()
-            self._process.wait()
+            status = process.wait(self._limit_s)
+        if status is None:
+            raise RuntimeError(f"it took longer than {self._limit_s:g} s. Reduce run.eval_episodes, or increase environment.timeout_s")
         if status != 0:
             lines = output.read_text(encoding="utf-8", errors="replace").strip().splitlines()
             raise RuntimeError(f"exit status {status}: {lines[-1] if lines else 'no message'} (see {output})")
-
-    def _kill(self) -> None:
-        """Ends the process and all that it has started."""
-        if self._process is not None:
-            with suppress(ProcessLookupError):
-                os.killpg(self._process.pid, signal.SIGKILL)
 
 
 def _children_s() -> float:

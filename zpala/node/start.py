@@ -12,7 +12,6 @@ from zpala.config.sections import Config
 from zpala.errors import ConfigError
 from zpala.network.discovery import hosts_at_start, is_file, own_name
 from zpala.network.topology_files import load_topology
-from zpala.system.child_process import die_with_parent
 from zpala.system.signals import end_on_signals
 
 
@@ -22,7 +21,6 @@ def start_node(config: Config, *, peers: Path, resume: str = "never", environ: M
     Raises: ConfigError, RunDirectoryError for invalid input (exit status 2), NetworkError (3).
     """
     end_on_signals()
-    die_with_parent(environ)
     if resume in ("auto", "must") and config.run.directory is None:
         raise ConfigError(f"--resume {resume}: give the run's directory with --run-dir, so that its checkpoints are found.")
     check_wandb(config)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import platform
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -46,7 +47,10 @@ def group_folders(controller: str, root: Path = Path("/")) -> Iterator[Path]:
     return (root / "sys/fs/cgroup" / mount / folder for mount in mounts for folder in around)
 
 
-def limit_threads() -> None:
-    """Makes OpenMP and BLAS, which ignore quotas, start no more threads than there are cores. Call it before NumPy is imported."""
-    if cpu_quota() is not None:
-        os.environ.setdefault("OMP_NUM_THREADS", str(available_cores()))
+def cpu_name() -> str:
+    """Returns the model name of the processor."""
+    with suppress(OSError):
+        for line in Path("/proc/cpuinfo").read_text(encoding="utf-8", errors="replace").splitlines():
+            if line.startswith("model name"):
+                return line.partition(":")[2].strip()
+    return platform.processor() or "unknown CPU"

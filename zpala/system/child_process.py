@@ -1,192 +1,344 @@
-"""Runs a child process that prints one JSON object per line on stdout. Every wait has a timeout, and the whole process group is stopped.
+"""Starts and ends all child processes of zpala: nodes, workers, evaluations and checks of environments.
 
-Its stderr has errors and the output of environments. The child itself uses ``begin`` and ``say``.
+``multiprocessing`` creates the process with one of its three start methods:
+
+* ``"spawn"`` starts a new interpreter, which needs some seconds to import PyTorch.
+* ``"forkserver"`` copies a server that has imported PyTorch already, so many children start at once. See ``start_fork_server``.
+* ``"fork"`` copies this process. Only such a child has the functions and classes of a notebook.
+
+Every child runs in a process group of its own, together with everything that it starts. The leader of the group is ``watchdog.py``, which
+ends the group when this process is killed. So the terminal's Ctrl-C doesn't reach a child: its parent decides when it ends.
 """
 
 from __future__ import annotations
 
-import contextlib
-import ctypes
-import json
+import atexit
+import functools
+import gc
+import multiprocessing
 import os
-import selectors
+import runpy
 import signal
 import subprocess
 import sys
+import tempfile
+import threading
 import time
-from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
-from types import TracebackType
-from typing import Any
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from multiprocessing import forkserver, resource_tracker
+from multiprocessing.connection import Connection
+from pathlib import Path
+from types import ModuleType
+from typing import Any, BinaryIO, Literal
 
-from zpala.errors import ExitCode, describe_status
-from zpala.system.pipes import KEPT_LINES, LINE_MAX, PIPE_BYTES, Lines
-from zpala.system.stdio import print_result, separate_output
+from zpala.system.locks import ForkSafeLock
+from zpala.system.signals import end_on_signals, ending_signals
+from zpala.system.stdio import STDERR, STDOUT, flush_all, reopen_standard_streams
+from zpala.system.torch_variables import torch_variables
 
-_PR_SET_PDEATHSIG = 1
-PARENT_VARIABLE = "ZPALA_PARENT_PID"  # a process with it ends when that one does
-STOP_LIMIT_S = 15.0  # after SIGTERM, then the child is killed
+StartMethod = Literal["spawn", "forkserver", "fork"]
 
+CAN_FORK = sys.platform == "linux"  # elsewhere, a copy of a process that has imported PyTorch can crash
+START_LIMIT_S = 300.0  # importing PyTorch from a network drive takes minutes
+_KILL_LIMIT_S = 15.0  # a process that waits for a disk doesn't end even after SIGKILL
+_POLL_S = 0.02
+_TEMPORARY_FOLDER_MAX = 60  # characters; the server's socket lies below it, and the path of a Unix socket has at most 107
+_WATCHDOG = Path(__file__).with_name("watchdog.py")
 
-class ChildFailed(Exception):
-    """A measured process ended, or printed nothing for too long. ``exit_code``: its own if it has one."""
-
-    def __init__(self, text: str, exit_code: int) -> None:
-        super().__init__(text)
-        self.exit_code = exit_code
-
-
-class ChildHangs(ChildFailed):
-    """It printed nothing for too long."""
+_lock = ForkSafeLock()  # multiprocessing keeps global state, and doesn't protect it from threads
+_children: set[ChildProcess] = set()  # not closed yet
 
 
-class Child:
-    """Use as a context manager: on exit the process and every process of its group end.
+class ChildProcess:
+    """A process that runs ``function(connection, *arguments)``. The constructor starts it, and ``close`` or the end of ``with`` ends it.
 
     Args:
-        name: its name in errors.
-        variables: added to this process's environment, without its ``ZPALA_*``.
+        function: A function of a module. It is pickled with ``arguments``. Its first argument is the other end of ``connection``.
+        start_method: See the top of this file.
+        stdout, stderr: A file descriptor, ``subprocess.PIPE`` or ``subprocess.DEVNULL``, as for ``subprocess.Popen``.
+        variables: Additional environment variables. The child doesn't inherit ``ZPALA_*``, because its arguments have all settings.
+        cwd: The child's working directory. The default is the current one.
+        grace_s: If this process is killed, the child gets SIGTERM and this many seconds to end. Then its whole group is killed.
 
     Attributes:
-        limit_s: of ``events``; can be changed after each of them.
+        pid: The child's process id.
+        connection: A connection to the child, for messages in both directions.
+        stdout, stderr: The unbuffered reading ends of the pipes, if ``subprocess.PIPE`` was given.
+
+    Raises:
+        OSError: The system refuses another process, or the child doesn't start within ``START_LIMIT_S`` seconds.
     """
 
-    def __init__(self, name: str, command: Sequence[str], variables: dict[str, str]) -> None:
-        environment = {key: value for key, value in os.environ.items() if not key.startswith("ZPALA_")}
-        self._name = name
-        self.limit_s = 0.0
-        self._said: deque[str] = deque(maxlen=KEPT_LINES)  # last log lines and stderr, for errors
-        self._process = subprocess.Popen(
-            list(command),
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            env=environment | {PARENT_VARIABLE: str(os.getpid())} | variables,
-            process_group=0,
-        )
+    def __init__(
+        self,
+        function: Callable[..., object],
+        *arguments: object,
+        start_method: StartMethod = "spawn",
+        stdout: int | None = None,
+        stderr: int | None = None,
+        variables: Mapping[str, str] | None = None,
+        cwd: Path | None = None,
+        grace_s: float = 0.0,
+    ) -> None:
+        self.stdout: BinaryIO | None = None
+        self.stderr: BinaryIO | None = None
+        self._parent_ends = ExitStack()  # of the pipes to the child and to its watchdog
+        self._process: Any = None
+        with _lock, ExitStack() as child_ends:
+            self._watchdog = _in_new_thread(functools.partial(_start_watchdog, grace_s))
+            _children.add(self)
+            try:
+                lifeline = self._parent_ends.enter_context(self._watchdog.stdin)  # type: ignore[arg-type]  # it is a pipe
+                self.connection, connection = multiprocessing.Pipe()
+                self._parent_ends.enter_context(self.connection)
+                child_ends.enter_context(connection)
+                streams: dict[int, Connection] = {}
+                if stdout is not None:
+                    self.stdout, streams[STDOUT] = self._open_stream(stdout, child_ends)
+                if stderr is not None:
+                    self.stderr, streams[STDERR] = self._open_stream(stderr, child_ends)
+                is_copy = start_method == "fork"
+                setup = _Setup(self._watchdog.pid, streams, _environment(variables or {}, is_copy), cwd or Path.cwd(), is_copy)
+                self._process = _start(start_method, setup, connection)
+                self.pid: int = self._process.pid
+                lifeline.write(f"{self.pid}\n".encode())
+                child_ends.close()
+                self._send_function(function, arguments)
+            except BaseException:
+                self.close()
+                raise
 
-    def __enter__(self) -> Child:
+    def __enter__(self) -> ChildProcess:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        try:
-            self.stop()
-        finally:
-            self._signal(signal.SIGKILL)
-            self._process.wait(STOP_LIMIT_S)
-            for stream in (self._process.stdout, self._process.stderr):
-                if stream is not None:
-                    with contextlib.suppress(BrokenPipeError):
-                        stream.close()
+    def __exit__(self, *exception: object) -> None:
+        self.close()
 
-    def events(self, limit_s: float) -> Iterator[dict[str, Any]]:
-        """The objects that it prints, until it ends.
+    def poll(self) -> int | None:
+        """Returns the exit status as a shell reports it, 128 + N after signal N, or None while the child runs."""
+        with _lock:
+            code: int | None = self._process.exitcode
+        if code is not None and code < 0:
+            return 128 - code
+        return code
 
-        Raises:
-            ChildHangs: ``limit_s`` seconds passed without a line on stdout.
-            ChildFailed: it ended with an exit status other than 0.
-        """
-        self.limit_s = limit_s
-        for line in self._read():
-            try:
-                event = json.loads(line) if line.startswith("{") else None
-            except json.JSONDecodeError:
-                event = None
-            if isinstance(event, dict):
-                if event.get("event") == "log":
-                    self._said.append(str(event.get("text", "")))
-                yield event
-            elif line.strip():
-                self._said.append(line)
-        status = self._process.wait(STOP_LIMIT_S)
-        if status != 0:
-            status = status if status > 0 else 128 - status
-            raise self._failed(f"ended with exit status {status} ({describe_status(status)})", status)
+    def wait(self, limit_s: float) -> int | None:
+        """Waits at most ``limit_s`` seconds for the end of the child, and returns the result of ``poll``."""
+        deadline = time.monotonic() + limit_s
+        while self.poll() is None and time.monotonic() < deadline:
+            time.sleep(_POLL_S)  # ``Process.join`` would also wait for the processes that the child has started
+        return self.poll()
 
-    def stop(self) -> int:
-        """Sends SIGTERM unless it has ended; returns its exit status. Drops its remaining output."""
-        if self._process.poll() is None:
-            self._process.terminate()
-        deadline = time.monotonic() + STOP_LIMIT_S
-        try:
-            self.limit_s = STOP_LIMIT_S
-            for _ in self._read():
-                if time.monotonic() > deadline:
-                    break
-            return self._process.wait(max(0.0, deadline - time.monotonic()))
-        except (subprocess.TimeoutExpired, ChildFailed):
-            self._signal(signal.SIGKILL)
-            return self._process.wait(STOP_LIMIT_S)
+    def send_signal(self, number: int) -> None:
+        """Sends a signal to the child alone, unless it has ended."""
+        if self.poll() is None:
+            with suppress(ProcessLookupError):
+                os.kill(self.pid, number)
 
     def kill(self) -> None:
-        """Sends SIGKILL to its process group; ``events`` ends."""
-        self._signal(signal.SIGKILL)
+        """Kills the child and all processes of its group. Any thread may call this."""
+        if self._watchdog.returncode is None:  # until ``close`` has waited for the watchdog, no other group gets its number
+            with suppress(ProcessLookupError):
+                os.killpg(self._watchdog.pid, signal.SIGKILL)
 
-    @property
-    def last_output(self) -> list[str]:
-        """Its last log lines and lines on stderr."""
-        return list(self._said)
+    def close(self) -> None:
+        """Kills what is left of the process group, and closes the pipes. ``poll`` still works afterwards."""
+        self.kill()
+        if self._process is not None:
+            self.send_signal(signal.SIGKILL)  # it may have left its group, or not have joined it yet
+            self.wait(_KILL_LIMIT_S)
+        self._watchdog.wait(_KILL_LIMIT_S)
+        self._parent_ends.close()
+        _children.discard(self)
 
-    def _read(self) -> Iterator[str]:
-        """The lines of its stdout until it is closed; keeps the last lines of its stderr."""
-        stdout, stderr = self._process.stdout, self._process.stderr
-        if stdout is None or stderr is None or stdout.closed:
-            return
-        events, others = Lines(), Lines(LINE_MAX)
-        with selectors.DefaultSelector() as selector:
-            selector.register(stdout, selectors.EVENT_READ)
-            selector.register(stderr, selectors.EVENT_READ)
-            deadline = time.monotonic() + self.limit_s
-            while True:
-                ready = {key.fileobj for key, _ in selector.select(max(0.0, deadline - time.monotonic()))}
-                if stderr in ready:
-                    data = os.read(stderr.fileno(), PIPE_BYTES)
-                    self._said.extend(others.take(data))
-                    if not data:
-                        selector.unregister(stderr)
-                if stdout in ready:
-                    data = os.read(stdout.fileno(), PIPE_BYTES)
-                    yield from events.take(data)
-                    if not data:
-                        selector.unregister(stdout)
-                        break
-                    deadline = time.monotonic() + self.limit_s
-                elif time.monotonic() > deadline:
-                    raise self._failed(f"printed no result for {self.limit_s:g} s", ExitCode.UNEXPECTED, ChildHangs)
-            yield from events.end()
-            if selector.get_map() and selector.select(0):  # its last output
-                self._said.extend(others.take(os.read(stderr.fileno(), PIPE_BYTES)))
-            self._said.extend(others.end())
+    def _open_stream(self, target: int, child_ends: ExitStack) -> tuple[BinaryIO | None, Connection]:
+        """Returns the reading end if ``target`` asks for a pipe, and the descriptor for the child in a form that can be sent to it."""
+        reader = None
+        if target == subprocess.PIPE:
+            reading, writing = os.pipe()
+            reader = self._parent_ends.enter_context(os.fdopen(reading, "rb", buffering=0))
+        elif target == subprocess.DEVNULL:
+            writing = os.open(os.devnull, os.O_WRONLY)
+        else:
+            writing = os.dup(target)
+        return reader, child_ends.enter_context(Connection(writing))
 
-    def _failed(self, what: str, exit_code: int, kind: type[ChildFailed] = ChildFailed) -> ChildFailed:
-        said = "\n".join(self._said)
-        return kind(f"{self._name} {what}." + (f" Its last output:\n{said}" if said else ""), exit_code)
-
-    def _signal(self, number: int) -> None:
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(self._process.pid, number)
+    def _send_function(self, function: Callable[..., object], arguments: Sequence[object]) -> None:
+        """Waits until the child is in its group and handles signals. Only then does it import the module of ``function``, which is slow."""
+        if not self.connection.poll(START_LIMIT_S):
+            raise TimeoutError(f"a child process did not start within {START_LIMIT_S:g} s")
+        with suppress(EOFError, ConnectionError):  # the child was killed, and ``poll`` tells so
+            self.connection.recv_bytes()
+            self.connection.send((function, arguments))
 
 
-def begin() -> None:
-    """Call this first in the child: it ends with its parent from then on, and only ``say`` writes to stdout."""
-    die_with_parent(os.environ)
-    separate_output()
+def run_command(connection: Connection, arguments: Sequence[str]) -> None:
+    """A function for ``ChildProcess`` that runs the command ``zpala`` with ``arguments``."""
+    connection.close()
+    sys.argv = ["zpala", *arguments]
+    sys.orig_argv = [sys.executable, "-m", "zpala", *arguments]  # run.json records it
+    runpy.run_module("zpala", run_name="__main__")
 
 
-def say(event: Mapping[str, Any]) -> None:
-    """In the child: sends one object to its parent."""
-    print_result(json.dumps(event))
+def start_fork_server(*modules: str) -> StartMethod:
+    """Starts Python's fork server, unless it runs already. It imports ``modules`` in the background, and ends with this process.
 
-
-def die_with_parent(environ: Mapping[str, str]) -> None:
-    """Makes SIGTERM end this process when its parent ends, even if that is killed, if ``ZPALA_PARENT_PID`` names the parent.
-
-    Must run in the main thread before others start. Does nothing on systems other than Linux.
+    Returns: ``"forkserver"``, or ``"spawn"`` where there can't be a server, for example without a folder for temporary files.
     """
-    parent = environ.get(PARENT_VARIABLE, "")
-    if not parent.isdigit():
-        return
-    if sys.platform == "linux":
-        ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)
-    if os.getppid() != int(parent):  # it ended before the kernel was asked
-        os.kill(os.getpid(), signal.SIGTERM)
+    if not CAN_FORK:
+        return "spawn"
+    with _lock, _program_hidden():
+        multiprocessing.set_forkserver_preload(["zpala.system.fork_server_setup", *modules])
+        temporary_folder = tempfile.tempdir
+        try:
+            tempfile.tempdir = _short_path(tempfile.gettempdir())
+            _in_new_thread(forkserver.ensure_running)
+        except OSError:
+            return "spawn"
+        finally:
+            tempfile.tempdir = temporary_folder
+    return "forkserver"
+
+
+# ---- in the parent --------------------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class _Setup:
+    """The state that a child gives its process before it runs its function. ``streams`` has stdout and stderr by their descriptors."""
+
+    process_group: int
+    streams: Mapping[int, Connection]
+    environment: Mapping[str, str]
+    cwd: Path
+    is_copy: bool
+
+
+def _environment(variables: Mapping[str, str], is_copy: bool) -> dict[str, str]:
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith("ZPALA_")}
+    defaults = {} if is_copy else torch_variables()  # a copy has imported PyTorch already
+    return {**defaults, **inherited, **variables}
+
+
+def _start_watchdog(grace_s: float) -> subprocess.Popen[bytes]:
+    command = [sys.executable, "-I", "-S", str(_WATCHDOG), str(grace_s)]
+    null = subprocess.DEVNULL
+    return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=null, stderr=null, bufsize=0, process_group=0)
+
+
+def _start(start_method: StartMethod, setup: _Setup, connection: Connection) -> multiprocessing.Process:
+    context: Any = multiprocessing.get_context(start_method)
+    process: multiprocessing.Process = context.Process(target=_run, args=(setup, connection), daemon=False)
+    with ExitStack() as stack:
+        parent = multiprocessing.current_process()
+        stack.callback(setattr, parent, "daemon", parent.daemon)
+        parent.daemon = False  # a worker of a ``multiprocessing.Pool`` may train, too; the watchdog ends its children
+        if setup.is_copy:
+            flush_all()  # otherwise the copy would print the same text again
+        else:
+            stack.enter_context(_program_hidden())
+        _in_new_thread(process.start)
+    return process
+
+
+def _in_new_thread(start: Callable[[], Any]) -> Any:
+    """Calls ``start``, which starts a process, in a new thread, and returns its result.
+
+    The process inherits the thread's blocked signals, so Ctrl-C doesn't end it before it has handlers. A copy of an older thread would
+    also wait forever for the OpenMP threads that worked for it.
+    """
+    result: Future[Any] = Future()
+
+    def run() -> None:
+        try:
+            signal.pthread_sigmask(signal.SIG_BLOCK, ending_signals())
+            resource_tracker.ensure_running()  # multiprocessing would start it later, which unblocks signals
+            signal.pthread_sigmask(signal.SIG_BLOCK, ending_signals())
+            result.set_result(start())
+        except BaseException as error:
+            result.set_exception(error)
+
+    threading.Thread(target=run, name="starting a process", daemon=True).start()
+    return result.result(START_LIMIT_S)
+
+
+@contextmanager
+def _program_hidden() -> Iterator[None]:
+    """Keeps the calling program out of the interpreters that ``multiprocessing`` starts within the block, and leaves it unchanged.
+
+    They would run its script again, which may train. They would look for its start method, which joblib may have replaced. And they would
+    import from the working directory first, which may have a random.py.
+    """
+    script = sys.modules["__main__"]
+    without_file = ModuleType("__main__")
+    vars(without_file).update({name: value for name, value in vars(script).copy().items() if not name.startswith("__")})
+    with ExitStack() as stack:
+        stack.callback(sys.modules.update, __main__=script)
+        sys.modules["__main__"] = without_file
+        stack.callback(multiprocessing.set_start_method, multiprocessing.get_start_method(allow_none=True), force=True)
+        multiprocessing.set_start_method(None, force=True)
+        if "PYTHONSAFEPATH" not in os.environ:
+            stack.callback(os.environ.pop, "PYTHONSAFEPATH", None)
+            os.environ["PYTHONSAFEPATH"] = "1"
+        yield
+
+
+@functools.cache
+def _short_path(folder: str) -> str:
+    """Returns a path to ``folder`` that leaves room for a Unix socket. Batch systems give every job a temporary folder with a long path."""
+    if len(folder) <= _TEMPORARY_FOLDER_MAX:
+        return folder
+    descriptor = os.open(folder, os.O_RDONLY)
+    return f"/proc/{os.readlink('/proc/self')}/fd/{descriptor}"
+
+
+@atexit.register
+def _close_children() -> None:
+    """Runs before the exit function of ``multiprocessing``, which would wait for them without a limit."""
+    for child in list(_children):
+        child.close()
+
+
+# ---- in the child ---------------------------------------------------------------------------------------------------------------------
+
+
+def _close_parent_ends() -> None:
+    """Runs in every copy of this process. While a copy has these pipes open, no child or watchdog notices the end of their parent."""
+    while _children:
+        _children.pop()._parent_ends.close()  # noqa: SLF001  # of this module's own class
+
+
+os.register_at_fork(after_in_child=_close_parent_ends)
+
+
+def _run(setup: _Setup, connection: Connection) -> None:
+    os.setpgid(0, setup.process_group)
+    if setup.is_copy:
+        _leave_program()
+    end_on_signals()
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    for descriptor, stream in setup.streams.items():
+        os.dup2(stream.fileno(), descriptor)
+        stream.close()
+    reopen_standard_streams()
+    os.environ.clear()
+    os.environ.update(setup.environment)
+    os.chdir(setup.cwd)
+    multiprocessing.set_start_method(None, force=True)  # the user's code chooses its own, as in a new program
+    os.set_inheritable(connection.fileno(), False)
+    connection.send_bytes(b"ready")
+    function, arguments = connection.recv()
+    function(connection, *arguments)
+
+
+def _leave_program() -> None:
+    """Drops the signal handlers, exit functions and garbage of the copied program: they would close files that the program still uses."""
+    signal.set_wakeup_fd(-1)
+    for number in signal.valid_signals():
+        if callable(signal.getsignal(number)):
+            signal.signal(number, signal.SIG_DFL)
+    atexit._clear()  # noqa: SLF001  # there is no public way; multiprocessing calls it itself since Python 3.13
+    gc.freeze()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import resource
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -53,8 +54,12 @@ def _numbers(file: Path) -> dict[str, str]:
 
 
 def used_bytes() -> int:
-    """Resident memory in bytes without pages of files, which the system can free."""
-    _, resident, shared, *_ = Path("/proc/self/statm").read_text().split()
+    """Resident memory in bytes without pages of files, which the system can free. Without /proc, it is the peak of resident memory."""
+    try:
+        _, resident, shared, *_ = Path("/proc/self/statm").read_text().split()
+    except OSError:
+        unit = 1 if sys.platform == "darwin" else 1024
+        return unit * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     return (int(resident) - int(shared)) * resource.getpagesize()
 
 

@@ -13,10 +13,11 @@ import faulthandler
 import io
 import os
 import sys
-import threading
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import IO, NoReturn
+
+from zpala.system.locks import ForkSafeLock
 
 STDOUT, STDERR = 1, 2  # descriptors
 
@@ -28,7 +29,7 @@ class _Streams:
 
 
 _own: _Streams | None = None
-output_lock = threading.RLock()  # a signal handler may print while its thread prints
+_lock = ForkSafeLock()  # reentrant, because a signal handler may print while its thread prints
 
 
 def separate_output() -> None:
@@ -44,7 +45,7 @@ def separate_output() -> None:
         _open_if_closed(descriptor)
     if sys.stdout is not None:
         sys.stdout.flush()
-    _own = _Streams(_copy(STDOUT, sys.stdout), _copy(STDERR, sys.stderr))
+    _own = _Streams(_open(os.dup(STDOUT), sys.stdout), _open(os.dup(STDERR), sys.stderr))  # child processes don't inherit these
     if isinstance(sys.stdout, io.TextIOWrapper):  # buffering and encoding errors as for stderr
         sys.stdout.reconfigure(line_buffering=True, errors="backslashreplace")  # seeks in a file, which is not possible after dup2
     os.dup2(STDERR, STDOUT)
@@ -91,16 +92,27 @@ def end_process(status: int) -> NoReturn:
 
     Skips the interpreter's shutdown, which takes 0.6 s with PyTorch, and waits forever for threads that an environment has left.
     """
-    atexit._run_exitfuncs()
-    for stream in (own_stdout(), sys.stdout, sys.stderr):
-        with suppress(OSError, ValueError, AttributeError):
-            stream.flush()
-    ctypes.CDLL(None).fflush(None)  # output of compiled code
+    atexit._run_exitfuncs()  # noqa: SLF001  # the only public way to run them is that shutdown
+    flush_all()
     os._exit(status)
 
 
+def flush_all() -> None:
+    """Writes the buffered output of zpala, of Python and of compiled code."""
+    for stream in (own_stdout(), sys.stdout, sys.stderr):
+        with suppress(OSError, ValueError, AttributeError):
+            stream.flush()
+    ctypes.CDLL(None).fflush(None)
+
+
+def reopen_standard_streams() -> None:
+    """Gives a child process new objects for ``sys.stdout`` and ``sys.stderr``. The inherited ones may belong to a notebook."""
+    sys.stdout = sys.__stdout__ = _open(STDOUT, sys.stdout)  # type: ignore[misc, assignment]
+    sys.stderr = sys.__stderr__ = _open(STDERR, sys.stderr)  # type: ignore[misc, assignment]
+
+
 def _print(stream: IO[str], text: str) -> bool:
-    with output_lock:
+    with _lock:
         try:
             stream.write(text + "\n")
             stream.flush()
@@ -121,7 +133,8 @@ def _open_if_closed(descriptor: int) -> None:
             os.close(null)
 
 
-def _copy(descriptor: int, stream: IO[str] | None) -> IO[str]:
-    """A separate stream to the same file, which child processes don't inherit."""
-    encoding = getattr(stream, "encoding", "utf-8")
-    return open(os.dup(descriptor), "w", encoding=encoding, errors="backslashreplace", closefd=False)  # open until the process ends
+def _open(descriptor: int, like: IO[str] | None) -> IO[str]:
+    """Returns a stream to ``descriptor`` with the encoding of ``like``. It encodes any text, and stays open until the process ends."""
+    _open_if_closed(descriptor)
+    encoding = getattr(like, "encoding", "utf-8")
+    return open(descriptor, "w", buffering=1, encoding=encoding, errors="backslashreplace", closefd=False)

@@ -5,20 +5,25 @@ from __future__ import annotations
 import os
 import sys
 
-from zpala.system.cgroups import limit_threads
+from zpala.system.cgroups import available_cores, cpu_quota
 
 
-def prepare_import() -> None:
-    """Sets environment variables that PyTorch reads when it is imported. Keeps those that the user has set.
+def torch_variables() -> dict[str, str]:
+    """Returns zpala's defaults for the variables that PyTorch, OpenMP and BLAS read when they are imported.
 
     * Waiting OpenMP threads sleep instead of spinning. Otherwise nodes on one machine block each other's cores (two nodes with two threads
       each on two cores learned 20 to 140 times slower).
-    * A quota limits the number of threads.
     * Large tensors use pages of 2 MB. This saves 2 to 9 % of an update of PPO with images.
+    * A container's quota limits the number of threads, because OpenMP and BLAS ignore it.
     """
-    limit_threads()
-    if "torch" in sys.modules:  # in a copy of the user's program: it is too late
-        return
-    os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
-    os.environ.setdefault("GOMP_SPINCOUNT", "0")
-    os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
+    variables = {"OMP_WAIT_POLICY": "PASSIVE", "GOMP_SPINCOUNT": "0", "THP_MEM_ALLOC_ENABLE": "1"}
+    if cpu_quota() is not None:
+        variables["OMP_NUM_THREADS"] = str(available_cores())
+    return variables
+
+
+def prepare_import() -> None:
+    """Sets the ``torch_variables`` that the user hasn't set. Does nothing once PyTorch is imported, because they would have no effect."""
+    if "torch" not in sys.modules:
+        for name, value in torch_variables().items():
+            os.environ.setdefault(name, value)

@@ -140,7 +140,7 @@ def test_an_answer_that_comes_too_late_is_not_taken_for_the_next_one(monkeypatch
     try:
         environments.reset(Rollout(environments.spec, 1, 2).observation(0, 0, 2))
         with monkeypatch.context() as patch:
-            patch.setattr(workers, "_LEARNED_S", 0.0)
+            patch.setattr(workers, "_WRAPPER_STATE_S", 0.0)
             environments.learned()  # the answers come later
         step(environments, 3)
         assert [counts_of(state) for state in environments.learned()] == [[pytest.approx(3, abs=0.01)]] * 2

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
+from functools import partial
 from typing import Any
 
 import gymnasium
@@ -27,6 +28,7 @@ from zpala.rl.environments.stepping import (
 from zpala.rl.environments.workers import WorkerEnvironments
 from zpala.rl.environments.wrappers import wrapper_label
 from zpala.system.global_state import own_settings_kept
+from zpala.system.user_code.objects import is_of_program
 
 
 def make_environments(
@@ -91,7 +93,9 @@ def make_environments(
     single = "environment.wrappers" if wrappers else "environment.workers" if workers else ""
     vector = vector_environment(env_id, num_envs, num_threads=num_threads, atari=atari, single=single, **making)
     if vector is None and workers and stepped:
-        return WorkerEnvironments(env_id, seeds, workers, alive, wrappers=wrappers, atari=atari, action_masks=action_masks, **making)
+        make = partial(make_environments, env_id, wrappers=wrappers, atari=atari, action_masks=action_masks, **making)
+        as_copies = any(is_of_program(name.partition("(")[0]) for name in (env_id, *wrappers))
+        return WorkerEnvironments(make, seeds, workers, alive, as_copies=as_copies)
     if vector is None:
         envs: list[gymnasium.Env[Any, Any]] = []
         try:

@@ -1,257 +1,324 @@
 """Steps single environments in several processes, for simulators that need milliseconds per step.
 
-Every process creates and steps its share as an actor would, so results are the same. Python's fork server starts them, because a forked
-copy of a process with threads may hang. They end with the process that started them, even if it was killed.
-
-Only if the environment is an object of the program itself, such as a class of a notebook's cell, workers are copies of this process.
+Every worker creates and steps its share as an actor would, so results are the same. The node sends a request to all workers, and then
+collects one reply from each. The classes at the top are these messages.
 """
 
 from __future__ import annotations
 
-import ctypes
-import multiprocessing
-import os
 import signal
 import time
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext, suppress
-from itertools import cycle, pairwise
-from multiprocessing import forkserver
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import cycle, islice, pairwise
 from multiprocessing.connection import Connection
-from multiprocessing.util import get_temp_dir
-from typing import Any
+from typing import Any, TypeVar
 
+import numpy as np
 import torch
 from numpy.typing import NDArray
 
 from zpala.errors import EnvironmentFailed, Error, UnsupportedEnvironment
-from zpala.rl.environments.stepping import Environments, Episode, StepRow
+from zpala.rl.environments.stepping import Environments, EnvironmentSpec, Episode, StepRow
 from zpala.rl.environments.wrapper_state import Learned
 from zpala.rl.seeding import seed_process
-from zpala.system.user_code.files import script_hidden
+from zpala.system.child_process import ChildProcess, start_fork_server
+from zpala.system.signals import ending_signals
 from zpala.system.user_code.imports import raised_at
-from zpala.system.user_code.objects import is_of_program
 
 _ALIVE_S = 0.1  # between two signs of life of a worker that steps several environments
 _CLOSE_S = 2.0  # for all workers together
-_LEARNED_S = 10.0  # timeout of a worker that is asked what its environments have learned
-_PR_SET_PDEATHSIG = 1
-_FOLDER_MAX = 80  # characters; the path of a Unix socket has at most 107
-_LEARNED = "learned"  # a request for what the environments have learned
+_WRAPPER_STATE_S = 10.0  # timeout of a worker that is asked for the state of its wrappers
+
+
+# ---- requests of the node -------------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Reset:
+    """Asks for ``FirstObservations``."""
+
+
+@dataclass(frozen=True)
+class Step:
+    """Asks for ``Stepped``. ``actions`` has one row for each environment of the worker."""
+
+    actions: NDArray[Any]
+
+
+@dataclass(frozen=True)
+class GetWrapperState:
+    """Asks for the ``WrapperState`` with the same ``number``, which tells it from a late reply to an earlier request."""
+
+    number: int
+
+
+@dataclass(frozen=True)
+class LoadWrapperState:
+    """Asks for ``Done``, after ``Environments.load_learned``."""
+
+    states: Sequence[Learned]
+    fixed: bool
+
+
+@dataclass(frozen=True)
+class SetArgs:
+    """Asks for ``Done``, after ``Environments.set_args``."""
+
+    args: Mapping[str, Any]
+
+
+Request = Reset | Step | GetWrapperState | LoadWrapperState | SetArgs
+
+
+# ---- replies of a worker --------------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Created:
+    """The first reply of a worker: its environments exist."""
+
+    spec: EnvironmentSpec
+
+
+@dataclass(frozen=True)
+class FirstObservations:
+    observations: NDArray[Any]
+
+
+@dataclass(frozen=True)
+class Stepped:
+    row: StepRow
+    episodes: list[Episode]
+
+
+@dataclass(frozen=True)
+class WrapperState:
+    """The state of each environment's wrappers, or the error that reading it raised."""
+
+    number: int
+    states: list[Learned]
+    error: Exception | None = None
+
+
+@dataclass(frozen=True)
+class Done:
+    """The worker has carried out the request, or refused it with ``error``. It continues in both cases."""
+
+    error: Exception | None = None
+
+
+@dataclass(frozen=True)
+class Alive:
+    """An environment has returned from a call, and the reply is still to come."""
+
+
+@dataclass(frozen=True)
+class Failed:
+    """An environment has raised ``error``. From now on, the worker only answers ``GetWrapperState``, for the last checkpoint."""
+
+    error: Exception
+
+
+Reply = TypeVar("Reply", Created, FirstObservations, Stepped, Done)
+
+
+# ---- in the node ----------------------------------------------------------------------------------------------------------------------
 
 
 class WorkerEnvironments(Environments):
     """The environments of ``seeds``, divided among at most ``workers`` processes. Results and errors are those of ``PlainEnvironments``.
 
     Args:
-        making: keyword arguments of ``make_environments``.
+        make: Creates the environments of one worker when it is called as ``make(num_envs, seeds=..., alive=...)``. It is pickled.
+        alive: Is called whenever a worker has sent a message.
+        as_copies: Whether the workers are copies of this process. Only these have the classes of a notebook.
     """
 
-    def __init__(self, env_id: str, seeds: Sequence[int], workers: int, alive: Callable[[], None], **making: Any) -> None:
-        self.num_envs, self._alive = len(seeds), alive
-        self._workers: list[tuple[Any, Connection, slice]] = []  # process, its pipe, its environments
-        self._late: Counter[Connection] = Counter()  # requests that are not answered yet, see ``_in_time``
-        copied = any(is_of_program(name.partition("(")[0]) for name in (env_id, *making.get("wrappers", ())))
-        context = multiprocessing.get_context("fork") if copied else _context()
+    def __init__(
+        self, make: Callable[..., Environments], seeds: Sequence[int], workers: int, alive: Callable[[], None], *, as_copies: bool = False
+    ) -> None:
+        self.num_envs = len(seeds)
+        self._workers: list[_Worker] = []
+        self._state_requests = 0
+        start_method = "fork" if as_copies else start_fork_server(__name__)
         count = min(workers, len(seeds))
         edges = [len(seeds) * k // count for k in range(count + 1)]
         try:
             for start, stop in pairwise(edges):
-                ours, theirs = context.Pipe()
-                making |= {"env_id": env_id, "num_envs": stop - start, "seeds": list(seeds[start:stop])}
-                inherited = [*(connection for _, connection, _ in self._workers), ours] if copied else []
-                process: Any = context.Process(
-                    target=_serve, args=(theirs, making, start, len(seeds), inherited), name=f"environments {start} to {stop - 1}"
-                )
-                self._workers.append((process, ours, slice(start, stop)))
-                with nullcontext() if copied else script_hidden():
-                    process.start()
-                theirs.close()
-            specs = [self._answer(worker) for worker in range(count)]
+                process = ChildProcess(_serve, make, list(seeds[start:stop]), start, len(seeds), as_copies, start_method=start_method)
+                self._workers.append(_Worker(process, slice(start, stop), alive))
+            specs = [worker.receive(Created).spec for worker in self._workers]
         except BaseException:
             self.close()
             raise
         self.spec = specs[0]
 
     def reset(self, observation_out: NDArray[Any]) -> None:
-        for _, connection, _ in self._workers:
-            with suppress(OSError):  # see ``step``
-                connection.send(None)
-        for worker, (_, _, own) in enumerate(self._workers):
-            observation_out[own] = self._answer(worker)
+        for worker in self._workers:
+            worker.send(Reset())
+        for worker in self._workers:
+            observation_out[worker.columns] = worker.receive(FirstObservations).observations
 
     def step(self, actions: NDArray[Any], row: StepRow) -> list[Episode]:
-        for _, connection, own in self._workers:
-            with suppress(OSError):  # it has ended, so its answer raises
-                connection.send(actions[own])
+        for worker in self._workers:
+            worker.send(Step(actions[worker.columns]))
         episodes: list[Episode] = []
-        for worker, (_, _, own) in enumerate(self._workers):
-            written, ended = self._answer(worker)
-            for into, values in zip(row, written, strict=True):
-                into[own] = values
-            episodes += [episode._replace(environment=own.start + episode.environment) for episode in ended]
+        for worker in self._workers:
+            reply = worker.receive(Stepped)
+            for destination, values in zip(row, reply.row, strict=True):
+                destination[worker.columns] = values
+            episodes += [episode._replace(environment=worker.columns.start + episode.environment) for episode in reply.episodes]
         return episodes
 
     def learned(self) -> list[Learned]:
-        """As of other ``Environments``, also after an error, then without workers that have ended or hang."""
-        for _, connection, _ in self._workers:
-            with suppress(OSError):
-                connection.send(_LEARNED)
-        found: list[Any] = []
-        for _, connection, _ in self._workers:
-            answer: Any = None
-            with suppress(OSError, EOFError):
-                while not isinstance(answer, list) and connection.poll(_LEARNED_S):  # it may have answered a step that failed elsewhere
-                    answer = self._in_time(connection, connection.recv())
-                self._late[connection] += not isinstance(answer, list)
-            found += answer if isinstance(answer, list) else []
-        if errors := [each for each in found if isinstance(each, Exception)]:
-            raise errors[0]
-        return found
+        """Returns the state of the wrappers, also after an error. Workers that have ended or hang are left out."""
+        self._state_requests += 1
+        for worker in self._workers:
+            worker.send(GetWrapperState(self._state_requests))
+        replies = [worker.receive_wrapper_state(self._state_requests) for worker in self._workers]
+        _raise_first_error(replies)
+        return [state for reply in replies for state in reply.states]
 
     def load_learned(self, states: Sequence[Learned], *, fixed: bool = False) -> None:
-        dealt = [state for _, state in zip(range(self.num_envs), cycle(states), strict=False)]
-        for _, connection, own in self._workers:
-            connection.send((dealt[own], fixed))
-        for worker in range(len(self._workers)):
-            self._answer(worker)
+        dealt = list(islice(cycle(states), self.num_envs))
+        for worker in self._workers:
+            worker.send(LoadWrapperState(dealt[worker.columns], fixed))
+        _raise_first_error([worker.receive(Done) for worker in self._workers])
 
     def set_args(self, args: Mapping[str, Any]) -> None:
-        for _, connection, _ in self._workers:
-            connection.send(dict(args))
-        answers = [self._answer(worker) for worker in range(len(self._workers))]
-        if errors := [error for answer in answers for error in answer]:
-            raise errors[0]
+        for worker in self._workers:
+            worker.send(SetArgs(dict(args)))
+        _raise_first_error([worker.receive(Done) for worker in self._workers])
 
     def close(self) -> None:
-        """Ends the workers; kills those whose environments don't close in time."""
-        for _, connection, _ in self._workers:
-            connection.close()
+        """Ends the workers and all processes that they have started. Environments that don't close in time are killed."""
+        for worker in self._workers:
+            worker.process.connection.close()
         deadline = time.monotonic() + _CLOSE_S
         while self._workers:
-            process, _, _ = self._workers.pop()
-            if process.pid is None:
-                continue
-            process.join(max(0.0, deadline - time.monotonic()))
-            if process.is_alive():
-                process.kill()
-                process.join()
+            with self._workers.pop().process as process:
+                process.wait(deadline - time.monotonic())
 
-    def _in_time(self, connection: Connection, answer: Any) -> Any:
-        """The answer; None if it is that to a request of ``learned`` whose timeout has passed."""
-        if isinstance(answer, list) and self._late[connection]:
-            self._late[connection] -= 1
-            return None
-        return answer
 
-    def _answer(self, worker: int) -> Any:
-        """The next result of a worker. Raises what its environments raised."""
-        process, connection, _ = self._workers[worker]
-        answer = None
-        while answer is None:  # a sign of life
+@dataclass(frozen=True)
+class _Worker:
+    """The node's end of one worker, which steps the environments ``columns``."""
+
+    process: ChildProcess
+    columns: slice
+    alive: Callable[[], None]
+
+    def send(self, request: Request) -> None:
+        with suppress(OSError):  # the worker has ended, and ``receive`` reports that
+            self.process.connection.send(request)
+
+    def receive(self, expected: type[Reply]) -> Reply:
+        """Returns the next reply of the type ``expected``. Raises the error of an environment, or EnvironmentFailed if the worker ended."""
+        while True:
             try:
-                answer = self._in_time(connection, connection.recv())
+                message = self.process.connection.recv()
             except (EOFError, OSError):
-                process.join(_CLOSE_S)
-                raise EnvironmentFailed(f"the process of {process.name} ended with exit status {process.exitcode}") from None
-            self._alive()
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
+                name = f"environments {self.columns.start} to {self.columns.stop - 1}"
+                raise EnvironmentFailed(f"the process of {name} ended with exit status {self.process.wait(_CLOSE_S)}") from None
+            self.alive()
+            if isinstance(message, Failed):
+                raise message.error
+            if isinstance(message, expected):
+                return message
+
+    def receive_wrapper_state(self, number: int) -> WrapperState:
+        """Returns the reply to request ``number``, or an empty one if it doesn't come. Skips the reply to a step that failed elsewhere."""
+        with suppress(EOFError, OSError):
+            while self.process.connection.poll(_WRAPPER_STATE_S):
+                message = self.process.connection.recv()
+                if isinstance(message, WrapperState) and message.number == number:
+                    return message
+        return WrapperState(number, [])
 
 
-def _context() -> Any:
-    """Starts processes with Python's fork server, which needs a folder for its socket; without one, each loads PyTorch itself."""
-    with suppress(OSError), script_hidden():
-        folder = get_temp_dir()
-        if len(folder) > _FOLDER_MAX:  # batch systems give every job one with a long path; this is another path to it
-            descriptor = os.open(folder, os.O_PATH | os.O_CLOEXEC)
-            shorter = f"/proc/{os.readlink('/proc/self')}/fd/{descriptor}"
-            multiprocessing.current_process()._config["tempdir"] = shorter  # type: ignore[attr-defined]
-        context = multiprocessing.get_context("forkserver")
-        context.set_forkserver_preload(["zpala.rl.environments.worker_server"])
-        forkserver.ensure_running()
-        return context
-    return multiprocessing.get_context("spawn")
+def _raise_first_error(replies: Sequence[Done | WrapperState]) -> None:
+    for reply in replies:
+        if reply.error is not None:
+            raise reply.error
 
 
-def _serve(connection: Connection, making: dict[str, Any], first: int, total: int, inherited: Sequence[Connection]) -> None:
-    """A worker: answers None with the first observations, actions with (row, episodes), ``_LEARNED`` and the arguments of ``load_learned``
-    and ``set_args`` with a list, until the pipe is closed.
+# ---- in a worker ----------------------------------------------------------------------------------------------------------------------
 
-    ``inherited``: the node's ends of pipes, which a copy of the node has, too. While they are open, it would not notice the node's end.
-    """
-    from zpala.rl.environments.make import make_environments
-    from zpala.rl.rollout import Rollout
 
-    for number in (signal.SIGINT, signal.SIGTERM):  # sent to all processes of a run; the node decides when its environments end
+def _serve(node: Connection, make: Callable[..., Environments], seeds: list[int], first: int, total: int, is_copy: bool) -> None:
+    """Creates the environments ``first`` and following of ``total``, and answers requests until the node closes the connection."""
+    for number in ending_signals():  # schedulers signal all processes, but the node needs its environments for its last checkpoint
         signal.signal(number, lambda *_: None)
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-    server: Any = forkserver._forkserver
-    if server._forkserver_alive_fd is not None:  # while a worker has it, the fork server outlives the node, and so does a hanging step
-        os.close(server._forkserver_alive_fd)
-        server._forkserver_alive_fd = None
-    for other in inherited:
-        other.close()
-    if inherited:
-        torch.set_num_threads(1)  # a copy would wait for the threads that the node had
+    if is_copy:
+        torch.set_num_threads(1)  # all workers together would otherwise start more threads than there are cores
     torch.set_flush_denormal(True)  # as in a node
-    seed_process(making["seeds"][0])
+    seed_process(seeds[0])
     told_at = time.monotonic()
 
     def alive() -> None:
         nonlocal told_at
         if time.monotonic() - told_at > _ALIVE_S:
             told_at = time.monotonic()
-            connection.send(None)
+            node.send(Alive())
 
     environments = None
     try:
-        environments = make_environments(**making, alive=alive)
+        environments = make(len(seeds), seeds=seeds, alive=alive)
         environments.first, environments.total = first, total
-        rollout = Rollout(environments.spec, 1, environments.num_envs)
-        row, observation = rollout.row(0, 0, environments.num_envs), rollout.observation(0, 0, environments.num_envs)
-        connection.send(environments.spec)
+        row = _empty_row(environments)
+        node.send(Created(environments.spec))
         while True:
-            request = connection.recv()
-            if request is None:
-                environments.reset(observation)
-                connection.send(observation)
-            elif isinstance(request, str):
-                connection.send(_learned(environments))
-            elif isinstance(request, tuple):
-                environments.load_learned(request[0], fixed=request[1])
-                connection.send([])
-            elif isinstance(request, dict):
-                connection.send(_set_args(environments, request))
-            else:
-                episodes = environments.step(request, row)
-                connection.send((tuple(row), episodes))
-    except Exception as error:  # of any type, which the other process may not know
+            node.send(_reply(environments, node.recv(), row))
+    except Exception as error:  # of any type, which the node may not be able to import
         known = isinstance(error, Error)
-        with suppress(OSError, EOFError):  # the pipe is closed: this is the regular end
-            connection.send(error if known else EnvironmentFailed(f"{type(error).__name__}: {error}{raised_at(error)}"))
-            while environments is not None:  # for the last checkpoint
-                if isinstance(connection.recv(), str):
-                    connection.send(_learned(environments))
+        with suppress(OSError, EOFError):  # the connection is closed: this is the regular end
+            node.send(Failed(error if known else EnvironmentFailed(f"{type(error).__name__}: {error}{raised_at(error)}")))
+            while environments is not None:
+                if isinstance(request := node.recv(), GetWrapperState):
+                    node.send(_wrapper_state(environments, request.number))
     finally:
         if environments is not None:
             environments.close()
 
 
-def _set_args(environments: Environments, args: Mapping[str, Any]) -> list[Any]:
-    """The error if there is one; the worker continues."""
-    try:
-        environments.set_args(args)
-        return []
-    except UnsupportedEnvironment as error:
-        return [error]
+def _reply(environments: Environments, request: Request, row: StepRow) -> FirstObservations | Stepped | WrapperState | Done:
+    """Carries out ``request``. ``row`` is the memory for the results of a step."""
+    match request:
+        case Step(actions):
+            episodes = environments.step(actions, row)
+            return Stepped(row, episodes)
+        case Reset():
+            environments.reset(row.next_observation)
+            return FirstObservations(row.next_observation)
+        case GetWrapperState(number):
+            return _wrapper_state(environments, number)
+        case LoadWrapperState(states, fixed):
+            environments.load_learned(states, fixed=fixed)
+            return Done()
+        case SetArgs(args):
+            try:
+                environments.set_args(args)
+            except UnsupportedEnvironment as error:
+                return Done(error)
+            return Done()
 
 
-def _learned(environments: Environments) -> list[Any]:
-    """A list, so that it differs from all other answers; of the error if there is one."""
+def _wrapper_state(environments: Environments, number: int) -> WrapperState:
     try:
-        return environments.learned()
+        return WrapperState(number, environments.learned())
     except UnsupportedEnvironment as error:
-        return [error]
+        return WrapperState(number, [], error)
+
+
+def _empty_row(environments: Environments) -> StepRow:
+    count, spec = environments.num_envs, environments.spec
+    return StepRow(
+        next_observation=np.zeros((count, *spec.observation_shape), spec.observation_dtype),
+        reward=np.zeros(count, np.float32),
+        terminated=np.zeros(count, np.bool_),
+        truncated=np.zeros(count, np.bool_),
+        valid=np.zeros(count, np.bool_),
+        final_observation=np.zeros((count, *spec.observation_shape), spec.observation_dtype),
+    )

@@ -27,7 +27,6 @@ from zpala.system.paths import user_path
 OBJECTS = "zpala.system.user_code.objects"  # the module with objects that no file has
 SCRIPT = sys.modules["__main__"]  # of the program that imports zpala
 
-script_lock = threading.Lock()  # one thread at a time hides the script
 _importing = threading.local()
 _log = logging.getLogger(__name__)
 
@@ -118,18 +117,6 @@ def searched_first(*folders: str) -> Iterator[None]:
         for folder in wanted:
             if folder in sys.path:  # the imported code may have changed it
                 sys.path.remove(folder)
-
-
-@contextmanager
-def script_hidden() -> Iterator[None]:
-    """Processes that ``multiprocessing`` starts within the block don't run the user's script again, which may train."""
-    with script_lock:
-        script = sys.modules["__main__"]
-        sys.modules["__main__"] = ModuleType("__main__")
-        try:
-            yield
-        finally:
-            sys.modules["__main__"] = script
 
 
 class _Loader(SourceFileLoader):

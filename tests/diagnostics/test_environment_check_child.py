@@ -12,8 +12,8 @@ import pytest
 from tests.diagnostics.broken_environments import Walk
 from tests.rl.scripted import make_levers
 from zpala.config.sections import EnvironmentConfig
-from zpala.diagnostics import environment_report as examination
-from zpala.diagnostics.environment_report import examine_apart
+from zpala.diagnostics import environment_check
+from zpala.diagnostics.environment_check import examine_in_child
 
 
 class Ends(Walk):
@@ -43,7 +43,7 @@ def crashes_later() -> Any:
     ],
 )
 def test_an_environment_that_ends_or_blocks_its_process_is_an_error(monkeypatch: pytest.MonkeyPatch, name: str, error: str) -> None:
-    monkeypatch.setattr(examination, "MARGIN_S", 4.0)
-    found = examine_apart(EnvironmentConfig(id=f"{__file__}:{name}", num_envs=2, timeout_s=1 if name == "blocks" else 60), 20)
+    monkeypatch.setattr(environment_check, "MARGIN_S", 4.0)
+    found = examine_in_child(EnvironmentConfig(id=f"{__file__}:{name}", num_envs=2, timeout_s=1 if name == "blocks" else 60), 20)
     assert len(found.errors) == 1
     assert error in found.errors[0]

@@ -1,0 +1,35 @@
+"""Prepares Python's fork server, which imports this module first. No other process imports it.
+
+The server inherits blocked signals, so it outlives a Ctrl-C or a SIGTERM to all processes of a job, and can still report how its children
+ended. The calling program may start processes of its own with the same server, so its children get the usual state back.
+"""
+
+import atexit
+import gc
+import os
+import signal
+
+from zpala.system.torch_variables import prepare_import
+
+_SERVER = os.getpid()
+
+
+def _exit_at_once() -> None:
+    """Skips the interpreter's shutdown, which takes 0.6 s with PyTorch. Until its end, the server holds the output of the program open."""
+    os._exit(0)
+
+
+def _before_fork() -> None:
+    if os.getpid() == _SERVER:
+        gc.freeze()  # otherwise the first collection of each child would copy most pages that it shares with the server
+
+
+def _after_fork_in_child() -> None:
+    if os.getppid() == _SERVER:  # these hooks also run when a child forks
+        atexit.unregister(_exit_at_once)
+        signal.pthread_sigmask(signal.SIG_SETMASK, ())
+
+
+prepare_import()
+atexit.register(_exit_at_once)
+os.register_at_fork(before=_before_fork, after_in_child=_after_fork_in_child)

@@ -1,0 +1,23 @@
+"""A lock that stays usable in a copy of the process."""
+
+from __future__ import annotations
+
+import os
+import threading
+
+
+class ForkSafeLock:
+    """A reentrant lock for ``with``, to be kept in a module. It is free in a forked child, where the thread that held it doesn't exist."""
+
+    def __init__(self) -> None:
+        self._renew()
+        os.register_at_fork(after_in_child=self._renew)
+
+    def __enter__(self) -> None:
+        self._lock.acquire()
+
+    def __exit__(self, *exception: object) -> None:
+        self._lock.release()
+
+    def _renew(self) -> None:
+        self._lock = threading.RLock()
