@@ -15,9 +15,10 @@ import pytest
 import torch
 
 from zpala.averaging import connection
-from zpala.averaging.connection import ALONE_S, PUBLISH_SHARE, Connection, Progress
+from zpala.averaging.connection import ALONE_S, PUBLISH_SHARE, Connection, LiveModel, ProcessControl, Progress
 from zpala.errors import Interrupted
 from zpala.gossip import events
+from zpala.gossip.arguments import Cluster, Goal, History
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.gossip.schema import Schema
 from zpala.gossip.settings import DRAIN_DISTANCE, GossipSettings
@@ -53,16 +54,12 @@ class Node:
         torch.set_flush_denormal(True)
         claim = claim_line(self.hosts, name=self.hosts.hosts[self.rank].name)
         made = Connection(
-            Supervisor(),
-            claim=claim,
-            hosts=self.hosts,
-            topology=load_topology("full", len(self.hosts)),
-            agreement={"seed": "1", **self.agreement},
-            schema=SCHEMA,
-            settings=self.settings,
-            vectors={"parameters": self.vector},
-            budget=self.budget,
-            interrupted=self.interrupt.is_set,
+            claim,
+            Cluster(self.hosts, load_topology("full", len(self.hosts)), self.settings, {"seed": "1", **self.agreement}),
+            Goal(self.budget),
+            History(),
+            LiveModel(SCHEMA, {"parameters": self.vector}),
+            ProcessControl(Supervisor(), self.interrupt.is_set),
         )
         try:
             with made as port:
@@ -199,15 +196,12 @@ class Publisher:
         hosts = host_list(1)
         claim = claim_line(hosts)
         self.port = Connection(
-            Supervisor(),
-            claim=claim,
-            hosts=hosts,
-            topology=load_topology("full", 1),
-            agreement={},
-            schema=SCHEMA,
-            settings=GossipSettings(),
-            vectors={"parameters": torch.zeros(NUMEL)},
-            budget=1,
+            claim,
+            Cluster(hosts, load_topology("full", 1), GossipSettings(), agreement={}),
+            Goal(budget=1),
+            History(),
+            LiveModel(SCHEMA, {"parameters": torch.zeros(NUMEL)}),
+            ProcessControl(Supervisor()),
             clock=self._clock,
         )
         claim.close()

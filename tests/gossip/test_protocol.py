@@ -11,9 +11,10 @@ import numpy as np
 import pytest
 
 from tests.sim.cluster import NUMEL, VirtualCluster, full, schema_of
+from zpala.gossip.arguments import BUFFERS_MIN, Cluster, Goal, History, Identity, ModelMemory
 from zpala.gossip.codec import encode
 from zpala.gossip.events import Fatal, Log, Payload, Published, SendDown, SendUp, SnapshotLent, StateCaptured, Terminate, ToLearner, View
-from zpala.gossip.hosts import parse_hosts
+from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.gossip.membership import Member, Phase
 from zpala.gossip.messages import (
     Condition,
@@ -33,7 +34,7 @@ from zpala.gossip.messages import (
     Welcome,
 )
 from zpala.gossip.partners import DEBT_S, Pacing
-from zpala.gossip.protocol import BUFFERS_MIN, Protocol
+from zpala.gossip.protocol import Protocol
 from zpala.gossip.sessions import SAID_MAX
 from zpala.gossip.settings import GossipSettings
 
@@ -45,24 +46,29 @@ def vectors(count: int) -> list[Any]:
     return [np.zeros(NUMEL, np.float32) for _ in range(count)]
 
 
-def make(size: int = 3, rank: int = 0, **options: Any) -> Protocol:
-    arguments: dict[str, Any] = {
-        "rank": rank,
-        "hosts": parse_hosts("\n".join(f"n{i} 10.0.0.{i + 1}:5000" for i in range(size)), "hosts.txt"),
-        "topology": full(size),
-        "agreement": AGREEMENT,
-        "schema": schema_of(NUMEL),
-        "settings": GossipSettings(),
-        "node": f"n{rank}",
-        "incarnation": 100,
-        "nonce": b"nonce..." if rank == 0 else b"another.",
-        "buffers": vectors(BUFFERS_MIN),
-        "state_parts": {"parameters": vectors(1)[0]},
-        "budget": 10**6,
-        "rng": random.Random(1),
-        "now": 0.0,
-    }
-    protocol = Protocol(**(arguments | options))
+def make(
+    size: int = 3,
+    rank: int = 0,
+    *,
+    hosts: HostList | None = None,
+    settings: GossipSettings | None = None,
+    agreement: dict[str, str] = AGREEMENT,
+    nonce: bytes = b"",
+    memory: ModelMemory | None = None,
+    stoppable: bool = False,
+) -> Protocol:
+    hosts = hosts or parse_hosts("\n".join(f"n{i} 10.0.0.{i + 1}:5000" for i in range(size)), "hosts.txt")
+    nonce = nonce or (b"nonce..." if rank == 0 else b"another.")
+    protocol = Protocol(
+        Identity(rank, incarnation=100, nonce=nonce),
+        Cluster(hosts, full(size), settings or GossipSettings(), agreement),
+        Goal(budget=10**6),
+        History(),
+        memory or ModelMemory(schema_of(NUMEL), vectors(BUFFERS_MIN), {"parameters": vectors(1)[0]}),
+        rng=random.Random(1),
+        now=0.0,
+        stoppable=stoppable,
+    )
     protocol.start(0.0)
     return protocol
 
@@ -439,21 +445,25 @@ def test_after_a_fatal_error_nothing_is_done() -> None:
 
 
 @pytest.mark.parametrize(
-    ("change", "text"),
+    ("buffers", "text"),
     [
-        ({"buffers": vectors(BUFFERS_MIN - 1)}, "too few"),
-        ({"buffers": [*vectors(BUFFERS_MIN), np.zeros(NUMEL + 16, np.float32)]}, "every buffer must have"),
-        ({"topology": full(4)}, "the topology is for 4 nodes"),
+        (vectors(BUFFERS_MIN - 1), "too few"),
+        ([*vectors(BUFFERS_MIN), np.zeros(NUMEL + 16, np.float32)], "every buffer must have"),
     ],
 )
-def test_arguments_that_do_not_fit_together(change: dict[str, Any], text: str) -> None:
+def test_buffers_must_fit_the_schema(buffers: list[Any], text: str) -> None:
     with pytest.raises(ValueError, match=text):
-        make(**change)
+        ModelMemory(schema_of(NUMEL), buffers, {})
+
+
+def test_the_topology_must_fit_the_hosts() -> None:
+    with pytest.raises(ValueError, match="the topology is for 4 nodes"):
+        make(4, hosts=parse_hosts("10.0.0.1:5000\n10.0.0.2:5000", "hosts.txt"))
 
 
 def test_payload_arrays_are_the_callers() -> None:
     buffers, parts = vectors(BUFFERS_MIN), {"parameters": vectors(1)[0], "slot": vectors(1)[0]}
-    protocol = make(buffers=buffers, state_parts=parts)
+    protocol = make(memory=ModelMemory(schema_of(NUMEL), buffers, parts))
     assert protocol.payload_array(Payload("buffer", 3)) is buffers[3]
     assert protocol.payload_array(Payload("state", 1)) is parts["slot"]
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
 
 from tests.sim.cluster import VirtualCluster
 from zpala.errors import ExitCode
+from zpala.gossip.arguments import History, Identity
 from zpala.gossip.events import RunRecord
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.settings import GossipSettings
@@ -20,13 +22,12 @@ def resumed(versions: dict[int, int], nonce: bytes = NONCE, **options: Any) -> V
     """Three nodes that start now; ``versions``: of the lines that have a checkpoint."""
 
     class Resumed(Protocol):
-        def __init__(self, **arguments: Any) -> None:
-            if arguments["rank"] in versions:
-                counts = COUNTS[: arguments["rank"] + 1]  # nobody knows all of them
-                arguments["version"] = versions[arguments["rank"]]
-                arguments["resumed"] = RunRecord(nonce=nonce, rank=0, incarnation=1, counts=counts)
-                arguments["incarnation"] += 10
-            super().__init__(**arguments)
+        def __init__(self, identity: Identity, history: History, **arguments: Any) -> None:
+            if identity.rank in versions:
+                counts = COUNTS[: identity.rank + 1]  # nobody knows all of them
+                history = History(versions[identity.rank], resumed=RunRecord(nonce=nonce, rank=0, incarnation=1, counts=counts))
+                identity = replace(identity, incarnation=identity.incarnation + 10)
+            super().__init__(identity=identity, history=history, **arguments)
 
     cluster = VirtualCluster(3, 1, protocol_class=Resumed, periods=0.05, **options)
     for rank, version in versions.items():
@@ -67,12 +68,12 @@ def test_a_node_does_not_join_a_run_that_it_has_finished() -> None:
     """One node was killed before the end of the last run, and continues it. The others would begin a new run with its old parameters."""
 
     class Repeated(Protocol):
-        def __init__(self, **arguments: Any) -> None:
-            if arguments["rank"] == 2:
-                arguments |= {"version": 500, "resumed": RunRecord(nonce=NONCE, rank=2, incarnation=1, counts=COUNTS)}
+        def __init__(self, identity: Identity, history: History, **arguments: Any) -> None:
+            if identity.rank == 2:
+                history = History(version=500, resumed=RunRecord(nonce=NONCE, rank=2, incarnation=1, counts=COUNTS))
             else:
-                arguments["finished"] = NONCE
-            super().__init__(**arguments)
+                history = History(finished=NONCE)
+            super().__init__(identity=identity, history=history, **arguments)
 
     cluster = VirtualCluster(3, 1, protocol_class=Repeated, periods=0.05)
     cluster.run(10.0)

@@ -12,8 +12,9 @@ import pytest
 
 from tests.network.conftest import LIMIT_S
 from zpala.gossip import events
+from zpala.gossip.arguments import BUFFERS_MIN, Cluster, Goal, History, Identity, ModelMemory
 from zpala.gossip.hosts import Host, HostList, parse_hosts
-from zpala.gossip.protocol import BUFFERS_MIN, Protocol
+from zpala.gossip.protocol import Protocol
 from zpala.gossip.schema import Schema
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.snapshots import Vector
@@ -130,23 +131,17 @@ class Pair:
         self.hosts = hosts = parse_hosts(text, "hosts.txt")
         schema = Schema((("x", (numel,), 0, numel),), numel)
         self.agreement = {"schema": schema.fingerprint}
+        gossip = GossipSettings(**{"max_share": 1.0, "wait_for": 2, **settings})  # type: ignore[arg-type]
         self.protocols: list[Protocol] = []
         self.learners: list[PlayedLearner] = []
         for rank in range(2):
             state, *buffers = [np.zeros(numel, dtype=np.float32) for _ in range(1 + BUFFERS_MIN)]
             protocol = Protocol(
-                rank=rank,
-                hosts=hosts,
-                topology=load_topology("full", len(hosts)),
-                agreement=self.agreement,
-                schema=schema,
-                settings=GossipSettings(**{"max_share": 1.0, "wait_for": 2, **settings}),  # type: ignore[arg-type]
-                node=hosts[rank].name,
-                incarnation=time.time_ns(),
-                nonce=bytes([rank + 1]) * 8,
-                buffers=buffers,
-                state_parts={"parameters": state},
-                budget=BUDGET,
+                Identity(rank, incarnation=time.time_ns(), nonce=bytes([rank + 1]) * 8),
+                Cluster(hosts, load_topology("full", len(hosts)), gossip, self.agreement),
+                Goal(BUDGET),
+                History(),
+                ModelMemory(schema, buffers, {"parameters": state}),
                 rng=random.Random(rank),
                 now=time.monotonic(),
             )

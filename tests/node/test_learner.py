@@ -13,11 +13,12 @@ import pytest
 import torch
 
 from tests.network.recording import Call, Recorder
-from zpala.averaging.connection import Connection
+from zpala.averaging.connection import Connection, LiveModel, ProcessControl
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.errors import Interrupted
 from zpala.gossip import state_transfer
+from zpala.gossip.arguments import Cluster, Goal, History
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.network.binding import claim_line, free_ports
 from zpala.network.topology_files import load_topology
@@ -71,16 +72,12 @@ class Node:
 
         actors = build_actors(self.config, spec, supervisor, rollout, self.rank, 1, device, interrupted)
         connection = Connection(
-            supervisor,
-            claim=claim,
-            hosts=self.hosts,
-            topology=load_topology("full", len(self.hosts)),
-            agreement={},
-            schema=parts.schema,
-            settings=self.config.gossip,
-            vectors=parts.vectors,
-            budget=self.config.run.total_env_steps,
-            interrupted=interrupted,
+            claim,
+            Cluster(self.hosts, load_topology("full", len(self.hosts)), self.config.gossip, agreement={}),
+            Goal(self.config.run.total_env_steps),
+            History(),
+            LiveModel(parts.schema, parts.vectors),
+            ProcessControl(supervisor, interrupted),
         )
 
         def log(row: object) -> None:

@@ -14,8 +14,9 @@ from tests.sim.ledger import Ledger
 from tests.sim.network import Network
 from tests.sim.node import SimulatedNode
 from tests.sim.patience import Patience
+from zpala.gossip.arguments import BUFFERS_MIN
 from zpala.gossip.hosts import parse_hosts
-from zpala.gossip.protocol import BUFFERS_MIN, Protocol
+from zpala.gossip.protocol import Protocol
 from zpala.gossip.schema import Schema
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.snapshots import Vector

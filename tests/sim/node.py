@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from tests.sim.learner import Learner
+from zpala.gossip.arguments import Cluster, Goal, History, Identity, ModelMemory
 from zpala.gossip.events import Action, Dial, Drained, Fatal, Hangup, Log, Payload, Published, SendDown, SendUp, ToLearner
 from zpala.gossip.exchange import Exchange
 from zpala.gossip.membership import Member
@@ -48,23 +49,15 @@ class SimulatedNode:
         self.buffers = [np.full(cluster.numel, np.nan, np.float32) for _ in range(cluster.buffers)]
         self.parts = {name: np.full(cluster.numel, np.nan, np.float32) for name in ("parameters", "slot")}
         self.learner = Learner(self, start, cluster.periods[rank], cluster.drift)
+        nonce = bytes([0, 0, 0, 0, rank % 256, incarnation % 256]) + cluster.rng.randbytes(6)[:2]
         self.protocol = cluster.protocol_class(
-            rank=rank,
-            hosts=cluster.hosts,
-            topology=cluster.topology,
-            agreement=cluster.agreements[rank],
-            schema=cluster.schema,
-            settings=cluster.settings,
-            node=f"n{rank}",
-            incarnation=incarnation,
-            nonce=bytes([0, 0, 0, 0, rank % 256, incarnation % 256]) + cluster.rng.randbytes(6)[:2],
-            buffers=self.buffers,
-            state_parts=self.parts,
-            budget=cluster.budget,
+            identity=Identity(rank, incarnation, nonce),
+            cluster=Cluster(cluster.hosts, cluster.topology, cluster.settings, cluster.agreements[rank]),
+            goal=Goal(cluster.budget, cluster.target_return, cluster.targets),
+            history=History(),
+            memory=ModelMemory(cluster.schema, self.buffers, self.parts),
             rng=random.Random(f"{cluster.seed} {rank} {incarnation}"),
             now=cluster.now,
-            target_return=cluster.target_return,
-            targets=cluster.targets,
         )
         self._watch_endings()
         self._watch_news()

@@ -18,7 +18,8 @@ from typing import Any
 from tests.sim.cluster import VirtualCluster, distance
 from tests.sim.faults import FAULTS, LONGEST_PAUSE_S, NAMES, SKEWED_BOOT
 from tests.sim.node import SimulatedNode
-from zpala.gossip.protocol import BUFFERS_MIN, Protocol
+from zpala.gossip.arguments import BUFFERS_MIN
+from zpala.gossip.protocol import Protocol
 from zpala.gossip.settings import DRAIN_S, GossipSettings
 from zpala.network.topology_files import load_topology
 

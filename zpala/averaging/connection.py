@@ -24,13 +24,11 @@ import torch
 
 from zpala.errors import Error, Interrupted, NetworkError
 from zpala.gossip import events
+from zpala.gossip.arguments import BUFFERS_MIN, Cluster, Goal, History, Identity, ModelMemory
 from zpala.gossip.gate import Gate
-from zpala.gossip.hosts import HostList
 from zpala.gossip.messages import UNDECIDED, Decision, MetricMean
-from zpala.gossip.protocol import BUFFERS_MIN, Protocol
+from zpala.gossip.protocol import Protocol
 from zpala.gossip.schema import Schema
-from zpala.gossip.settings import GossipSettings
-from zpala.gossip.topology import Topology
 from zpala.network.binding import Claim
 from zpala.network.hosts_watcher import LOOK_S, HostsFile
 from zpala.network.proxy import Proxy
@@ -61,53 +59,53 @@ class Progress:
 
 
 @dataclass(frozen=True, slots=True)
-class Resumed:
-    """State of a checkpoint: versions of the model and its optimiser, and the cluster's counts."""
+class LiveModel:
+    """The model that learns. A ``Connection`` changes it in place.
 
-    version: int
-    optimizer_steps: int
-    record: events.RunRecord
+    Attributes:
+        schema: The layout of the parameters.
+        vectors: Flat float32 vectors by name: "parameters" first, then the optimiser's vectors, which only new nodes copy.
+        averaged: Returns the parts of the parameters that peers may change.
+    """
+
+    schema: Schema
+    vectors: Mapping[str, torch.Tensor]
+    averaged: Callable[[], Sequence[slice]] = lambda: [slice(None)]
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessControl:
+    """The ways in which the process of a ``Connection`` may end early.
+
+    Attributes:
+        supervisor: Collects the failures of threads.
+        interrupted: Is polled in every wait. True ends the wait with ``Interrupted``.
+        terminate: Ends this process as SIGTERM does. If it is None, ``zpala stop`` can't end the process.
+    """
+
+    supervisor: Supervisor
+    interrupted: Callable[[], bool] = lambda: False
+    terminate: Callable[[], None] | None = None
 
 
 class Connection:
     """One node's part in gossip, open from ``__enter__`` to ``__exit__``.
 
     Args:
-        claim: the node's line, its listening socket, and its key when the lines of ``hosts`` have keys.
-        agreement: settings that must be equal on all nodes, see ``Protocol``.
-        hosts_file: the file of ``hosts``; nodes that are appended to it join the run. None: the list doesn't change.
-        vectors: the live model, f32[numel] each, changed in place: "parameters" first, then the optimiser's, which only new nodes copy.
-        budget: env_steps of the whole cluster.
-        target_return, targets: see ``Protocol``.
-        finished: see ``Protocol``.
-        resumed: set when ``vectors`` come from a checkpoint.
-        averaged: the parts of the parameters that peers change.
-        version: of a model that is not new but resumes no run. At the start, all nodes take the highest version.
-        interrupted: polled in every wait; true ends the wait with ``Interrupted``.
-        terminate: ends this process as SIGTERM does, for ``zpala stop``; None: it can't be ended so.
+        claim: The node's line, its listening socket, and its key if the lines of hosts.txt have keys.
+        hosts_file: The file of ``cluster.hosts``. Nodes that are appended to it join the run. If it is None, the list doesn't change.
     """
 
     def __init__(
         self,
-        supervisor: Supervisor,
-        *,
         claim: Claim,
-        hosts: HostList,
-        topology: Topology,
-        agreement: Mapping[str, str],
-        schema: Schema,
-        settings: GossipSettings,
-        vectors: Mapping[str, torch.Tensor],
-        budget: int,
-        target_return: float | None = None,
-        targets: Sequence[float] = (),
+        cluster: Cluster,
+        goal: Goal,
+        history: History,
+        model: LiveModel,
+        control: ProcessControl,
+        *,
         hosts_file: Path | None = None,
-        resumed: Resumed | None = None,
-        finished: bytes = b"",
-        averaged: Callable[[], Sequence[slice]] = lambda: [slice(None)],
-        version: int = 0,
-        interrupted: Callable[[], bool] = lambda: False,
-        terminate: Callable[[], None] | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.view = events.View()
@@ -115,47 +113,37 @@ class Connection:
         self._updates_since_leave = 0
         self.record: events.RunRecord | None = None  # the newest, for a checkpoint
         self.decision = UNDECIDED  # the newest one of the run
-        self.gate = Gate(settings.max_staleness, settings.gate_limit_s)
-        self.version = version if resumed is None else resumed.version
-        self.optimizer_steps = 0 if resumed is None else resumed.optimizer_steps
+        self.gate = Gate(cluster.settings.max_staleness, cluster.settings.gate_limit_s)
+        self.version = history.version
+        self.optimizer_steps = history.optimizer_steps
         self.adoptions = 0  # number of times that the state of another node was copied
         self.applied: list[events.DeltaQueued] = []  # by the last ``boundary``, in order
         self.deltas_applied = 0
         self.drained: str | None = None  # why the node has left the run
-        self._vectors = vectors
-        self._parameters = vectors["parameters"]
-        self._averaged = averaged
+        self._vectors = model.vectors
+        self._parameters = model.vectors["parameters"]
+        self._averaged = model.averaged
         kind: Any = {"dtype": torch.float32, "device": "cpu", "pin_memory": self._parameters.is_cuda}  # a training loop may set defaults
         self._buffers = [torch.empty(self._parameters.numel(), **kind) for _ in range(BUFFERS_MIN)]
-        self._state = {name: torch.empty(vector.numel(), **kind) for name, vector in vectors.items()}
+        self._state = {name: torch.empty(vector.numel(), **kind) for name, vector in model.vectors.items()}
+        nonce = (time.time_ns() // 10**9).to_bytes(4) + secrets.token_bytes(4)
+        buffers = [buffer.numpy() for buffer in self._buffers]
+        state_parts = {name: vector.numpy() for name, vector in self._state.items()}
         self.protocol = Protocol(
-            rank=claim.rank,
-            hosts=hosts,
-            topology=topology,
-            agreement=agreement,
-            schema=schema,
-            settings=settings,
-            node=hosts.hosts[claim.rank].name,
-            incarnation=time.time_ns(),
-            nonce=(time.time_ns() // 10**9).to_bytes(4) + secrets.token_bytes(4),
-            buffers=[buffer.numpy() for buffer in self._buffers],
-            state_parts={name: vector.numpy() for name, vector in self._state.items()},
-            budget=budget,
-            target_return=target_return,
-            targets=targets,
-            version=self.version,
-            resumed=None if resumed is None else resumed.record,
-            finished=finished,
-            stoppable=terminate is not None,
+            Identity(claim.rank, incarnation=time.time_ns(), nonce=nonce),
+            cluster,
+            goal,
+            history,
+            ModelMemory(model.schema, buffers, state_parts),
             rng=random.Random(int.from_bytes(os.urandom(8), "little")),
             now=clock(),
+            stoppable=control.terminate is not None,
         )
-        dead_link_s = max(DEAD_LINK_S, 2.0 * settings.exchange_timeout_s)
-        self.proxy = Proxy(supervisor, self.protocol, hosts, claim, dead_link_s, terminate or (lambda: None))
-        self._hosts_file = None if hosts_file is None else HostsFile(hosts_file, hosts, topology)
-        self._watch = Worker("hosts file", self._watch_hosts, supervisor)
-        self._supervisor = supervisor
-        self._interrupted = interrupted
+        dead_link_s = max(DEAD_LINK_S, 2.0 * cluster.settings.exchange_timeout_s)
+        self.proxy = Proxy(control.supervisor, self.protocol, cluster.hosts, claim, dead_link_s, control.terminate or (lambda: None))
+        self._hosts_file = None if hosts_file is None else HostsFile(hosts_file, cluster.hosts, cluster.topology)
+        self._watch = Worker("hosts file", self._watch_hosts, control.supervisor)
+        self._control = control
         self._clock = clock
         self._lent: deque[int] = deque()  # buffers for the next snapshots
         self._deltas: list[events.DeltaQueued] = []
@@ -247,7 +235,7 @@ class Connection:
             vector.copy_(state[name])
 
     def capture(self, state: Mapping[str, torch.Tensor]) -> None:
-        """Copies the live model and its optimiser into ``state``, which has a tensor for each of ``vectors``."""
+        """Copies the live model and its optimiser into ``state``, which has a tensor for each of ``LiveModel.vectors``."""
         for name, vector in self._vectors.items():
             state[name].copy_(vector)
 
@@ -286,8 +274,8 @@ class Connection:
 
     def _receive(self, limit_s: float = 0.0) -> None:
         """Takes all events of the proxy; waits at most ``limit_s`` seconds for the first."""
-        self._supervisor.raise_if_failed()
-        if self._interrupted():
+        self._control.supervisor.raise_if_failed()
+        if self._control.interrupted():
             raise Interrupted
         try:
             self._take(self.proxy.events.get(timeout=limit_s))

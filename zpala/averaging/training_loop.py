@@ -9,6 +9,7 @@ import threading
 import time
 import weakref
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Literal
@@ -18,10 +19,11 @@ from pydantic import ValidationError
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from zpala.averaging.connection import JOIN_MARGIN_S, Connection, Progress
+from zpala.averaging.connection import JOIN_MARGIN_S, Connection, LiveModel, ProcessControl, Progress
 from zpala.averaging.flat_model import FlatModel
 from zpala.averaging.optimizer_state import OptimizerStates
 from zpala.errors import ConfigError, Error
+from zpala.gossip.arguments import Cluster, Goal, History
 from zpala.gossip.codec import shortened
 from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.settings import GossipSettings
@@ -145,18 +147,9 @@ class Gossip:
                 "hosts": hosts.agreed(len(hosts)),
                 "topology graph": topology.digest(),
             }
-            self._connection = _Connection(
-                self._model,
-                optimizers,
-                supervisor=Supervisor(),
-                claim=claim,
-                hosts=hosts,
-                topology=topology,
-                agreement=agreement,
-                settings=chosen,
-                budget=NO_END,
-                hosts_file=user_path(peers).absolute() if is_file(Path(peers)) else None,
-            )
+            hosts_file = user_path(peers).absolute() if is_file(Path(peers)) else None
+            cluster = Cluster(hosts, topology, chosen, agreement)
+            self._connection = TrainingLoopConnection(claim, cluster, self._model, optimizers, hosts_file)
         except BaseException:
             claim.close()
             raise
@@ -273,14 +266,14 @@ def _leave(connection: Connection, claim: Claim, listener: int, process: int) ->
     claim.close()
 
 
-class _Connection(Connection):
+class TrainingLoopConnection(Connection):
     """Copies the state of ``optimizers`` only when a new process needs it, and compares the first steps with those of a peer."""
 
-    def __init__(self, model: FlatModel, optimizers: Sequence[Optimizer], **arguments: Any) -> None:
+    def __init__(self, claim: Claim, cluster: Cluster, model: FlatModel, optimizers: Sequence[Optimizer], hosts_file: Path | None) -> None:
         self._model = model
         self._optimizers = OptimizerStates(optimizers, model)
         self._variances = [view for name, view in model.views(model.vector).items() if name.endswith("running_var")]
-        self._hosts = arguments["hosts"]
+        self._hosts = cluster.hosts
         self._start: Tensor | None = None  # until the first steps are compared with a peer's
         self._changes = 0
         self._compared = 0  # version that is compared
@@ -288,8 +281,15 @@ class _Connection(Connection):
         self._moved = 0.0  # relative distance from the start to that version
         sizes = self._optimizers.sizes | ({FROZEN: len(model.frozen_checksum())} if model.frozen else {})
         vectors = {name: torch.empty(size, device="meta") for name, size in sizes.items()}
-        arguments["agreement"] |= {"optimizer state": shortened(self._optimizers.names)}
-        super().__init__(vectors={"parameters": model.vector, **vectors}, schema=model.schema, version=self._optimizers.steps, **arguments)
+        super().__init__(
+            claim,
+            replace(cluster, agreement={**cluster.agreement, "optimizer state": shortened(self._optimizers.names)}),
+            Goal(budget=NO_END),
+            History(version=self._optimizers.steps),
+            LiveModel(model.schema, {"parameters": model.vector, **vectors}),
+            ProcessControl(Supervisor()),
+            hosts_file=hosts_file,
+        )
 
     def add(self, delta: Tensor) -> None:
         """Variances keep half of their value at least: ``delta`` belongs to an older one, which may have been much larger."""

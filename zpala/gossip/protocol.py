@@ -21,23 +21,21 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
 from zpala.gossip import messages as m
+from zpala.gossip.arguments import Cluster, Goal, History, Identity, ModelMemory
 from zpala.gossip.codec import clip
-from zpala.gossip.events import Action, Hangup, Payload, Published, RunRecord, SendDown, SnapshotLent, StateCaptured, Terminate
+from zpala.gossip.events import Action, Hangup, Payload, Published, SendDown, SnapshotLent, StateCaptured, Terminate
 from zpala.gossip.exchange import Exchanges
 from zpala.gossip.heartbeats import Heartbeats, KnownProcesses
 from zpala.gossip.hosts import HostList
 from zpala.gossip.membership import AVERAGED_WITHIN_S, ENDED, WARM_UPDATES, Liveness, Member, Membership, NodeState, Phase
 from zpala.gossip.partners import Partners
-from zpala.gossip.schema import Schema
 from zpala.gossip.sessions import Sessions
-from zpala.gossip.settings import GossipSettings
 from zpala.gossip.shutdown import Shutdown
 from zpala.gossip.snapshots import BufferPool, Shadow, Vector
 from zpala.gossip.startup import Startup
 from zpala.gossip.state_transfer import Donor, Joiner
 from zpala.gossip.topology import Topology
 
-BUFFERS_MIN = 6  # the learner's next snapshot, the shadow, its frozen predecessor, two deltas, and one that is being sent
 DENIED_S = 75.0  # longer than the longest pause between two connection attempts of node/links.py
 SETTLE_MAX = 8  # phases that one event can run through
 
@@ -46,75 +44,54 @@ class Protocol:
     """One node of the gossip. Not thread safe: one thread (the proxy) makes all calls.
 
     Args:
-        rank: this node's index in ``hosts``.
-        agreement: settings that must be equal on all nodes, field -> value as text, with the schema's fingerprint. The fields "hosts"
-            (``HostList.agreed`` of all lines) and "topology graph" (its digest) follow when hosts.txt grows.
-        node: this node's name, for texts.
-        incarnation: grows with every restart (wall-clock nanoseconds at start); at most 2**63 - 1.
-        nonce: 8 bytes, the time and random ones; identifies the run if this node starts it. Of two runs, the smaller one is older.
-        buffers: at least ``BUFFERS_MIN`` arrays f32[numel]; snapshots and deltas. Lent by ``Payload``, ``SnapshotLent``, ``DeltaQueued``.
-        state_parts: name -> f32[numel], "parameters" first, then the optimiser's vectors: the same names in the same order on every node.
-        budget: env_steps of the whole cluster at which the run is finished.
-        rng: the only source of chance.
-        now: monotonic seconds.
-        target_return: the run finishes when the mean return of the cluster's last 100 episodes reaches it; None: no such end.
-        targets: the same for metrics of the environment, at most 16, in the order of ``Published.metrics``. All must be reached.
-        version, resumed: of the checkpoint that this node resumes from. Its run continues with its nonce, its counts and the parameters of
-            the node with the highest version, unless other nodes are already running it.
-        finished: nonce of the last run that this node has finished. It doesn't join it again.
-        stoppable: STOP may end this process.
+        rng: The only source of randomness.
+        now: The time in monotonic seconds.
+        stoppable: Whether a STOP message may end this process.
     """
 
     def __init__(
         self,
+        identity: Identity,
+        cluster: Cluster,
+        goal: Goal,
+        history: History,
+        memory: ModelMemory,
         *,
-        rank: int,
-        hosts: HostList,
-        topology: Topology,
-        agreement: Mapping[str, str],
-        schema: Schema,
-        settings: GossipSettings,
-        node: str,
-        incarnation: int,
-        nonce: bytes,
-        buffers: Sequence[Vector],
-        state_parts: Mapping[str, Vector],
-        budget: int,
         rng: random.Random,
         now: float,
-        target_return: float | None = None,
-        targets: Sequence[float] = (),
-        version: int = 0,
-        resumed: RunRecord | None = None,
-        finished: bytes = b"",
         stoppable: bool = False,
     ) -> None:
-        if len(buffers) < BUFFERS_MIN:
-            raise ValueError(f"{len(buffers)} buffers are too few: {BUFFERS_MIN} are needed")
-        if any(buffer.nbytes != schema.nbytes for buffer in buffers):
-            raise ValueError(f"every buffer must have {schema.nbytes} bytes, as the schema")
-        _check_size(topology, hosts)
-        members = Membership(topology.neighbours(rank), settings, now)
+        _check_size(cluster.topology, cluster.hosts)
         self._node = NodeState(
-            rank=rank, hosts=hosts, settings=settings, incarnation=incarnation, members=members, rng=rng, since=now, version=version
+            rank=identity.rank,
+            hosts=cluster.hosts,
+            settings=cluster.settings,
+            incarnation=identity.incarnation,
+            members=Membership(cluster.topology.neighbours(identity.rank), cluster.settings, now),
+            rng=rng,
+            since=now,
+            version=history.version,
         )
-        self._name = node
+        self._name = cluster.hosts[identity.rank].name
         self._stoppable = stoppable
         self._alone = False  # it has been logged that no peer averages with this node
         self._met_at = now  # the last time when a peer connected, or this process continued after a long pause
-        self._topology_name = topology.name
-        self._sessions = Sessions(self._node, agreement, node, self._on_renewed, lambda nonce, now: self._startup.gives_way(nonce, now))
-        self._pool = BufferPool(buffers)
+        self._topology_name = cluster.topology.name
+        self._sessions = Sessions(
+            self._node, cluster.agreement, self._name, self._on_renewed, lambda nonce, now: self._startup.gives_way(nonce, now)
+        )
+        self._pool = BufferPool(memory.buffers)
         self._shadow = Shadow(self._pool)
         self._lent: set[int] = set()
-        self._exchanges = Exchanges(self._node, schema, self._pool, self._shadow)
+        self._exchanges = Exchanges(self._node, memory.schema, self._pool, self._shadow)
         self._partners = Partners(self._node, self._exchanges, self._rejoin, now)
-        self._known = KnownProcesses(self._node, budget, resumed)
-        self._joiner = Joiner(self._node, state_parts)
-        self._donor = Donor(self._node, state_parts, self._known.entries)
-        own_nonce = nonce if resumed is None else resumed.nonce
-        self._startup = Startup(self._node, self._known, self._joiner, self._donor, own_nonce, resumed is not None, finished)
-        self._shutdown = Shutdown(self._node, self._known, self._exchanges, self._shadow, self._partners.drain, target_return, targets)
+        self._known = KnownProcesses(self._node, goal.budget, history.resumed)
+        self._joiner = Joiner(self._node, memory.state_parts)
+        self._donor = Donor(self._node, memory.state_parts, self._known.entries)
+        resumed = history.resumed
+        own_nonce = identity.nonce if resumed is None else resumed.nonce
+        self._startup = Startup(self._node, self._known, self._joiner, self._donor, own_nonce, resumed is not None, history.finished)
+        self._shutdown = Shutdown(self._node, self._known, self._exchanges, self._shadow, self._partners.drain, goal)
         self._heartbeats = Heartbeats(self._node, self._known, self._exchanges, now)
         self._counters = self._node.counters
         self._now = now

@@ -7,8 +7,8 @@ neighbours (the drain), and then leave. A node that gets a signal leaves alone, 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 
+from zpala.gossip.arguments import Goal
 from zpala.gossip.events import Drained
 from zpala.gossip.exchange import Exchanges
 from zpala.gossip.heartbeats import KnownProcesses
@@ -22,24 +22,15 @@ STOP_S = 1.0  # time for a node that leaves to complete its exchange
 
 
 class Shutdown:
-    """``target_return``, ``targets``: see ``Protocol``."""
+    """Decides when the run has reached ``goal``, and when this node leaves."""
 
-    def __init__(
-        self,
-        node: NodeState,
-        known: KnownProcesses,
-        exchanges: Exchanges,
-        shadow: Shadow,
-        drain: Drain,
-        target_return: float | None,
-        targets: Sequence[float],
-    ) -> None:
+    def __init__(self, node: NodeState, known: KnownProcesses, exchanges: Exchanges, shadow: Shadow, drain: Drain, goal: Goal) -> None:
         self._node = node
         self._known = known
         self._exchanges = exchanges
         self._shadow = shadow
         self._drain = drain
-        self._target_return, self._targets = target_return, targets
+        self._goal = goal
         self._drain_until = math.inf
         self._stop_at = math.inf
         self._reason = ""  # why it stops
@@ -68,12 +59,12 @@ class Shutdown:
 
     def _reached(self) -> bool:
         """Whether the cluster's last 100 episodes reach all targets, if there are any."""
-        if self._target_return is None and not self._targets:
+        if self._goal.target_return is None and not self._goal.targets:
             return False
         mean, episodes = self._node.cluster_return()
-        if episodes < RETURNS or (self._target_return is not None and mean < self._target_return):
+        if episodes < RETURNS or (self._goal.target_return is not None and mean < self._goal.target_return):
             return False
-        metrics = [(*self._node.cluster_metric(index), target) for index, target in enumerate(self._targets)]
+        metrics = [(*self._node.cluster_metric(index), target) for index, target in enumerate(self._goal.targets)]
         return all(
             count and (mean >= target or math.isclose(mean, target)) for mean, count, target in metrics
         )  # such as 0.1 in each episode

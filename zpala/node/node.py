@@ -11,7 +11,7 @@ import signal
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -19,9 +19,10 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from zpala.averaging.connection import JOIN_MARGIN_S, Connection, Progress
+from zpala.averaging.connection import JOIN_MARGIN_S, Connection, LiveModel, ProcessControl, Progress
 from zpala.config.sections import Config
 from zpala.errors import EnvironmentFailed, Error, ExitCode, Interrupted
+from zpala.gossip.arguments import Cluster, Goal, History
 from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.settings import DRAIN_S
 from zpala.gossip.topology import Topology
@@ -115,7 +116,7 @@ def run_node(
 class _Built:
     """What a node needs for training, before anything is written or started.
 
-    ``resumes``: ``run`` may have a directory of this node. ``finished``: see ``Protocol``. ``initial``: parameters that a new run starts
+    ``resumes``: ``run`` may have a directory of this node. ``finished``: see ``History``. ``initial``: parameters that a new run starts
     from.
     """
 
@@ -241,35 +242,27 @@ class _Node:
         stack.callback(self._stop_environments)
         stack.callback(ending.end_within)
         stack.push(ending.take)
-        resumed = None if earlier is None else restore(earlier, self._config, parts, self._report)
-        if earlier is not None and resumed is not None:
-            self._callbacks.load_state(earlier.state.get("callbacks", {}), resumed.record.decision.args)
+        history = History() if earlier is None else restore(earlier, self._config, parts, self._report)
+        if earlier is not None and history.resumed is not None:
+            self._callbacks.load_state(earlier.state.get("callbacks", {}), history.resumed.decision.args)
         self._start_environments(0)
         if earlier is None:
             parts.algorithm.start(built.rollout)
         if weights is not None:
             parts.flat.load({**parts.flat.named_parameters(), **built.initial})
             parts.algorithm.adopted()
+            history = History(version=1)  # so that the nodes without these weights take them
             _log.info("starting with the weights of %s", weights.source)
+        run = self._config.run
+        metric_targets = [value for name, value in run.targets.items() if name != "return"]
         self._connection = Connection(
-            self._supervisor,
-            claim=built.claim,
-            hosts=hosts,
-            topology=topology,
-            agreement=agreement(self._config, built.spec, parts, hosts, topology),
-            schema=parts.schema,
-            settings=self._config.gossip,
-            vectors=parts.vectors,
-            budget=self._config.run.total_env_steps,
-            target_return=self._config.run.target_return,
-            targets=[value for name, value in self._config.run.targets.items() if name != "return"],
+            built.claim,
+            Cluster(hosts, topology, self._config.gossip, agreement(self._config, built.spec, parts, hosts, topology)),
+            Goal(run.total_env_steps, run.target_return, metric_targets),
+            replace(history, finished=built.finished),
+            LiveModel(parts.schema, parts.vectors, parts.flat.averaged),
+            ProcessControl(self._supervisor, self._interrupted, partial(_terminate, built.claim.listener.fileno())),
             hosts_file=hosts_file,
-            resumed=resumed,
-            finished=built.finished,
-            averaged=parts.flat.averaged,
-            version=0 if weights is None else 1,  # so that the nodes without them take them
-            interrupted=self._interrupted,
-            terminate=partial(_terminate, built.claim.listener.fileno()),
         )
         self._callbacks.connect(self._connection, self._actors)
         folder = CheckpointFolder(directory.checkpoints_path, built.host.name, 3600.0 * self._config.run.checkpoint_keep_h)

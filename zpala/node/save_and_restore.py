@@ -17,10 +17,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from zpala.averaging.connection import Connection, Progress, Resumed
+from zpala.averaging.connection import Connection, Progress
 from zpala.config.sections import Config
 from zpala.config.toml_files import toml_source
 from zpala.errors import ConfigError
+from zpala.gossip.arguments import History
 from zpala.gossip.events import RunRecord
 from zpala.gossip.messages import Decision
 from zpala.node.build import Parts
@@ -200,7 +201,7 @@ def find_checkpoint(run: Path, node: str, resume: str) -> Checkpoint | None:
     return load_checkpoint(path, complete=True)
 
 
-def restore(checkpoint: Checkpoint, config: Config, parts: Parts, report: Report) -> Resumed:
+def restore(checkpoint: Checkpoint, config: Config, parts: Parts, report: Report) -> History:
     """Loads ``checkpoint`` into a new node, and logs the settings that have changed.
 
     Raises:
@@ -223,7 +224,7 @@ def restore(checkpoint: Checkpoint, config: Config, parts: Parts, report: Report
         counts = tuple((a, b, c) for a, b, c in run["counts"])
         decision = Decision(*run.get("decision", ()))
         record = RunRecord(nonce=bytes.fromhex(run["nonce"]), rank=0, incarnation=0, counts=counts, decision=decision)
-        resumed = Resumed(int(checkpoint.state["version"]), parts.algorithm.optimizer.steps, record)
+        history = History(int(checkpoint.state["version"]), parts.algorithm.optimizer.steps, record)
     except (ValueError, KeyError, TypeError, RuntimeError) as error:
         raise ConfigError(f"{checkpoint.path}: the checkpoint doesn't match the settings ({error}). {_list(changed)}") from error
     _log.info(
@@ -231,7 +232,7 @@ def restore(checkpoint: Checkpoint, config: Config, parts: Parts, report: Report
     )
     if changed:
         _log.info("%s", _list(changed))
-    return resumed
+    return history
 
 
 def changed_settings(before: str, config: Config) -> dict[str, tuple[object, object]]:
