@@ -31,6 +31,7 @@ from zpala.system.threads import Supervisor, Worker
 
 POLL_MAX_S: Final = 0.1
 MESSAGES_PER_TURN: Final = 32  # most messages read from one socket before the others
+WAKE_BYTES: Final = 4096  # most wake-up calls that one read takes from the pipe
 HANGUP_S: Final = 0.1  # within this time, peers close their connections to a node that leaves
 LEAVE_LIMIT_S: Final = 1.5  # the protocol tells all peers within about a second that this node leaves
 
@@ -71,7 +72,8 @@ class Proxy:
         self._terminate = terminate
         self._worker = Worker("proxy", self._run, supervisor)
         self._calls: deque[tuple[Callable[..., Iterable[events.Action]], tuple[Any, ...]]] = deque()
-        self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._wake_reader, self._wake_writer = os.pipe()
+        os.set_blocking(self._wake_writer, False)
         self._left = False  # the protocol has told all peers that this node leaves
         self._router: sockets.Socket  # these belong to the thread
         self._links: Links
@@ -84,14 +86,20 @@ class Proxy:
     def stop(self, limit_s: float = 10.0) -> None:
         """Leaves the run, if the protocol has not, and ends the thread. Raises ``Error`` after ``limit_s`` seconds."""
         self._worker.stopping.set()
-        os.eventfd_write(self._wake, 1)
+        self._wake()
         self._worker.join(limit_s)
-        os.close(self._wake)
+        os.close(self._wake_reader)
+        os.close(self._wake_writer)
 
     def call(self, method: Callable[..., Iterable[events.Action]], *arguments: object) -> None:
         """Makes the proxy thread call ``method(*arguments, now)`` of the protocol. Only for the thread that starts and stops the proxy."""
         self._calls.append((method, arguments))
-        os.eventfd_write(self._wake, 1)
+        self._wake()
+
+    def _wake(self) -> None:
+        """Ends the thread's wait in ``poll``."""
+        with suppress(BlockingIOError):  # a full pipe ends it, too
+            os.write(self._wake_writer, b"\0")
 
     def change_hosts(self, hosts: HostList, topology: Topology) -> None:
         """hosts.txt has changed. Any thread may call this."""
@@ -110,7 +118,7 @@ class Proxy:
             context.set(zmq.MAX_SOCKETS, context.get(zmq.SOCKET_LIMIT))  # the default is enough for 340 peers
             stack.callback(context.destroy)  # ``term`` would wait forever for a socket whose setup has failed
             poller = zmq.Poller()
-            poller.register(self._wake, zmq.POLLIN)
+            poller.register(self._wake_reader, zmq.POLLIN)
             self._gatekeeper = Gatekeeper(context, poller, self.rejections, {host.key for host in self._hosts} if encrypted else None)
             stack.callback(self._gatekeeper.close)
             self._router = sockets.router_socket(
@@ -147,8 +155,8 @@ class Proxy:
         wait_s = min(protocol.deadline() - time.monotonic(), POLL_MAX_S)
         ready = dict(poller.poll(max(0, math.ceil(1000 * wait_s))))
         began_s = time.thread_time()
-        if self._wake in ready:
-            os.eventfd_read(self._wake)
+        if self._wake_reader in ready:
+            os.read(self._wake_reader, WAKE_BYTES)
         while self._calls:
             method, arguments = self._calls.popleft()
             self._perform(method(*arguments, time.monotonic()))
