@@ -100,6 +100,15 @@ def test_a_new_process_continues_with_the_state_of_the_other(name: str) -> None:
     assert OptimizerStates([old_optimizer], FlatModel(old)).steps == (1 if name in ("SGD", "own") else 7)
 
 
+def test_finding_the_state_of_an_optimizer_calls_none_of_its_hooks() -> None:
+    model, calls = nn.Linear(3, 2), []
+    optimizer = optim.Adam(model.parameters())
+    optimizer.register_step_pre_hook(lambda *_: calls.append("before"))
+    optimizer.register_step_post_hook(lambda *_: calls.append("after"))
+    assert OptimizerStates([optimizer], FlatModel(model)).names == "exp_avg exp_avg_sq step"
+    assert not calls
+
+
 def test_several_optimizers_have_a_part_of_the_model_each() -> None:
     """What has no state in the old process has none in the new one."""
 

@@ -16,6 +16,7 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_model
 from torch import nn
+from torch.nn.utils import prune
 
 import zpala
 from tests.end_to_end.processes import ZPALA, Processes
@@ -123,6 +124,16 @@ def test_tensors_that_are_replaced_are_followed_and_new_layers_refused() -> None
     flat._search_at = 0.0
     with pytest.raises(RuntimeError, match=r"2.bias was added or removed after Gossip\(model\)"):
         flat.follow()
+
+
+def test_a_parameter_that_is_pruned_later_is_refused_and_keeps_its_values() -> None:
+    model = nn.Linear(2, 2)
+    flat = FlatModel(model)
+    before = model.weight.detach().clone()
+    prune.l1_unstructured(model, "weight", amount=0.5)  # type: ignore[no-untyped-call]
+    with pytest.raises(RuntimeError, match="weight"):
+        flat.follow()
+    torch.testing.assert_close(model.get_parameter("weight_orig").detach(), before)
 
 
 def test_frozen_parameters_stay_local_whatever_their_dtype() -> None:

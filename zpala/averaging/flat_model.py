@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from typing import Any
 
 import torch
 import xxhash
@@ -105,6 +104,8 @@ class FlatModel:
                     if name not in self._parameters:
                         continue
                     raise RuntimeError(f"{name} was removed or has another shape, dtype or device than in Gossip(model). Change it before.")
+                if name in self._parameters and not isinstance(tensor, nn.Parameter):  # pruning computes it from a new parameter
+                    raise RuntimeError(f"{name} was removed after Gossip(model). Change it before.")
                 view.copy_(tensor)
                 tensor.data = view if self._shared else _with_own_storage(view)  # the same Parameter, so the optimiser keeps it
 
@@ -123,13 +124,12 @@ class FlatModel:
 
     def tensors(self) -> list[Tensor | None]:
         """Those of the model, in the order of ``schema``."""
-        return [owner.get(name) for owner, name in self._owners]
+        return [getattr(module, name, None) for module, name in self._owners]
 
-    def _owner(self, name: str) -> tuple[dict[str, Any], str]:
-        """The dictionary of a module that has the tensor, and its name there: much faster than ``named_parameters``."""
+    def _owner(self, name: str) -> tuple[nn.Module, str]:
+        """The module that has the tensor, and the tensor's name there. Asking it is much faster than ``named_parameters``."""
         path, _, leaf = name.rpartition(".")
-        module = self._model.get_submodule(path)
-        return module._parameters if leaf in module._parameters else module._buffers, leaf
+        return self._model.get_submodule(path), leaf
 
 
 def _with_own_storage(view: Tensor) -> Tensor:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from collections import OrderedDict, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -154,8 +153,8 @@ def _kept(optimizer: Optimizer, group: Mapping[str, Any], parameter: Tensor, sha
     small = nn.Parameter(torch.zeros(shape, dtype=parameter.dtype, device=parameter.device))
     small.grad = torch.zeros_like(small)
     trial, trial_group = object.__new__(type(optimizer)), {**group, "params": [small]}
-    vars(trial).update(vars(optimizer), state=defaultdict(dict), param_groups=[trial_group])
-    vars(trial).update(_optimizer_step_pre_hooks=OrderedDict(), _optimizer_step_post_hooks=OrderedDict())
+    vars(trial).update(vars(optimizer))
+    vars(trial).update(vars(Optimizer([small], {})), defaults=optimizer.defaults, param_groups=[trial_group])  # no state and no hooks
     vars(trial).pop("step", None)  # a scheduler's, which counts the steps of the real one
     try:
         trial.step()

@@ -95,7 +95,7 @@ class Callbacks:
                 raise ConfigError(f"run.callbacks: {file_label(text)}: {type(error).__name__}: {error}{raised_at(error)}.") from error
             if unknown := [name for name in dir(callback) if name.lstrip("_").startswith("on_") and name not in _METHODS]:
                 _log.warning("%s: zpala never calls %s. It calls %s", type(callback).__name__, ", ".join(unknown), ", ".join(_METHODS))
-            callback._run = self
+            callback._run = self  # noqa: SLF001  # zpala's own attribute, private so that it collides with no name of a subclass
             self._callbacks.append((callback, file_label(text)))
 
     def connect(self, connection: Connection, actors: Sequence[Actor]) -> None:

@@ -58,9 +58,8 @@ class NStepQ(QLearning):
             self._update_statistics(rollout)
         return Statistics(finite, {"td_loss": td_loss, "mean_q": mean_q, "epsilon": epsilon, "grad_norm": grad_norm})
 
-    @staticmethod
-    def _final_epsilons(settings: NStepQSettings) -> Sequence[float]:
-        return settings.final_epsilons or QLearning._final_epsilons(settings)
+    def _final_epsilons(self, settings: NStepQSettings) -> Sequence[float]:
+        return settings.final_epsilons or super()._final_epsilons(settings)
 
     def _batch(self, rollout: Rollout) -> Batch:
         columns = rollout.actions, rollout.rewards, rollout.terminated, rollout.truncated, rollout.valid

@@ -457,7 +457,7 @@ class VectorEnvironments(Environments):
         super().__init__([env], spec, env.num_envs, (env.single_observation_space, env.single_action_space), alive)
         if type(env) in (SyncVectorEnv, AsyncVectorEnv):
             # Gymnasium puts the infos of all environments into arrays, which fails where a value changes its type.
-            env._add_info = _needed  # type: ignore[assignment,method-assign]
+            env._add_info = _needed  # type: ignore[assignment,method-assign]  # noqa: SLF001  # no public hook comes before that
         self._reset_seed = reset_seed
         self.resets_on_next_step = mode == AutoresetMode.NEXT_STEP
         self._info: dict[str, Any] = {}  # of the last reset or step

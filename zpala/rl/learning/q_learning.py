@@ -160,8 +160,7 @@ class QLearning(TargetAlgorithm):
 
     # -- for subclasses ----------------------------------------------------------------------------------------------------------------
 
-    @staticmethod
-    def _final_epsilons(settings: Any) -> Sequence[float]:
+    def _final_epsilons(self, settings: Any) -> Sequence[float]:
         """Final values of epsilon, each for an equal share of the environments."""
         return (0.0,) if isinstance(settings.epsilon, str) else (schedule_points(settings.epsilon)[1],)
 
