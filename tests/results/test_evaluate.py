@@ -18,13 +18,14 @@ from numpy.typing import NDArray
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.errors import ConfigError, RunDirectoryError
+from zpala.node.init_from import weights
 from zpala.results import evaluate
 from zpala.results.evaluate import MEAN, evaluate_runs, play, relative_distance
 from zpala.rl.environments.make import environment_spec
 from zpala.rl.models.networks import build_network
 from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, Content
 from zpala.runs.directory import create_node_directory
-from zpala.runs.trained_models import mean_parameters
+from zpala.runs.trained_models import mean_parameters, trained
 
 LENGTHS = "tests.results.test_evaluate:Lengths"
 
@@ -105,9 +106,9 @@ def test_a_node_that_was_killed_costs_only_its_own_games(run: Path) -> None:
     assert str(killed.path) in reason
     assert f"missing: {reason}" in evaluation.table()
     assert [score.node for score in evaluate_runs([run], episodes=1, node="n1").scores] == ["n1"]
-    assert evaluate.trained(run)[1].keys() == parameters_of(config, 0).keys(), "load_policy, video and export use the others, too"
+    assert trained(run)[1].keys() == parameters_of(config, 0).keys(), "load_policy, video and export use the others, too"
     with pytest.raises(RunDirectoryError, match="no such checkpoint"):
-        evaluate.trained(run / "nodes/n0/checkpoints/000001")
+        trained(run / "nodes/n0/checkpoints/000001")
     with pytest.raises(RunDirectoryError, match=r"gpu1_5670.*no checkpoint yet"):
         evaluate_runs([run], episodes=1, node="gpu1:5670")
 
@@ -126,7 +127,7 @@ def test_a_run_a_node_and_a_checkpoint_can_be_named_in_many_ways(run: Path, tmp_
     for nodes, names in ways.items():
         for name in names:
             assert tuple(score.node for score in evaluate_runs([run / name], episodes=1).scores) == nodes
-            model = evaluate.trained(run / name)[1]
+            model = trained(run / name)[1]
             expected = parameters_of(configure(), 1)["policy.weight"]
             assert np.array_equal(model["policy.weight"], expected) == (nodes == ("n1",))
     for name, words in (("nodes/n7", "there is no such node. The run has n0, n1"), ("nodes/n1", "there is no node 'n0'. Its nodes are n1")):
@@ -139,10 +140,10 @@ def test_weights_of_an_earlier_zpala_can_be_read(run: Path) -> None:
     for file in run.glob("nodes/*/config.toml"):
         file.write_text(file.read_text().replace("[gossip]", "[gossip]\nformer = 1"))
     with pytest.raises(ConfigError, match="former"):
-        evaluate.trained(run)
-    assert evaluate.weights(run).parameters.keys() == parameters_of(configure(), 0).keys()
+        trained(run)
+    assert weights(run).parameters.keys() == parameters_of(configure(), 0).keys()
     with pytest.raises(ConfigError, match=r"run.init_from = .*there is no such run on this machine"):
-        evaluate.weights(run / "absent")
+        weights(run / "absent")
 
 
 def test_a_node_that_was_killed_long_before_the_others_ended_is_not_in_the_average(tmp_path: Path) -> None:
@@ -342,7 +343,7 @@ def test_the_best_model_is_found_on_any_node_and_plays_elsewhere(tmp_path: Path)
     folder.keep_as_best(model)
     evaluation = evaluate_runs([run], episodes=2, checkpoint="best", overrides={"environment.args.sutton_barto_reward": True})
     assert [(score.node, score.mean) for score in evaluation.scores] == [("n1", -1.0)]
-    np.testing.assert_equal(evaluate.trained(run, checkpoint="best")[1], parameters_of(config, 7))
+    np.testing.assert_equal(trained(run, checkpoint="best")[1], parameters_of(config, 7))
     assert len(evaluate_runs([run], episodes=1, checkpoint="final").scores) == 4
     with pytest.raises(ConfigError, match=r"no checkpoint 'worst'\. It has best, final"):
         evaluate_runs([run], episodes=1, checkpoint="worst")

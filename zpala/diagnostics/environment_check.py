@@ -415,7 +415,7 @@ def _messages(child: ChildProcess, limit_s: float, output: deque[str]) -> Iterat
     deadline, advice_deadline = time.monotonic() + START_LIMIT_S, math.inf
     while time.monotonic() < min(deadline, advice_deadline):
         has_ended = child.poll() is not None
-        ready = wait(sources, timeout=0.1)
+        ready: list[Any] = wait(sources, timeout=0.1)
         if has_ended and not ready:
             break
         if child.stderr in ready:

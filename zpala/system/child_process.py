@@ -91,7 +91,7 @@ class ChildProcess:
             self._watchdog = _in_new_thread(functools.partial(_start_watchdog, grace_s))
             _children.add(self)
             try:
-                lifeline = self._parent_ends.enter_context(self._watchdog.stdin)  # type: ignore[arg-type]  # it is a pipe
+                lifeline = self._parent_ends.enter_context(self._watchdog.stdin)
                 self.connection, connection = multiprocessing.Pipe()
                 self._parent_ends.enter_context(self.connection)
                 child_ends.enter_context(connection)
