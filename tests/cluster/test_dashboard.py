@@ -18,14 +18,16 @@ import pytest
 
 from tests.end_to_end.processes import Processes
 from zpala.cluster import dashboard
-from zpala.cluster.dashboard import WatchedRun
-from zpala.cluster.status import node_state
+from zpala.cluster.dashboard import WatchedRun, watched_state
+from zpala.cluster.status import NodeReport, node_state
 from zpala.gossip.hosts import parse_hosts
+from zpala.gossip.membership import Phase
 from zpala.gossip.messages import Condition, Status
 from zpala.network.binding import free_ports
-from zpala.network.status_client import Answer
+from zpala.network.status_client import Answer, NoAnswer
 from zpala.node import prometheus as monitoring
 from zpala.results.curves import RunCurves, curve
+from zpala.runs.node_state import NodeRecord, State
 
 
 def ask(port: int, path: str, method: str = "GET", **headers: str) -> tuple[int, str, Any]:
@@ -76,32 +78,29 @@ def test_a_run_is_shown_and_cannot_be_changed(processes: Processes) -> None:
 
 HOST = parse_hosts("n0 127.0.0.1:5670", "hosts.txt")[0]
 RUNNING = Answer(HOST, Status(node="n0", rank=0, nonce=b"", agreement={}, condition=Condition(phase="running"), peers=()))
-SILENT, CLOSED = Answer(HOST, problem="no answer"), Answer(HOST, problem="port closed")
+SILENT, CLOSED = Answer(HOST, problem=NoAnswer.SILENT), Answer(HOST, problem=NoAnswer.PORT_CLOSED)
 
 
 @pytest.mark.parametrize(
-    ("answer", "facts", "expected"),
+    ("answer", "record", "facts", "expected"),
     [
-        (RUNNING, {"hears": ["dead", "unknown"]}, "separated"),
-        (RUNNING, {"hears": ["dead", "suspect"]}, "running"),
-        (CLOSED, {"record": {"exit_code": 10}}, "finished"),
-        (CLOSED, {"record": {"exit_code": 7}}, "failed"),
-        (CLOSED, {"record": {"exit_code": 75}}, "interrupted"),
-        (CLOSED, {"record": {"alive": False}}, "killed"),
-        (CLOSED, {"record": {"alive": False, "host": "another machine"}}, "unreachable"),
-        (CLOSED, {"record": {"alive": True}}, "starting"),
-        (CLOSED, {"record": {"alive": True}, "before": "running"}, "ending"),
-        (CLOSED, {"before": "running", "seen": ["left"]}, "ended"),
-        (CLOSED, {"before": "running", "seen": ["suspect"]}, "killed"),
-        (CLOSED, {"before": "running"}, "gone"),
-        (CLOSED, {}, "not started"),
-        (SILENT, {}, "starting"),
-        (SILENT, {"trained_s": 1.0}, "stopped"),
+        (RUNNING, None, {"hears": ["dead", "unknown"]}, State.SEPARATED),
+        (RUNNING, None, {"hears": ["dead", "suspect"]}, Phase.RUNNING),
+        (SILENT, NodeRecord(exit_code=75), {}, State.INTERRUPTED),
+        (CLOSED, NodeRecord(alive=True), {}, State.STARTING),
+        (CLOSED, NodeRecord(alive=True), {"before": Phase.RUNNING}, State.ENDING),
+        (CLOSED, None, {"before": Phase.RUNNING, "seen": ["left"]}, State.ENDED),
+        (CLOSED, None, {"before": Phase.RUNNING, "seen": ["suspect"]}, State.KILLED),
+        (CLOSED, None, {"before": Phase.RUNNING}, State.GONE),
+        (CLOSED, None, {}, State.NOT_STARTED),
+        (SILENT, None, {}, State.STARTING),
+        (SILENT, None, {"trained_s": 1.0}, State.STOPPED),
     ],
 )
-def test_the_state_of_a_node(answer: Answer, facts: dict[str, Any], expected: str) -> None:
-    known: dict[str, Any] = {"record": {}, "before": "", "trained_s": 0.0, "seen": [], "hears": [], **facts}
-    assert node_state(answer, **known)[0] == expected
+def test_the_state_of_a_watched_node(answer: Answer, record: NodeRecord | None, facts: dict[str, Any], expected: State | Phase) -> None:
+    report = NodeReport(answer, record, *node_state(answer, record))
+    known: dict[str, Any] = {"before": State.NOT_STARTED, "trained_s": 0.0, "seen": [], "hears": [], **facts}
+    assert watched_state(report, **known)[0] is expected
 
 
 def test_a_return_is_that_of_zpala_status(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -115,7 +114,7 @@ def test_a_return_is_that_of_zpala_status(tmp_path: Path, monkeypatch: pytest.Mo
     returns = []
     for condition in (Condition(phase="running"), Condition(phase="running", return_mean=25.0, return_count=50)):
         answer = replace(RUNNING, status=Status(node="n0", rank=0, nonce=b"", agreement={}, condition=condition, peers=()))
-        monkeypatch.setattr(dashboard, "look", lambda *_, answer=answer: [answer])
+        monkeypatch.setattr(dashboard, "look", lambda *_, answer=answer: [NodeReport(answer, None, Phase.RUNNING)])
         run._ask()
         returns += [node["return"] for node in cast(Any, run.state["nodes"])]
     assert returns == [20.0, 25.0]

@@ -16,17 +16,21 @@ from torch import nn
 
 import zpala
 from zpala.cluster import status as tool
-from zpala.cluster.status import as_text, compared, look
+from zpala.cluster.status import NodeReport, as_text, compared, look, node_state
 from zpala.errors import RunDirectoryError
 from zpala.gossip import codec
 from zpala.gossip.hosts import parse_hosts
+from zpala.gossip.membership import Phase
 from zpala.gossip.messages import Condition, PeerStatus, Query, Status
 from zpala.network.binding import free_ports
 from zpala.network.keys import new_key
-from zpala.network.status_client import Answer
+from zpala.network.status_client import Answer, NoAnswer
 from zpala.runs.directory import create_node_directory
+from zpala.runs.node_state import NodeRecord, State
 
 pytestmark = pytest.mark.timeout(60)
+
+HOST = parse_hosts("n0 127.0.0.1:5670", "hosts.txt")[0]
 
 
 @contextmanager
@@ -57,7 +61,7 @@ def found(hosts: Path, key: Path | None = None, until: Callable[[dict[str, str]]
     """The problem of every node, as soon as ``until`` holds."""
     deadline = time.monotonic() + 30
     while True:
-        problems = {answer.host.name: answer.problem for answer in look(hosts, key)}
+        problems = {report.answer.host.name: report.label if report.advice else "" for report in look(hosts, key)}
         if until(problems) or time.monotonic() > deadline:
             return problems
 
@@ -80,17 +84,16 @@ def test_nodes_that_differ_from_most_others() -> None:
     """Nodes with other settings reject each other and stop, so this can be seen only for a moment."""
     hosts = parse_hosts("".join(f"n{i} 127.0.0.1:{5670 + i}\n" for i in range(5)), "hosts.txt")
 
-    def status(rank: int, network: str = "mlp", run: int = 1) -> Answer:
+    def status(rank: int, network: str = "mlp", run: int = 1) -> NodeReport:
         peers = (PeerStatus(rank=0, liveness="alive", averaged=rank != 4),)
         agreement = {"network": network}
         condition = Condition(phase="running", updates=10)
-        return Answer(
-            hosts[rank], Status(node="", rank=rank, nonce=bytes([run] * 8), agreement=agreement, condition=condition, peers=peers)
-        )
+        sent = Status(node="", rank=rank, nonce=bytes([run] * 8), agreement=agreement, condition=condition, peers=peers)
+        return NodeReport(Answer(hosts[rank], sent), None, Phase.RUNNING)
 
-    answers = compared([status(0), status(1), status(2, network="nature_cnn"), status(3, run=2), status(4)])
-    assert [answer.problem for answer in answers] == ["", "", "other network", "other run", "does not average"]
-    assert answers[2].advice.startswith("its network is nature_cnn, that of most nodes mlp")
+    reports = compared([status(0), status(1), status(2, network="nature_cnn"), status(3, run=2), status(4)])
+    assert [report.label for report in reports] == ["running", "running", "other network", "other run", "does not average"]
+    assert reports[2].advice.startswith("its network is nature_cnn, that of most nodes mlp")
 
 
 def test_a_run_directory_tells_how_its_nodes_ended(tmp_path: Path) -> None:
@@ -99,12 +102,31 @@ def test_a_run_directory_tells_how_its_nodes_ended(tmp_path: Path) -> None:
         directory = create_node_directory(tmp_path, f"n{index}", config_toml="", hosts_text=hosts, command=[])
         if status is not None:
             directory.finish(status)
-    answers = look(tmp_path, None)
-    assert [(answer.ended, answer.problem) for answer in answers[:2]] == [("finished", ""), ("interrupted", "")]
-    assert answers[2].ended == "starting"  # this process holds its directory
-    assert "finished" in as_text(answers)
+    reports = look(tmp_path, None)
+    assert [report.state for report in reports] == [State.FINISHED, State.INTERRUPTED, State.STARTING]  # this process holds the lock
+    assert not any(report.advice for report in reports)
+    assert "finished" in as_text(reports)
     with pytest.raises(RunDirectoryError, match="no run directory"):
         look(tmp_path / "nodes", None)
+
+
+@pytest.mark.parametrize(
+    ("problem", "record", "expected", "has_advice"),
+    [
+        (NoAnswer.PORT_CLOSED, None, NoAnswer.PORT_CLOSED, True),
+        (NoAnswer.PORT_CLOSED, NodeRecord(exit_code=10), State.FINISHED, False),
+        (NoAnswer.PORT_CLOSED, NodeRecord(exit_code=7), State.FAILED, True),
+        (NoAnswer.PORT_CLOSED, NodeRecord(), State.KILLED, True),
+        (NoAnswer.PORT_CLOSED, NodeRecord(host="another machine"), NoAnswer.UNREACHABLE, True),
+        (NoAnswer.SILENT, NodeRecord(exit_code=75), NoAnswer.SILENT, True),  # it is being resumed
+    ],
+)
+def test_files_tell_the_state_only_if_the_port_is_closed(
+    problem: NoAnswer, record: NodeRecord | None, expected: State | NoAnswer, has_advice: bool
+) -> None:
+    state, advice = node_state(Answer(HOST, problem=problem, advice="start it"), record)
+    assert state is expected
+    assert bool(advice) == has_advice
 
 
 def test_without_a_terminal_every_state_is_printed_until_the_reader_ends(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -116,7 +138,7 @@ def test_without_a_terminal_every_state_is_printed_until_the_reader_ends(monkeyp
 
     reader = Reader()
     monkeypatch.setattr(sys, "stdout", reader)
-    monkeypatch.setattr(tool, "look", lambda peers, key: [Answer(parse_hosts("n0 127.0.0.1:5670", "hosts.txt")[0])])
+    monkeypatch.setattr(tool, "look", lambda peers, key: [NodeReport(Answer(HOST), None, State.FINISHED)])
     monkeypatch.setattr(tool, "WATCH_S", 0.0)
     tool.watch(Path("hosts.txt"), None, as_text)
     assert reader.getvalue().count("n0") == 2

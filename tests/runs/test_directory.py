@@ -100,14 +100,6 @@ def test_a_node_whose_name_has_changed_is_told_why_it_does_not_resume(tmp_path: 
     assert "no checkpoint of 10.0.0.2:5670, only of 10.0.0.1_5670: starting without one" in text
 
 
-def test_the_end_of_a_node_is_recorded(tmp_path: Path) -> None:
-    directory = create(tmp_path / "run")
-    directory.finish(7, reason="budget")
-    facts = json.loads((directory.path / "run.json").read_text())
-    assert (facts["exit_code"], facts["reason"], facts["node"]) == (7, "budget", "n0")
-    assert facts["finished"] >= facts["started"]
-
-
 def test_a_resumed_node_replaces_the_addresses_and_keeps_settings_only_if_they_fit(tmp_path: Path) -> None:
     hosts, config = tmp_path / "hosts.txt", tmp_path / "nodes/n0/config.toml"
     config.parent.mkdir(parents=True)

@@ -20,6 +20,7 @@ from zpala.config.options_and_variables import parse_argument, parse_assignment
 from zpala.config.precedence import load_config
 from zpala.config.toml_files import preset_names
 from zpala.errors import ExitCode
+from zpala.runs.directory import Resume
 from zpala.system.paths import user_path
 from zpala.system.stdio import print_error, print_result
 from zpala.version import __version__
@@ -65,7 +66,6 @@ Checkpoint = Annotated[
     ),
 ]
 Json = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
-Resume = Enum("Resume", {"unfinished": "unfinished", "never": "never", "auto": "auto", "must": "must"})
 Over = Enum("Over", {"env_steps": "env_steps", "env_steps_per_node": "env_steps_per_node", "minutes": "minutes"})
 
 
@@ -104,7 +104,7 @@ def node(
             "auto: resume the newest checkpoint in --run-dir if there is one; must: fail if there is none.",
             rich_help_panel="Run",
         ),
-    ] = Resume.unfinished,
+    ] = Resume.UNFINISHED,
     *,
     overrides: dict[str, object],
 ) -> None:
@@ -112,7 +112,7 @@ def node(
     settings = load_config(run_file, overrides, os.environ)
     from zpala.node.start import start_node
 
-    raise typer.Exit(start_node(settings, peers=peers, resume=resume.value))
+    raise typer.Exit(start_node(settings, peers=peers, resume=resume))
 
 
 @app.command(epilog=EPILOG)
@@ -315,9 +315,9 @@ def status(
         tool.watch(peers, key, form)
         return
     with progress("asking the nodes"):
-        answers = tool.look(peers, key)
-    print_result(form(answers))
-    raise typer.Exit(ExitCode.NETWORK if any(answer.problem for answer in answers) else ExitCode.FINISHED)
+        reports = tool.look(peers, key)
+    print_result(form(reports))
+    raise typer.Exit(ExitCode.NETWORK if any(report.advice for report in reports) else ExitCode.FINISHED)
 
 
 @app.command()

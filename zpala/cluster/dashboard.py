@@ -11,7 +11,7 @@ import threading
 import time
 import tomllib
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -19,22 +19,26 @@ from typing import Any
 
 import numpy as np
 
-from zpala.cluster.status import look, node_state, record_of
+from zpala.cluster.status import NodeReport, exit_state, look
 from zpala.errors import ConfigError, NetworkError, RunDirectoryError
+from zpala.gossip.membership import Liveness, Phase
 from zpala.gossip.messages import PeerStatus
 from zpala.network.discovery import read_hosts
-from zpala.network.status_client import Answer
+from zpala.network.status_client import Answer, NoAnswer
 from zpala.network.topology_files import load_topology, shipped_topologies
 from zpala.results.curves import Curve, RunCurves, Vector, curve, mean_curve, metric_names, read_run
 from zpala.runs.directory import directory_name
+from zpala.runs.node_state import State
 from zpala.system.stdio import print_result
 
 HOST = "127.0.0.1"
 ASK_S, ANSWER_S = 1.0, 2.0  # pause between questions, and limit of an answer: the page shows a stopped node within 6 s
 READ_S, READ_SHARE = 2.0, 0.05  # pause between readings of the metrics; reading takes at most this share of the time
+ALONE_S = 30.0  # a node that has trained for so long has averaged, if it can
 POINTS = 200  # of a line in a chart
 ROWS_MAX = 1_000  # of a node whose metrics are on another machine
 MEASURES = {"return": ("returns", "cluster_returns"), "sps": ("sps", "sps"), "distance": ("distances", "distances")}  # of nodes, of a run
+STOPPED_ADVICE = "its process is stopped or hangs"
 HEADERS = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; "
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
@@ -115,7 +119,7 @@ class WatchedRun:
         self.curves = RunCurves(name, name, ())
         self.state: dict[str, object] = {"name": name, "facts": "", "problem": "", "nodes": [], "edges": []}
         self._sizes: list[int] = []  # of the metrics that were read last; files from several machines have times of several clocks
-        self._states: dict[str, str] = {}  # by the name of the node
+        self._states: dict[str, State | Phase | NoAnswer] = {}  # by the name of the node
         self._rows: dict[str, list[dict[str, Any]]] = {}  # without a directory
         self._started = time.monotonic()
 
@@ -145,15 +149,11 @@ class WatchedRun:
 
     def _ask(self) -> None:
         config = {} if self._directory is None else tomllib.loads((self._directory / "config.toml").read_text(encoding="utf-8"))
-        _, hosts = read_hosts(self._peers)
-        records = [{} if self._directory is None else record_of(self._directory, host.name) for host in hosts]
-        if all("exit_code" in record for record in records):
-            answers = [Answer(host) for host in hosts]
-        else:
-            answers = look(self._peers, self._key, ANSWER_S)
+        reports = look(self._directory or self._peers, self._key, ANSWER_S)
+        answers = [report.answer for report in reports]
         if self._directory is None:
             self._remember(answers)
-        edges = dict.fromkeys(_topology(config, len(hosts)), False)
+        edges = dict.fromkeys(_topology(config, len(reports)), False)
         seen: defaultdict[int, set[str]] = defaultdict(set)  # line -> its liveness according to its peers
         for answer in answers:
             for peer in _peers(answer):
@@ -164,12 +164,12 @@ class WatchedRun:
         newest = max(curves.values(), key=lambda one: one.cluster_env_steps[-1], default=None)
         answering = {answer.host.rank for answer in answers if answer.status is not None}
         nodes: list[dict[str, Any]] = []
-        for answer, record in zip(answers, records, strict=True):
+        for report in reports:
+            answer = report.answer
             name, peers, one = answer.host.name, _peers(answer), curves.get(directory_name(answer.host.name))
-            state, advice = node_state(
-                answer,
-                record,
-                before=self._states.get(name, ""),
+            state, advice = watched_state(
+                report,
+                before=self._states.get(name, State.NOT_STARTED),
                 trained_s=0.0 if one is None else float(one.time_s[-1]),
                 seen=seen[answer.host.rank],
                 hears={peer.liveness for peer in peers if peer.rank in answering},
@@ -182,13 +182,13 @@ class WatchedRun:
             nodes.append(
                 {
                     "name": name,
-                    "state": state,
+                    "state": replace(report, state=state).label,
                     "advice": advice,
                     "env_steps": max(env_steps, int(_last(one, "env_steps") or 0)),
                     "return": return_,
-                    "sps": _last(one, "sps") if peers or state in ("running", "finished") else None,
+                    "sps": _last(one, "sps") if peers or state in (Phase.RUNNING, State.FINISHED) else None,
                     "distance": _last(one, "distances"),
-                    "peers": f"{sum(map(_averages, peers))}/{sum(peer.liveness != 'left' for peer in peers)}" if peers else "",
+                    "peers": f"{sum(map(_averages, peers))}/{sum(peer.liveness != Liveness.LEFT for peer in peers)}" if peers else "",
                 }
             )
         self.state = {
@@ -222,6 +222,45 @@ class WatchedRun:
             if rows:
                 rows[-1].setdefault("cluster_env_steps", total)
         self.curves = replace(self.curves, curves=tuple(curve(directory_name(name), rows) for name, rows in self._rows.items() if rows))
+
+
+def watched_state(
+    report: NodeReport, *, before: State | Phase | NoAnswer, trained_s: float, seen: Collection[str], hears: Collection[str]
+) -> tuple[State | Phase | NoAnswer, str]:
+    """Refines the state and the advice of ``report`` with the node's past and with the answers of its peers.
+
+    Args:
+        before: The node's state a moment ago.
+        trained_s: Seconds that it has trained.
+        seen: Its ``Liveness`` according to the peers that answer.
+        hears: The ``Liveness`` of those peers according to the node.
+    """
+    if report.record is not None and report.record.exit_code is not None:
+        return exit_state(report.record.exit_code)
+    live = {Liveness.ALIVE, Liveness.SUSPECT}
+    running = report.answer.status is not None and report.answer.status.condition.phase == Phase.RUNNING
+    if running and hears and live.isdisjoint(hears):
+        return State.SEPARATED, "it runs but hears no other node; check the network between the machines"
+    has_run = trained_s > 0 or before not in (State.NOT_STARTED, State.STARTING)
+    match report.state:
+        case State.NOT_AVERAGING if not hears or trained_s < ALONE_S:
+            return Phase.RUNNING, ""
+        case State.STARTING if has_run:
+            return State.ENDING, ""
+        case NoAnswer.SILENT if not has_run:
+            return State.STARTING, ""
+        case NoAnswer.SILENT:
+            return State.STOPPED, STOPPED_ADVICE
+        case NoAnswer.UNREACHABLE if before is State.STOPPED:  # its queue of connections is full
+            return State.STOPPED, STOPPED_ADVICE
+        case NoAnswer.PORT_CLOSED | State.KILLED if Liveness.LEFT in seen:
+            return State.ENDED, ""
+        case NoAnswer.PORT_CLOSED if Liveness.DEAD in seen or live.intersection(seen):
+            return State.KILLED, "its process was killed. To continue, repeat its command"
+        case NoAnswer.PORT_CLOSED:
+            return State.GONE if has_run else State.NOT_STARTED, ""
+        case _:
+            return report.state, report.advice
 
 
 def chart_lines(runs: Sequence[RunCurves], *, over_time: bool, metric: str | None = None) -> dict[str, object]:
@@ -272,7 +311,7 @@ def _peers(answer: Answer) -> tuple[PeerStatus, ...]:
 
 
 def _averages(peer: PeerStatus) -> bool:
-    return peer.averaged and peer.liveness == "alive"
+    return peer.averaged and peer.liveness == Liveness.ALIVE
 
 
 def _topology(config: Mapping[str, Any], size: int) -> list[tuple[int, int]]:

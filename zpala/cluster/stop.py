@@ -7,15 +7,15 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from zpala.cluster.launch import HOSTS_HEADER
-from zpala.cluster.status import look, record_of
+from zpala.cluster.status import NodeReport, look
 from zpala.gossip.membership import ENDED
 from zpala.network.discovery import read_hosts
-from zpala.network.status_client import Answer, wait_until_closed
-from zpala.runs.directory import node_path
+from zpala.network.status_client import NoAnswer, wait_until_closed
+from zpala.runs.directory import is_locked, node_path
+from zpala.runs.node_state import State
 
 START_S = 15.0  # a node that starts its environments doesn't answer yet
 END_S = 60.0  # a large replay buffer takes long to write
-ENDING = "starting"  # state of ``zpala status`` for a live process with a closed port
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,14 +30,14 @@ class Result:
 def stop(peers: Path, key: Path | None) -> list[Result]:
     """Ends every node of ``peers`` and waits until their processes have ended. See ``look`` for the arguments and exceptions."""
     _wait_for_start(peers)
-    answers = look(peers, key, START_S, stop=True)
-    asked = [answer.host for answer in answers if answer.status is not None]
+    reports = look(peers, key, START_S, stop=True)
+    asked = [report.answer.host for report in reports if report.answer.status is not None]
     closed = dict(zip(asked, wait_until_closed(asked, END_S), strict=True))
     deadline = time.monotonic() + END_S
-    for answer in answers:
-        if answer.ended == ENDING:
-            closed[answer.host] = _wait_for_end(peers, answer.host.name, deadline)
-    return [_result(answer, closed.get(answer.host, True)) for answer in answers]
+    for report in reports:
+        if report.state is State.STARTING:  # the nodes have started by now, so a live process with a closed port is ending
+            closed[report.answer.host] = _wait_for_end(peers, report.answer.host.name, deadline)
+    return [_result(report, closed.get(report.answer.host, True)) for report in reports]
 
 
 def _wait_for_start(peers: Path) -> None:
@@ -57,28 +57,35 @@ def _wait_for_start(peers: Path) -> None:
 
 def _wait_for_end(run: Path, node: str, deadline: float) -> bool:
     """Whether the process of ``node``, which has closed its port already, ends by ``deadline`` (monotonic seconds)."""
-    while record_of(run, node).get("alive"):
+    while is_locked(node_path(run, node)):
         if time.monotonic() > deadline:
             return False
         time.sleep(0.1)
     return True
 
 
-def _result(answer: Answer, closed: bool) -> Result:
-    name = answer.host.name
-    if answer.ended == ENDING:
-        text = "finished already" if closed else f"still running after {END_S:g} s: it waits for its last evaluation"
-        return Result(name, text, ended=closed)
-    if answer.status is not None:
+def _result(report: NodeReport, closed: bool) -> Result:
+    host, status = report.answer.host, report.answer.status
+    name = host.name
+    if status is not None:
         if not closed:
             return Result(name, f"still running after {END_S:g} s: it writes a large checkpoint, or hangs; read its log.txt", ended=False)
-        return Result(name, "finished already" if answer.status.condition.phase in ENDED else "stopped", ended=True)
-    if answer.ended:
-        return Result(name, f"{'stopped' if answer.ended == 'interrupted' else answer.ended} already", ended=True)
-    if answer.problem == "port closed":
-        return Result(name, f"not running: no program listens on {answer.host.host_port}", ended=True)
-    problem = "refused" if answer.problem == "rejected" else answer.problem
-    return Result(name, f"{problem}: {answer.advice}", ended=problem in ("failed", "killed"))
+        return Result(name, "finished already" if status.condition.phase in ENDED else "stopped", ended=True)
+    match report.state:
+        case State.STARTING if not closed:
+            return Result(name, f"still running after {END_S:g} s: it waits for its last evaluation", ended=False)
+        case State.STARTING | State.FINISHED:
+            return Result(name, "finished already", ended=True)
+        case State.INTERRUPTED:
+            return Result(name, "stopped already", ended=True)
+        case State.FAILED | State.KILLED:
+            return Result(name, f"{report.label}: {report.advice}", ended=True)
+        case NoAnswer.PORT_CLOSED:
+            return Result(name, f"not running: no program listens on {host.host_port}", ended=True)
+        case NoAnswer.REJECTED:
+            return Result(name, f"refused: {report.advice}", ended=False)
+        case _:
+            return Result(name, f"{report.label}: {report.advice}", ended=False)
 
 
 def as_text(results: list[Result]) -> str:

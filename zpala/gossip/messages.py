@@ -30,6 +30,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass, field
+from enum import StrEnum
 from typing import Annotated, NamedTuple
 
 from pydantic import AfterValidator, Field
@@ -40,6 +41,29 @@ RETURNS = 100  # episodes that the cluster's mean return is taken over
 METRICS_MAX = 16  # metrics of the environment that targets use
 TEXT_MAX_BYTES = 256
 ARGUMENTS_MAX_BYTES = 1024
+
+
+class EndReason(StrEnum):
+    """Why the training of a node has ended."""
+
+    BUDGET = "budget"
+    TARGET = "target"
+    PATIENCE = "patience"  # too many evaluations in a row were not better than the best
+    STOP = "stop"  # a callback has stopped the run
+    SIGNAL = "signal"
+    MEMORY = "memory"
+    FAILURE = "failure"
+
+
+# These reasons finish the run for all nodes. After the others, a repeated command continues the run.
+FINISH_REASONS = frozenset({EndReason.BUDGET, EndReason.TARGET, EndReason.PATIENCE, EndReason.STOP})
+
+
+def _finish_reason(word: str) -> str:
+    """Rejects all words but "" and those of ``FINISH_REASONS``."""
+    if word and word not in FINISH_REASONS:
+        raise ValueError("unknown reason")
+    return word
 
 
 def _printable(text: str) -> str:
@@ -121,7 +145,7 @@ ProcessEntries = Annotated[tuple[ProcessEntry, ...], Field(max_length=ENTRIES_SE
 class Condition:
     """Progress of a node, a part of HELLO, WELCOME and HEARTBEAT.
 
-    ``phase``: a value of ``membership.Phase``. ``finish_reason``: "" until the node is FINISHED ("budget", "target", "patience", "stop").
+    ``phase``: a value of ``membership.Phase``. ``finish_reason``: "" until the node is FINISHED, then one of ``FINISH_REASONS``.
     ``return_mean`` is the raw mean return of the last ``return_count`` episodes, 0.0 without any; see ``NodeState.return_share``.
     ``metrics`` are means over the same episodes, in the order of the run's targets.
     """
@@ -133,7 +157,7 @@ class Condition:
     return_mean: Finite = 0.0
     return_count: Annotated[int, Field(ge=0, le=RETURNS)] = 0
     metrics: Annotated[tuple[MetricMean, ...], Field(max_length=METRICS_MAX)] = ()
-    finish_reason: Word = ""
+    finish_reason: Annotated[Word, AfterValidator(_finish_reason)] = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

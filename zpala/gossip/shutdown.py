@@ -13,7 +13,7 @@ from zpala.gossip.events import Drained
 from zpala.gossip.exchange import Exchanges
 from zpala.gossip.heartbeats import KnownProcesses
 from zpala.gossip.membership import ENDED, NodeState, Phase
-from zpala.gossip.messages import RETURNS
+from zpala.gossip.messages import RETURNS, EndReason
 from zpala.gossip.partners import Drain
 from zpala.gossip.settings import DRAIN_S
 from zpala.gossip.snapshots import Shadow
@@ -50,9 +50,9 @@ class Shutdown:
             return
         reasons = [member.condition.finish_reason for member in node.live() if member.condition.finish_reason]
         if known.total >= known.budget:
-            reasons.append("budget")
+            reasons.append(EndReason.BUDGET)
         elif self._reached():
-            reasons.append("target")
+            reasons.append(EndReason.TARGET)
         if reasons:
             node.finish_reason = reasons[0]
             node.announce = True

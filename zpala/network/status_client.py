@@ -9,11 +9,13 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from dataclasses import dataclass
+from enum import StrEnum
 
 import zmq
 
 from zpala.gossip import codec
 from zpala.gossip.hosts import Host, HostList
+from zpala.gossip.membership import Phase
 from zpala.gossip.messages import Query, Reject, Status, Stop
 from zpala.network import sockets
 from zpala.network.authentication import failed_handshakes, reason
@@ -27,19 +29,32 @@ ANSWER_S = 3.0
 LOOKUP_S = 7.0
 
 
+class NoAnswer(StrEnum):
+    """Why a node didn't send its status."""
+
+    NO_KEY = "no key"
+    UNKNOWN_NAME = "unknown name"
+    UNREACHABLE = "unreachable"
+    PORT_CLOSED = "port closed"
+    SILENT = "no answer"  # although its port is open
+    KEY_REJECTED = "key rejected"
+    KEY_MISMATCH = "key mismatch"
+    OTHER_VERSION = "other version"
+    REJECTED = "rejected"
+
+
 @dataclass(frozen=True, slots=True)
 class Answer:
     """The answer of one node. ``round_trip_s``: seconds between request and answer.
 
-    ``status`` is None without an answer; then ``problem`` and ``advice`` explain why, or ``ended`` how the node ended.
+    ``status`` is None without an answer; then ``problem`` and ``advice`` explain why.
     """
 
     host: Host
     status: Status | None = None
     round_trip_s: float = 0.0
-    problem: str = ""
+    problem: NoAnswer | None = None
     advice: str = ""
-    ended: str = ""
 
 
 def ask(hosts: HostList, keys: Sequence[SecretKey] = (), answer_s: float = ANSWER_S, *, stop: bytes | None = None) -> list[Answer]:
@@ -60,11 +75,13 @@ def ask(hosts: HostList, keys: Sequence[SecretKey] = (), answer_s: float = ANSWE
 
 def _ask(context: sockets.Context, host: Host, key: SecretKey | None, answer_s: float, *, stop: bytes | None) -> Answer:
     if host.key is not None and key is None:
-        return Answer(host, problem="no key", advice="no secret key of a line in hosts.txt; give --key, or run this on a node's machine")
+        advice = "no secret key of a line in hosts.txt; give --key, or run this on a node's machine"
+        return Answer(host, problem=NoAnswer.NO_KEY, advice=advice)
     try:
         addresses = look_up(host.address).result(LOOKUP_S)
     except (OSError, UnicodeError, TimeoutError):
-        return Answer(host, problem="unknown name", advice=f"the name {host.address} has no address; check hosts.txt and the DNS server")
+        advice = f"the name {host.address} has no address; check hosts.txt and the DNS server"
+        return Answer(host, problem=NoAnswer.UNKNOWN_NAME, advice=advice)
     place = sockets.monitor_address()
     with (
         closing(sockets.dealer_socket(context, sockets.endpoint(addresses[0], host.port), 0, CONNECT_S, key, host.key, place)) as dealer,
@@ -82,7 +99,8 @@ def _converse(
 ) -> Answer:
     """Sends the question as soon as there is a connection."""
     asked_at: float | None = None
-    silence = Answer(host, problem="no answer", advice="the node is starting or hangs, or another program has its port; read its log.txt")
+    advice = "the node is starting or hangs, or another program has its port; read its log.txt"
+    silence = Answer(host, problem=NoAnswer.SILENT, advice=advice)
     probe_at = time.monotonic() + PROBE_S
     deadline = probe_at + answer_s
     while (now := time.monotonic()) < deadline:
@@ -96,19 +114,24 @@ def _converse(
             try:
                 message = codec.decode_down(dealer.recv())
             except codec.ProtocolError as error:
-                return Answer(host, problem="other version", advice=error.detail)
+                return Answer(host, problem=NoAnswer.OTHER_VERSION, advice=error.detail)
             if isinstance(message, Status):
+                if message.condition.phase not in set(Phase):
+                    return Answer(host, problem=NoAnswer.OTHER_VERSION, advice=f"its phase {message.condition.phase!r} is unknown here")
                 return Answer(host, message, time.monotonic() - (asked_at or now))
             if isinstance(message, Reject):
-                return Answer(host, problem="other version" if "version" in message.mine else "rejected", advice=message.mine)
+                rejection = NoAnswer.OTHER_VERSION if "version" in message.mine else NoAnswer.REJECTED
+                return Answer(host, problem=rejection, advice=message.mine)
         with suppress(zmq.Again):
             for event, value in failed_handshakes(monitor):
                 if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
-                    return Answer(host, problem="key rejected", advice="its copy of hosts.txt doesn't contain this machine's public key")
+                    advice = "its copy of hosts.txt doesn't contain this machine's public key"
+                    return Answer(host, problem=NoAnswer.KEY_REJECTED, advice=advice)
                 if event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
-                    return Answer(host, problem="key mismatch", advice=reason(value, keyed))
+                    return Answer(host, problem=NoAnswer.KEY_MISMATCH, advice=reason(value, keyed))
                 if asked_at is None and keyed and value != errno.EAGAIN:  # a timeout: a node that starts listens before it answers
-                    silence = Answer(host, problem="key mismatch", advice="its key is not that of its line in hosts.txt; check the line")
+                    advice = "its key is not that of its line in hosts.txt; check the line"
+                    silence = Answer(host, problem=NoAnswer.KEY_MISMATCH, advice=advice)
     return silence
 
 
@@ -121,7 +144,7 @@ def wait_until_closed(hosts: Sequence[Host], limit_s: float) -> list[bool]:
             address = look_up(host.address).result(LOOKUP_S)[0]
         except (OSError, UnicodeError, TimeoutError):
             return False
-        while (problem := _probe(host, address)) is None or problem.problem != "port closed":
+        while (problem := _probe(host, address)) is None or problem.problem is not NoAnswer.PORT_CLOSED:
             if time.monotonic() > deadline:
                 return False
             time.sleep(PROBE_S)
@@ -136,7 +159,9 @@ def _probe(host: Host, address: str) -> Answer | None:
     try:
         socket.create_connection((address, host.port), CONNECT_S).close()
     except ConnectionRefusedError:
-        return Answer(host, problem="port closed", advice=f"no program listens on port {host.port}; start the node, then read its log.txt")
+        advice = f"no program listens on port {host.port}; start the node, then read its log.txt"
+        return Answer(host, problem=NoAnswer.PORT_CLOSED, advice=advice)
     except OSError:
-        return Answer(host, problem="unreachable", advice=f"{address}:{host.port} does not answer; check the machine and its firewall")
+        advice = f"{address}:{host.port} does not answer; check the machine and its firewall"
+        return Answer(host, problem=NoAnswer.UNREACHABLE, advice=advice)
     return None

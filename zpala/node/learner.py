@@ -15,6 +15,7 @@ from safetensors.numpy import save_file
 from zpala.averaging.connection import Connection, Progress
 from zpala.config.sections import Config
 from zpala.errors import Error, ExitCode
+from zpala.gossip.messages import EndReason
 from zpala.gossip.step_factor import StepFactor
 from zpala.node.actor import Actor
 from zpala.node.metrics import Report, Row
@@ -36,8 +37,8 @@ def train(
     *,
     log: Callable[[Row], None],
     faults: Path,
-    updated: Callable[[Progress], str] = lambda progress: "",
-) -> tuple[str, Progress]:
+    updated: Callable[[Progress], EndReason | None] = lambda progress: None,
+) -> tuple[EndReason, Progress]:
     """Trains until the cluster has used its budget or reached its target. One pass of the loop is one update.
 
     The actors must have started: row 0 of ``rollout`` has the first observations.
@@ -45,9 +46,9 @@ def train(
     Args:
         log: called with a row of metrics when one is due.
         faults: folder for the batch of a loss that is not finite.
-        updated: called after every update, before the next rollout; may restart the environments. Returns why training ends now; empty:
+        updated: called after every update, before the next rollout; may restart the environments. Returns why training ends now; None:
             it continues.
-    Returns: why training ended ("budget", "target", "patience" or "stop"), and the progress.
+    Returns: why training ended (one of ``FINISH_REASONS``), and the progress.
     Raises:
         Interrupted: a signal, or the memory limit, ended training.
         Error: the loss or its gradient is not finite, the peers have rejected this node, or another thread of the node failed.
@@ -55,7 +56,7 @@ def train(
     total_env_steps = config.run.total_env_steps
     scaling = StepScaling(config, algorithm)
     env_steps = updates = adoptions = 0
-    stopped = ""
+    stopped: EndReason | None = None
 
     def average() -> None:
         scaling.end()
@@ -89,9 +90,12 @@ def train(
             algorithm.adopted()
             scaling.adopted()
         cluster_env_steps = connection.view.other_env_steps + env_steps
-        finished = connection.view.finish_reason or stopped or ("budget" if cluster_env_steps >= total_env_steps else "")
-        if finished:
-            return finished, progress
+        if connection.view.finish_reason:
+            return EndReason(connection.view.finish_reason), progress
+        if stopped is not None:
+            return stopped, progress
+        if cluster_env_steps >= total_env_steps:
+            return EndReason.BUDGET, progress
 
         # Act: one row after the other; while one actor's environments step, the learner acts for the next actor.
         run_progress = min(cluster_env_steps / total_env_steps, 1.0)

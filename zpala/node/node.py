@@ -24,6 +24,7 @@ from zpala.config.sections import Config
 from zpala.errors import EnvironmentFailed, Error, ExitCode, Interrupted
 from zpala.gossip.arguments import Cluster, Goal, History
 from zpala.gossip.hosts import Host, HostList
+from zpala.gossip.messages import EndReason
 from zpala.gossip.settings import DRAIN_S
 from zpala.gossip.topology import Topology
 from zpala.network.binding import Claim, Machine, claim_line
@@ -56,7 +57,7 @@ from zpala.rl.environments.stepping import EnvironmentSpec
 from zpala.rl.environments.wrapper_state import Learned
 from zpala.rl.rollout import Rollout
 from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, Content, checkpoint_paths
-from zpala.runs.directory import NodeDirectory, create_node_directory, default_run_directory, node_path
+from zpala.runs.directory import NodeDirectory, Resume, create_node_directory, default_run_directory, node_path
 from zpala.runs.metrics_log import MetricsLog
 from zpala.system.memory import MemoryLimit, available_bytes, free_bytes
 from zpala.system.signals import SAME_SIGNAL_S, signal_name
@@ -74,7 +75,7 @@ def run_node(
     hosts_source: Path,
     hosts_file: Path | None,
     name: str | None,
-    resume: str = "never",
+    resume: Resume = Resume.NEVER,
     read_weights: Callable[[], Weights] | None = None,
 ) -> int:
     """Runs one node to the end of the run, logs what happened, and returns the exit status (``zpala.errors``).
@@ -84,8 +85,7 @@ def run_node(
         hosts, hosts_text, hosts_source: all nodes of the run, and the text and name of their file.
         hosts_file: the file to read again during the run; None if the list is not from a file.
         name: of this node in hosts.txt; None: ``claim_line`` finds the node by its address.
-        resume: "never", "unfinished": see ``run_to_continue``, "auto": resume if ``config.run.directory`` has a checkpoint of this node,
-            "must": fail without one.
+        resume: whether the node continues from a checkpoint.
         read_weights: reads the weights that a new run starts from; None: it starts with random ones.
     Raises: ``ConfigError``, ``RunDirectoryError``: nothing was started.
     """
@@ -145,7 +145,7 @@ def _build(
     hosts: HostList,
     hosts_source: Path,
     name: str | None,
-    resume: str,
+    resume: Resume,
     read_weights: Callable[[], Weights] | None,
     stack: ExitStack,
 ) -> _Built:
@@ -155,18 +155,21 @@ def _build(
     check_deterministic(config, len(hosts))
     machine = Machine()
     run = config.run.directory
-    earlier_runs = [] if resume == "never" else [run] if run is not None else list(islice(earlier_runs_of(config), 1))
+    earlier_runs: list[Path] = []
+    if resume is not Resume.NEVER:
+        earlier_runs = [run] if run is not None else list(islice(earlier_runs_of(config), 1))
     known = [other.name for other in hosts if any(node_path(earlier_run, other.name).exists() for earlier_run in earlier_runs)]
     claim = _claim(config, hosts, hosts_source, name, machine, known)
     stack.callback(claim.close)
     monitor = Monitor(config.node.metrics_port, claim.listener.getsockname()[0])
     config = with_own_environments(config, claim.rank, len(hosts))
     finished = b""
-    if resume == "unfinished":
+    if resume is Resume.UNFINISHED:
         earlier_run = run_to_continue(config, hosts, hosts[claim.rank].name, [claim.key] if claim.key else [])
         if earlier_run is None and run is None:
             finished = finished_run(config, hosts, hosts[claim.rank].name)
-        run, resume = earlier_run or run, "never" if earlier_run is None else "auto"
+        run = earlier_run or run
+        resume = Resume.NEVER if earlier_run is None else Resume.AUTO
     run = run or default_run_directory(config.environment.label, config.preset, config.run.seed)
     here = [other.rank for other, own in machine.own_addresses(hosts).items() if own]
     nodes_here = max(1, len(here))
@@ -190,13 +193,13 @@ def _build(
     )
     weights: Weights | None = None
     initial: Mapping[str, Tensor] = {}
-    if read_weights is not None and (resume == "never" or not any(map(checkpoint_paths, run.glob("nodes/*/checkpoints")))):
+    if read_weights is not None and (resume is Resume.NEVER or not any(map(checkpoint_paths, run.glob("nodes/*/checkpoints")))):
         weights = read_weights()
         initial = weights.chosen(parts.algorithm.network, config.run.init_parts)
     return _Built(
         config=config,
         run=run,
-        resumes=resume != "never",
+        resumes=resume is not Resume.NEVER,
         finished=finished,
         spec=spec,
         claim=claim,
@@ -272,7 +275,7 @@ class _Node:
             self._config.run,
             directory.path,
             folder,
-            lambda: self._capture("running", complete=False),
+            lambda: self._capture(None, complete=False),
             step_s=self._config.environment.timeout_s,
             env_steps=0 if earlier is None else int(earlier.state["cluster_env_steps"]),
         )
@@ -313,10 +316,10 @@ class _Node:
 
     # ---- training ---------------------------------------------------------------------------------------------------------------------
 
-    def train(self) -> str:
+    def train(self) -> EndReason:
         """Trains to the end of the run and sets the exit status. Returns why it ended, for the checkpoint."""
         built, ending, connection = self._built, self._ending, self._connection
-        reason = ""
+        reason: EndReason | None = None
         failure: Exception | None = None
         try:
             with connection:
@@ -345,7 +348,7 @@ class _Node:
         except Exception as error:  # of any thread; the checkpoint is written below
             if not (isinstance(error, EnvironmentFailed) and ending.wait_for_signal(SAME_SIGNAL_S)):
                 failure = error
-        if missed := bool(self._config.run.targets) and reason == "budget":
+        if missed := bool(self._config.run.targets) and reason is EndReason.BUDGET:
             self._report.check_targets()
         if reason and ending.signal != signal.SIGINT:  # the run is finished; a batch system would restart it after SIGTERM's status
             ending.exit_code = int(ExitCode.TARGET_MISSED if missed else ExitCode.FINISHED)
@@ -354,11 +357,11 @@ class _Node:
         if failure is not None:
             log_error(failure)
             ending.exit_code = exit_code_of(failure)
-            return "failure"
+            return EndReason.FAILURE
         if not reason:
             cause = f"received {signal_name(ending.signal)}" if ending.signal else "memory limit"
             _log.warning("%s: %s; stopping", built.host.name, cause)
-        return reason or ("signal" if ending.signal else "memory")
+        return reason or (EndReason.SIGNAL if ending.signal else EndReason.MEMORY)
 
     def _log_row(self, row: Row) -> None:
         now, of_process = time.monotonic(), int(row["env_steps"]) - self._report.env_steps(0)
@@ -372,8 +375,8 @@ class _Node:
         self._metrics.log(row)
         self._console.row(row)
 
-    def _updated(self, progress: Progress) -> str:
-        """After every update. Returns why training ends now; empty: it continues."""
+    def _updated(self, progress: Progress) -> EndReason | None:
+        """After every update. Returns why training ends now; None: it continues."""
         self._progress, self._trained_until = progress, time.monotonic()
         self._built.monitor.updated()
         episodes, self._report.ended = self._report.ended, []
@@ -384,13 +387,13 @@ class _Node:
             self._callbacks.call("on_checkpoint", self._written)
         self._evaluations.updated(cluster_env_steps, self._connection.view.first)
         if self._evaluations.out_of_patience:
-            self._connection.end_run("patience")
+            self._connection.end_run(EndReason.PATIENCE)
         if self._saver.due(self._report.updates(progress.updates)):
             self._callbacks.keep_state()
             self._saver.save()
             if self._config.run.deterministic:
                 self._restart_environments(progress.updates)
-        return "stop" if self._callbacks.stopped else ""
+        return EndReason.STOP if self._callbacks.stopped else None
 
     def _share_of_budget(self, cluster_env_steps: int) -> float:
         return min(cluster_env_steps / self._config.run.total_env_steps, 1.0)
@@ -403,9 +406,9 @@ class _Node:
         self._built.rollout.restarted()
         self._built.parts.algorithm.restarted()
 
-    def _capture(self, reason: str, complete: bool = True) -> Content:
-        """The state for a checkpoint."""
-        self._learned = learned_by(self._actors, self._config.environment.timeout_s if reason == "running" else STOP_LIMIT_S)
+    def _capture(self, reason: EndReason | None, complete: bool = True) -> Content:
+        """The state for a checkpoint. ``reason`` is None while training continues."""
+        self._learned = learned_by(self._actors, self._config.environment.timeout_s if reason is None else STOP_LIMIT_S)
         parts, callbacks = self._built.parts, self._callbacks.state
         return content_of(
             self._config, parts, self._connection, self._report, self._progress, reason, self._learned, callbacks, complete=complete
@@ -413,25 +416,26 @@ class _Node:
 
     # ---- the end ----------------------------------------------------------------------------------------------------------------------
 
-    def finish(self, reason: str) -> None:
+    def finish(self, reason: EndReason) -> None:
         """Writes the last metrics and the checkpoint, and waits for the last evaluation. ``reason``: see ``train``."""
-        progress, earlier, ending = self._progress, self._built.earlier, self._ending
+        progress, ending = self._progress, self._ending
         # The speed of the last row is that of training, not of the drain.
         at = self._trained_until or time.monotonic()
         if progress.updates:
             self._log_row(self._report.row(at, env_steps=progress.env_steps, updates=progress.updates))
         self._call_back(self._callbacks.keep_state)
         # Before its first update, a node has nothing to save, and a resumed one doesn't know its run yet.
-        checkpoint = self._saver.finish(reason) if progress.updates else None if earlier is None else earlier.path
+        checkpoint = self._saver.finish(reason) if progress.updates else self._saver.last
         if progress.updates and not self._saver.failed:
             self._call_back(self._callbacks.call, "on_checkpoint", checkpoint)
-        self._call_back(self._callbacks.call, "on_run_end", reason)
+        self._call_back(self._callbacks.call, "on_run_end", reason.value)
         if ending.exit_code in (ExitCode.FINISHED, ExitCode.TARGET_MISSED):
             self._evaluations.finish(self._connection.view.other_env_steps + progress.env_steps, self._interrupted)
             while news := self._evaluations.news():
                 self._metrics.log({**self._built.monitor.row, **news})
         if self._saver.failed and ending.exit_code in (ExitCode.FINISHED, ExitCode.TARGET_MISSED, ExitCode.MEMORY):
             ending.exit_code = int(ExitCode.UNEXPECTED)  # a script must not take the run for complete
+        self._directory.record_training(reason, checkpoint)
         summary: Row = {"exit_code": ending.exit_code, "reason": reason, "checkpoint": str(checkpoint or "none")}
         self._console.summary({"node": self._built.host.name, **summary})
 

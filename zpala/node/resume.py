@@ -11,13 +11,13 @@ from pathlib import Path
 from zpala.config.sections import Config
 from zpala.errors import RunDirectoryError
 from zpala.gossip.hosts import HostList, parse_hosts
+from zpala.gossip.messages import FINISH_REASONS
 from zpala.network.keys import SecretKey
 from zpala.network.status_client import ask
 from zpala.node.save_and_restore import changed_settings
 from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint
 from zpala.runs.directory import default_run_directory, node_path
 
-UNFINISHED = frozenset({"running", "signal", "memory", "failure"})  # reasons for a checkpoint; the others end a run
 ANSWER_S = 1.0
 
 _log = logging.getLogger(__name__)
@@ -40,7 +40,7 @@ def run_to_continue(config: Config, hosts: HostList, node: str, keys: Sequence[S
         if not checkpoint_paths(path / "checkpoints"):
             return given
         state = load_checkpoint(path).state
-        if state["finish_reason"] not in UNFINISHED:
+        if state["finish_reason"] in FINISH_REASONS:
             if given is None:
                 return None
             raise RunDirectoryError(
@@ -65,7 +65,7 @@ def finished_run(config: Config, hosts: HostList, node: str) -> bytes:
         path = node_path(run, node)
         if _is_same(run, path, config, hosts) and checkpoint_paths(path / "checkpoints"):
             state = load_checkpoint(path).state
-            return b"" if state["finish_reason"] in UNFINISHED else bytes.fromhex(state["run"]["nonce"])
+            return bytes.fromhex(state["run"]["nonce"]) if state["finish_reason"] in FINISH_REASONS else b""
     return b""
 
 

@@ -23,12 +23,12 @@ from zpala.config.toml_files import toml_source
 from zpala.errors import ConfigError
 from zpala.gossip.arguments import History
 from zpala.gossip.events import RunRecord
-from zpala.gossip.messages import Decision
+from zpala.gossip.messages import Decision, EndReason
 from zpala.node.build import Parts
 from zpala.node.metrics import Report
 from zpala.rl.environments.wrapper_state import Learned
 from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, Content, checkpoint_paths, load_checkpoint
-from zpala.runs.directory import node_path
+from zpala.runs.directory import Resume, node_path
 from zpala.system.user_code.files import file_label
 from zpala.system.user_code.objects import has_file
 
@@ -50,7 +50,7 @@ class Saver:
     """Writes the checkpoints of one node.
 
     Args:
-        capture: copies the state; its argument is the reason for the checkpoint.
+        capture: copies the state; its argument is why training has ended, or None while it continues.
         interval_s: between two checkpoints.
         every_updates: updates between two checkpoints, instead of ``interval_s``; the learner then waits until each is written.
         last: the checkpoint that the node resumed from.
@@ -59,7 +59,7 @@ class Saver:
     def __init__(
         self,
         folder: CheckpointFolder,
-        capture: Callable[[str], Content],
+        capture: Callable[[EndReason | None], Content],
         *,
         interval_s: float,
         every_updates: int | None,
@@ -82,21 +82,21 @@ class Saver:
 
     def save(self) -> None:
         """Copies the state and writes it in the background. A failure is logged, and training continues."""
-        content = self._start("running")
+        content = self._start(None)
         if content is not None and (self._every_updates is not None or content.replay):
             self._wait(None)
 
-    def finish(self, reason: str) -> Path | None:
+    def finish(self, reason: EndReason) -> Path | None:
         """Writes the last checkpoint; returns the newest one. Never raises: ``failed`` tells whether it is lost."""
         self._wait(WRITE_LIMIT_S)
         if not self._busy():
-            content = self._start(reason, final=True)
+            content = self._start(reason)
             self._wait(None if content is not None and content.replay else WRITE_LIMIT_S)
         if self._busy():
             _log.error("writing a checkpoint takes longer than %g s: %s", WRITE_LIMIT_S, self._kept())
         return self.last
 
-    def _start(self, reason: str, *, final: bool = False) -> Content | None:
+    def _start(self, reason: EndReason | None) -> Content | None:
         """Starts to write a copy of the state. None if it can't be read or is not finite; the reason is logged."""
         self._tried_at, self.failed = time.monotonic(), True
         try:
@@ -107,6 +107,7 @@ class Saver:
         if not all(np.isfinite(array).all() for array in content.model.values()):
             _log.error("the parameters are not finite, so no checkpoint is written: %s", self._kept())
             return None
+        final = reason is not None
         self._writer = threading.Thread(target=self._write, args=(content, final), name="checkpoint", daemon=True)
         self._writer.start()
         return content
@@ -134,7 +135,7 @@ def content_of(
     connection: Connection,
     report: Report,
     progress: Progress,
-    reason: str,
+    reason: EndReason | None,
     learned: Sequence[Learned],
     callbacks: Mapping[str, Any],
     *,
@@ -154,7 +155,7 @@ def content_of(
     if record is not None:  # the proxy knows this process's env_steps as of the last snapshot; here they are exact
         counts.append([record.rank, record.incarnation, progress.env_steps])
     state = {
-        "finish_reason": reason,
+        "finish_reason": reason or "running",
         "env_steps": report.env_steps(progress.env_steps),
         "cluster_env_steps": connection.view.other_env_steps + progress.env_steps,
         "updates": report.updates(progress.updates),
@@ -187,16 +188,14 @@ def _copied(tensor: Tensor) -> Any:
     return tensor.detach().cpu().clone().numpy()
 
 
-def find_checkpoint(run: Path, node: str, resume: str) -> Checkpoint | None:
+def find_checkpoint(run: Path, node: str, resume: Resume) -> Checkpoint | None:
     """The checkpoint from which ``node`` resumes; None without one.
 
-    Args:
-        resume: "never", "auto" (if there is one) or "must".
     Raises:
-        RunDirectoryError: there is no checkpoint and ``resume`` is "must", or none can be read.
+        RunDirectoryError: there is no checkpoint and ``resume`` is ``MUST``, or none can be read.
     """
     path = node_path(run, node)
-    if resume == "never" or (resume == "auto" and not checkpoint_paths(path / "checkpoints")):
+    if resume is Resume.NEVER or (resume is Resume.AUTO and not checkpoint_paths(path / "checkpoints")):
         return None
     return load_checkpoint(path, complete=True)
 

@@ -12,16 +12,17 @@ from zpala.config.sections import Config
 from zpala.errors import ConfigError
 from zpala.network.discovery import hosts_at_start, is_file, own_name
 from zpala.network.topology_files import load_topology
+from zpala.runs.directory import Resume
 from zpala.system.signals import end_on_signals
 
 
-def start_node(config: Config, *, peers: Path, resume: str = "never", environ: Mapping[str, str] = os.environ) -> int:
-    """Runs one node of the hosts in ``peers`` to its end; returns the exit status. ``resume``: see ``run_node``.
+def start_node(config: Config, *, peers: Path, resume: Resume = Resume.NEVER, environ: Mapping[str, str] = os.environ) -> int:
+    """Runs one node of the hosts in ``peers`` to its end; returns the exit status.
 
     Raises: ConfigError, RunDirectoryError for invalid input (exit status 2), NetworkError (3).
     """
     end_on_signals()
-    if resume in ("auto", "must") and config.run.directory is None:
+    if resume in (Resume.AUTO, Resume.MUST) and config.run.directory is None:
         raise ConfigError(f"--resume {resume}: give the run's directory with --run-dir, so that its checkpoints are found.")
     check_wandb(config)
     text, hosts = hosts_at_start(peers, config.gossip.wait_for, config.gossip.start_timeout_s, environ)

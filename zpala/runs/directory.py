@@ -3,7 +3,7 @@
 RUN/
   run.json config.toml hosts.txt      written by the first node (or by launch)
   nodes/<name>/
-    run.json config.toml              this node's command, versions, host, start, end, exit status; its resolved configuration
+    run.json config.toml              this node's command, versions, host, start and end (see ``node_state``); its resolved configuration
     metrics.jsonl  tb/  log.txt
     checkpoints/                      see ``zpala.runs.checkpoints``
 
@@ -23,19 +23,32 @@ import secrets
 import subprocess
 import sys
 import tempfile
+import time
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from enum import StrEnum
 from importlib import metadata
 from pathlib import Path
 
 from zpala.errors import RunDirectoryError
+from zpala.gossip.messages import EndReason
 from zpala.version import __version__
 
 FORMAT_VERSION = 1
 RECORDED_VARIABLES = ("CUDA_VISIBLE_DEVICES", "OMP_NUM_THREADS", "SLURM_JOB_ID", "SLURM_PROCID")  # others may be secret
+LOCK_S = 1.0  # time for which a node tries to get its lock
 _log = logging.getLogger(__name__)
 _PACKAGES = ("torch", "numpy", "pyzmq", "msgpack", "gymnasium", "ale-py")
+
+
+class Resume(StrEnum):
+    """Whether a node continues in an existing directory."""
+
+    UNFINISHED = "unfinished"  # if its last run with the same settings has not finished
+    NEVER = "never"
+    AUTO = "auto"  # from its newest checkpoint in the given run directory, if there is one
+    MUST = "must"  # as AUTO, but a missing checkpoint is an error
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,16 +76,26 @@ class NodeDirectory:
     def checkpoints_path(self) -> Path:
         return self.path / "checkpoints"
 
-    def finish(self, exit_code: int, **facts: object) -> None:
+    def record_training(self, reason: EndReason, checkpoint: Path | None) -> None:
+        """Records in run.json why training has ended, and the newest checkpoint. Never raises.
+
+        It is separate from ``finish``, because an environment may end the process while it is closed.
+        """
+        with suppress(OSError, ValueError):  # ``finish`` has the same problem, and logs it
+            self._record(reason=reason, checkpoint=None if checkpoint is None else str(checkpoint))
+
+    def finish(self, exit_code: int) -> None:
         """Records the end time and exit status in this node's run.json. Never raises."""
         try:
             if self.earlier_config is not None and _checkpoint_names(self.path) == self.earlier_checkpoints:
                 write_atomically(self.path / "config.toml", self.earlier_config)  # all checkpoints have these settings
-            document = json.loads((self.path / "run.json").read_text(encoding="utf-8"))
-            document.update(finished=_now(), exit_code=int(exit_code), **facts)
-            write_atomically(self.path / "run.json", json.dumps(document, indent=2) + "\n")
+            self._record(finished=_now(), exit_code=int(exit_code))
         except (OSError, ValueError) as error:
             _log.warning("%s: can't record the end of this node (%s)", self.path / "run.json", error)
+
+    def _record(self, **facts: object) -> None:
+        document = json.loads((self.path / "run.json").read_text(encoding="utf-8"))
+        write_atomically(self.path / "run.json", json.dumps(document | facts, indent=2) + "\n")
 
 
 def default_run_directory(environment: str, preset: str | None, seed: int) -> Path:
@@ -153,14 +176,36 @@ def lock(path: Path) -> int:
         RunDirectoryError: a node is running in it.
     """
     descriptor = os.open(path, os.O_RDONLY)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        os.close(descriptor)
-        raise RunDirectoryError(f"{path}: this node is still running. Stop it, or choose another --run-dir.") from None
-    except OSError:
-        pass
+    deadline = time.monotonic() + LOCK_S
+    while not _try_lock(descriptor, fcntl.LOCK_EX):  # ``is_locked`` in another process holds the lock for a moment
+        if time.monotonic() > deadline:
+            os.close(descriptor)
+            raise RunDirectoryError(f"{path}: this node is still running. Stop it, or choose another --run-dir.")
+        time.sleep(0.01)
     return descriptor
+
+
+def is_locked(path: Path) -> bool:
+    """Whether a node is running in the directory ``path``."""
+    try:
+        descriptor = os.open(path, os.O_RDONLY)
+    except OSError:
+        return False
+    try:
+        return not _try_lock(descriptor, fcntl.LOCK_SH)  # shared, so that two callers don't take each other for a node
+    finally:
+        os.close(descriptor)
+
+
+def _try_lock(descriptor: int, operation: int) -> bool:
+    """Takes the lock without waiting. Returns False if it is held by somebody else."""
+    try:
+        fcntl.flock(descriptor, operation | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    except OSError:  # a file system without locks
+        pass
+    return True
 
 
 def _earlier(file: Path) -> list[dict[str, object]]:

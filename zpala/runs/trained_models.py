@@ -13,6 +13,7 @@ from zpala.config.precedence import load_config
 from zpala.config.sections import Config, RunConfig
 from zpala.config.toml_files import toml_source
 from zpala.errors import ConfigError, RunDirectoryError
+from zpala.gossip.messages import FINISH_REASONS
 from zpala.network.discovery import read_hosts
 from zpala.rl.environments.wrapper_state import Learned
 from zpala.runs.checkpoints import BEST, Checkpoint, best_checkpoint, checkpoint_paths, is_checkpoint, load_checkpoint, named_folder
@@ -138,7 +139,7 @@ def _cluster_env_steps(checkpoint: Checkpoint) -> int:
 
 
 def _finished(checkpoint: Checkpoint) -> bool:
-    return checkpoint.state.get("finish_reason") in ("budget", "target", "patience", "stop")
+    return checkpoint.state.get("finish_reason") in FINISH_REASONS
 
 
 def _left_out(directory: Path) -> bool:

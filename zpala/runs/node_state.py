@@ -1,0 +1,78 @@
+"""The states of a node, and what its directory says about it. Shared by ``zpala status``, ``stop``, ``dashboard`` and ``launch``."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from pathlib import Path
+
+from pydantic import BaseModel, ValidationError
+
+from zpala.errors import ExitCode
+from zpala.gossip.messages import EndReason
+from zpala.runs.directory import is_locked
+
+
+class State(StrEnum):
+    """The state of a node. A node that works as it should is in a ``Phase`` between ``STARTING`` and ``ENDING``."""
+
+    NOT_STARTED = "not started"
+    STARTING = "starting"  # its process lives, but doesn't answer yet
+    ENDING = "ending"  # its process lives, but has closed its port
+
+    # It answers, but doesn't average.
+    OTHER_SETTING = "other setting"
+    OTHER_RUN = "other run"
+    SEPARATED = "separated"  # it hears none of the nodes that answer
+    NOT_AVERAGING = "does not average"
+
+    # It has trained, and doesn't answer any more.
+    STOPPED = "stopped"  # its port is open: the process is suspended, or hangs
+    ENDED = "ended"  # it has told its peers that it leaves
+    KILLED = "killed"  # its process has ended without an exit status
+    GONE = "gone"  # neither files nor peers tell how it ended
+
+    # Its exit status is known.
+    FINISHED = "finished"
+    INTERRUPTED = "interrupted"
+    FAILED = "failed"
+
+    @staticmethod
+    def after_exit(exit_code: int) -> State:
+        """The state of a node whose process has ended with ``exit_code``."""
+        if exit_code in (ExitCode.FINISHED, ExitCode.TARGET_MISSED):
+            return State.FINISHED
+        if exit_code in (ExitCode.STOPPED, ExitCode.HANGUP, ExitCode.INTERRUPTED):
+            return State.INTERRUPTED
+        return State.FAILED
+
+
+class NodeRecord(BaseModel, frozen=True):
+    """The newest process of a node, as its run.json and the lock of its directory describe it.
+
+    Attributes:
+        host: Name of the machine that the process was started on.
+        started: Time of its start, in ISO 8601.
+        reason: Why its training ended. None until then.
+        checkpoint: The node's newest checkpoint at the end of training.
+        finished: Time of its end. None while it runs, and if it was killed.
+        exit_code: Its exit status. None in the same cases.
+        alive: Whether the process holds the lock. A process on another machine may hold it unseen.
+    """
+
+    host: str = ""
+    started: str = ""
+    reason: EndReason | None = None
+    checkpoint: Path | None = None
+    finished: str | None = None
+    exit_code: int | None = None
+    alive: bool = False
+
+
+def read_record(directory: Path) -> NodeRecord | None:
+    """Reads the record in the directory of a node. Returns None if run.json is missing or damaged."""
+    alive = is_locked(directory)  # in the other order, a node that ends between the two steps would seem killed
+    try:
+        record = NodeRecord.model_validate_json((directory / "run.json").read_bytes())
+    except (OSError, ValidationError):
+        return None
+    return record.model_copy(update={"alive": alive})
