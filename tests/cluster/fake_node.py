@@ -1,4 +1,4 @@
-"""Replaces ``python -m zpala`` in the tests of ``launch``: prints the output of a node, and ends as planned.
+"""Replaces ``python -m zpala`` in the tests of ``launch``: writes the files of a node, and ends as planned.
 
 The plan is the file plan.json beside the run directory: node name -> what to do. The pipe "ready" beside it joins two nodes.
 """
@@ -6,6 +6,7 @@ The plan is the file plan.json beside the run directory: node name -> what to do
 from __future__ import annotations
 
 import json
+import logging
 import multiprocessing
 import os
 import signal
@@ -14,15 +15,18 @@ import time
 from collections.abc import Sequence
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any
 
+from zpala.gossip.messages import EndReason
+from zpala.node.logs import FOLLOWED_VARIABLE, Console
+from zpala.runs.directory import NodeDirectory, create_node_directory
+from zpala.runs.metrics_log import MetricsLog, Row
 
-def say(**event: Any) -> None:
-    print(json.dumps(event), flush=True)
+_log = logging.getLogger("zpala.fake")
 
 
 def main(connection: Connection, arguments: Sequence[str]) -> None:
-    sys.exit(follow_plan(arguments))
+    with Console(followed=FOLLOWED_VARIABLE in os.environ) as console:
+        sys.exit(start(arguments, console))
 
 
 def signal_launch(number: int) -> None:
@@ -32,31 +36,49 @@ def signal_launch(number: int) -> None:
     os.kill(launch.pid, number)
 
 
-def follow_plan(arguments: Sequence[str]) -> int:
+def start(arguments: Sequence[str], console: Console) -> int:
     assert arguments[0] == "node"
     name = arguments[arguments.index("--name") + 1]
     run = Path(arguments[arguments.index("--run-dir") + 1])
-    assert os.environ["ZPALA_LOG_FORMAT"] == "json"
     assert "ZPALA_LR" not in os.environ
     assert (run / "hosts.txt").read_text().count("127.0.0.1:") == 2
     plan = json.loads((run.parent / "plan.json").read_text())[name]
-    say(event="log", level="INFO", text=f"{name} is here")
-    row = {"node": name, "env_steps": 500, "cluster_env_steps": 1000, "charts/SPS": 250.0, "gossip/averaged": 1, "gossip/live": 1}
+    _log.info("%s builds", name)
+    if plan == "early":  # fails before it has a directory
+        _log.error("no such simulator")
+        return 7
+    if plan == "exit early":  # its environment calls exit when it is imported
+        return 0
+    directory = create_node_directory(run, name, config_toml="", hosts_text="", command=[], resume="--resume" in arguments)
+    console.log_to(Path("/dev/full") if plan == "full" else directory.log_path)
+    _log.info("%s is here", name)
+    with MetricsLog(directory.path, tensorboard=False) as metrics:
+        status = follow_plan(plan, directory, metrics)
+    directory.finish(status)
+    return status
+
+
+def follow_plan(plan: int | str, directory: NodeDirectory, metrics: MetricsLog) -> int:
+    name, run = directory.node, directory.run
+    row: Row = {"node": name, "env_steps": 500, "cluster_env_steps": 1000, "charts/SPS": 250.0, "gossip/averaged": 1, "gossip/live": 1}
     match plan:
         case int():
             if plan == 0:
-                say(event="metrics", **row, **{"charts/episodic_return": 99.5, "charts/cluster_return": 98.5, "phase": "running"})
-                say(event="summary", node=name, reason="target", env_steps=500)
+                metrics.log({**row, "charts/episodic_return": 99.5, "charts/cluster_return": 98.5, "phase": "running"})
+                directory.record_training(EndReason.TARGET, None)
             else:
                 print("what went wrong", file=sys.stderr)
             return plan
+        case "fail" | "full":
+            _log.error("the arm is broken", exc_info=ValueError("its joint"))
+            return 7
         case "wait":  # until SIGTERM, which ends it at once
             (run / f"{name}.pid").write_text(str(os.getpid()))
-            say(event="log", level="WARNING", text=f"{name}: waits")
+            _log.warning("%s: waits", name)
             signal.pause()
         case "obey":  # leave in order when told
             signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM})
-            say(event="metrics", **row)
+            metrics.log(row)
             (run.parent / "ready").write_text("")
             return 128 + signal.sigwait({signal.SIGINT, signal.SIGTERM})
         case "interrupt":  # presses Ctrl-C as soon as the other one is ready, then leaves in order
@@ -75,10 +97,10 @@ def follow_plan(arguments: Sequence[str]) -> int:
             told = signal.sigtimedwait({signal.SIGINT, signal.SIGTERM}, 30.0 if other == "obey" else 1.0)
             if told:
                 return 128 + told.si_signo
-            say(event="summary", node=name, reason="budget")
+            directory.record_training(EndReason.BUDGET, None)
         case "stopped":  # by zpala stop
-            say(event="metrics", **row)
-            say(event="summary", node=name, reason="signal")
+            metrics.log(row)
+            directory.record_training(EndReason.SIGNAL, None)
             return 75
         case "exit":  # its environment calls exit
             print("no licence", end="", file=sys.stderr)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import os
+import shutil
 import signal
 import socket
 from pathlib import Path
@@ -53,7 +54,25 @@ def test_nodes_that_finish(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
 
 def test_verbose_shows_the_log_lines_of_the_nodes(tmp_path: Path) -> None:
     _, text = start(configure(tmp_path, n0=0, n1=0), verbose=True)
-    assert "] n0 is here" in text
+    assert text.count("] n0 builds\n") == 1
+    assert text.count("] n0 is here\n") == 1
+
+
+@pytest.mark.parametrize("plan", ["fail", "full"])
+def test_an_error_is_shown_once_even_if_the_log_file_cannot_be_written(tmp_path: Path, plan: str) -> None:
+    _, text = start(configure(tmp_path, n0="early", n1=plan))
+    for line in ("[n0] no such simulator\n", "[n1] the arm is broken\n", "[n1] ValueError: its joint\n"):
+        assert text.count(line) == 1, text
+    assert "builds" not in text, "INFO lines are shown on request"
+
+
+def test_the_files_of_an_earlier_process_are_not_taken_for_those_of_a_resumed_node(tmp_path: Path) -> None:
+    start(configure(tmp_path, n0=0, n1="fail"))
+    config = configure(tmp_path, n0="exit early", n1="stopped")
+    output = io.StringIO()
+    launch(config, nodes=2, resume=True, node_main=fake_node.main, output=output)
+    assert "[n0] ended before the run was finished" in output.getvalue()
+    assert "the arm is broken" not in output.getvalue()
 
 
 def test_the_status_is_that_of_the_child_that_failed(tmp_path: Path) -> None:
@@ -152,10 +171,11 @@ def test_a_reader_that_has_gone_ends_nothing(tmp_path: Path) -> None:
 def test_a_run_directory_in_use_is_rejected_before_anything_starts(tmp_path: Path) -> None:
     config = configure(tmp_path, n0=0, n1=0)
     start(config)
-    with pytest.raises(RunDirectoryError, match="another run"):
-        start(config)
-    (tmp_path / "run/nodes/n1").mkdir(parents=True)
+    shutil.rmtree(tmp_path / "run/nodes/n0")
     with pytest.raises(RunDirectoryError, match="n1"):
+        start(config)
+    shutil.rmtree(tmp_path / "run/nodes")
+    with pytest.raises(RunDirectoryError, match="another run"):
         start(config)
 
 
@@ -164,8 +184,6 @@ def test_settings_that_the_nodes_reject_are_not_kept_for_the_next_resume(tmp_pat
     start(config)
     files = tmp_path / "run/config.toml", tmp_path / "run/hosts.txt"  # the second has the number of nodes
     before = [file.read_text() for file in files]
-    for name in ("n0", "n1"):
-        (tmp_path / "run/nodes" / name).mkdir(parents=True)
     (tmp_path / "plan.json").write_text('{"n0": 2, "n1": 2}')
     other = load_config(tmp_path / "run/config.toml", {"algorithm.name": "ppo"}, {})
     assert launch(other, nodes=2, resume=True, node_main=fake_node.main, output=io.StringIO()) == ExitCode.USAGE
@@ -175,7 +193,6 @@ def test_settings_that_the_nodes_reject_are_not_kept_for_the_next_resume(tmp_pat
 def test_a_running_run_is_not_resumed(tmp_path: Path) -> None:
     config = configure(tmp_path, n0=0, n1=0)
     start(config)
-    (tmp_path / "run/nodes/n1").mkdir(parents=True)
     hosts = (tmp_path / "run/hosts.txt").read_text()
     descriptor = lock(tmp_path / "run/nodes/n1")
     with pytest.raises(RunDirectoryError, match="still running"):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import logging
 import sys
 import time
 from pathlib import Path
@@ -13,6 +14,7 @@ from zpala.cluster.launch_display import Display
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.errors import ExitCode
+from zpala.runs.log_file import LogLine
 
 
 class Terminal(io.StringIO):
@@ -38,12 +40,12 @@ def display(output: io.StringIO, config: Config | None = None, *, verbose: bool 
 
 def test_the_line_has_the_sums_and_the_worst() -> None:
     with display(io.StringIO()) as shown:
-        shown.states["n0"].take_row(row(100, 2, 2, 0.01))
-        shown.states["n1"].take_row(row(50, 1, 2, 0.2))
-        shown.states["n2"].take_row(row(50, 1, 1))
+        shown.take_row("n0", row(100, 2, 2, 0.01))
+        shown.take_row("n1", row(50, 1, 2, 0.2))
+        shown.take_row("n2", row(50, 1, 1))
         assert "return -" in shown.line()
-        shown.states["n0"].take_row({"charts/cluster_return": 21.0, "charts/cluster_SPS": 10.0})
-        shown.states["n1"].take_row({"charts/cluster_return": 20.0})
+        shown.take_row("n0", {"charts/cluster_return": 21.0, "charts/cluster_SPS": 10.0})
+        shown.take_row("n1", {"charts/cluster_return": 20.0})
         line = shown.line()
         shown.states["n1"].exit_code = 137
         without_n1 = shown.line()
@@ -59,9 +61,9 @@ def test_verbose_shows_every_column_within_80_characters(monkeypatch: pytest.Mon
     monkeypatch.setenv("COLUMNS", "80")
     output = Terminal()
     with display(output, verbose=True) as shown:
-        shown.states["n0"].take_row(row(1_000_000, 2, 2, 0.2, **{"gossip/exchanges": 300, "gossip/consensus_distance": 1e-5}))
+        shown.take_row("n0", row(1_000_000, 2, 2, 0.2, **{"gossip/exchanges": 300, "gossip/consensus_distance": 1e-5}))
         assert "time waiting 20.0 %" in shown.line()
-        shown.log(shown.states["n0"], "INFO", "n0: n1 is there")
+        shown.log("n0", LogLine(logging.INFO, "n0: n1 is there"))
         shown.summarise(0)
     text = output.getvalue()
     assert "[n0] n1 is there" in text
@@ -74,18 +76,28 @@ def test_a_line_comes_when_every_living_node_has_sent_a_new_row() -> None:
     with display(output) as shown:
         shown.states["n2"].exit_code = 1
         for step, name in enumerate(["n0", "n1", "n1", "n0", "n0", "n0"]):
-            shown.states[name].take_row(row(step, 1, 1))
-            shown.row_came(shown.states[name])
+            shown.take_row(name, row(step, 1, 1))
     # n0 n1 | n1 n0 | n0 n0: the last one overtakes the silent n1
     assert output.getvalue().count("SPS") == 3
+
+
+def test_an_evaluation_after_training_is_no_new_interval() -> None:
+    output = io.StringIO()
+    with display(output) as shown:
+        shown.states["n1"].exit_code = shown.states["n2"].exit_code = 0
+        last = row(100, 1, 1, time_s=2.5)
+        shown.take_row("n0", last)
+        shown.take_row("n0", {**last, "eval/return": 20.0, "eval/cluster_env_steps": 100})
+    assert output.getvalue().count("SPS") == 1
+    assert "evaluation at 100 env_steps: return 20.0" in output.getvalue()
 
 
 def test_the_same_lines_of_several_nodes_are_printed_once_with_their_names() -> None:
     output = io.StringIO()
     with display(output) as shown:
         for name in ("n0", "n1"):
-            shown.log(shown.states[name], "INFO", "not shown")
-            shown.log(shown.states[name], "WARNING", f"{name}: leaving\nthe run")
+            shown.log(name, LogLine(logging.INFO, "not shown"))
+            shown.log(name, LogLine(logging.WARNING, f"{name}: leaving\nthe run"))
             shown.note(name, "twice")
             shown.note(name, "twice")
         shown.note("n2", "alone [not markup]")
@@ -97,7 +109,7 @@ def test_without_a_terminal_there_are_no_escape_codes(monkeypatch: pytest.Monkey
     monkeypatch.delenv("FORCE_COLOR", raising=False)
     output = io.StringIO()
     with display(output, load_config(None, {"run.log_interval_s": 0.01}, {})) as shown:
-        shown.log(shown.states["n0"], "INFO", "built")
+        shown.states["n0"].ready = True
         time.sleep(0.02)
         shown.refresh()
         shown.note("n0", "a note")
@@ -115,8 +127,7 @@ def test_a_dumb_terminal_gets_lines_and_no_colour_is_obeyed(monkeypatch: pytest.
     output = Terminal()
     with display(output) as shown:
         for name in shown.states:
-            shown.states[name].take_row(row(5, 1, 1))
-            shown.row_came(shown.states[name])
+            shown.take_row(name, row(5, 1, 1))
         shown.states["n1"].exit_code = 3
         shown.summarise(3)
     assert "env_steps 15 " in output.getvalue()
@@ -132,7 +143,7 @@ def test_a_dumb_terminal_gets_lines_and_no_colour_is_obeyed(monkeypatch: pytest.
 def test_a_missed_target_offers_a_larger_budget() -> None:
     output = io.StringIO()
     with display(output, load_config(None, {"run.total_env_steps": 1000, "run.target_return": 475}, {})) as shown:
-        shown.states["n0"].take_row({"charts/cluster_SPS": 10.0})
+        shown.take_row("n0", {"charts/cluster_SPS": 10.0})
         assert "at most 0:01:40 left" in shown.line(), "the target may end the run earlier"
         shown.summarise(ExitCode.TARGET_MISSED)
     assert "finished: budget spent, target return 475 not reached, after" in output.getvalue()
@@ -148,8 +159,7 @@ def test_a_terminal_gets_one_live_view(monkeypatch: pytest.MonkeyPatch) -> None:
         shown.refresh()
         for value in (10.0, 30.0, 50.0):
             for state in shown.states.values():
-                state.take_row(row(100, 2, 2, **{"charts/cluster_return": value}))
-                shown.row_came(state)
+                shown.take_row(state.name, row(100, 2, 2, **{"charts/cluster_return": value}))
         shown.refresh()
         shown.note("n0", "a note")
         shown.summarise(0)
@@ -168,7 +178,7 @@ def test_a_low_terminal_counts_the_nodes_that_it_has_no_lines_for(monkeypatch: p
     monkeypatch.setenv("LINES", "8")
     output = Terminal()
     with display(output) as shown:
-        shown.states["n0"].take_row(row(100, 2, 2))
+        shown.take_row("n0", row(100, 2, 2))
         shown.refresh()
     assert "2 more" in output.getvalue()
 
@@ -176,7 +186,7 @@ def test_a_low_terminal_counts_the_nodes_that_it_has_no_lines_for(monkeypatch: p
 def test_without_gossip_no_peers_are_counted() -> None:
     output = io.StringIO()
     with display(output, load_config(None, {"gossip.enabled": False}, {})) as shown:
-        shown.states["n0"].take_row(row(1, 0, 0))
+        shown.take_row("n0", row(1, 0, 0))
         assert "peers" not in shown.line()
     assert "no gossip" in output.getvalue()
 

@@ -40,7 +40,7 @@ def test_variables_that_are_not_settings_are_left_alone(caplog: pytest.LogCaptur
         "ZPALA_NODE_PORT_5670_TCP_PORT": "5670",
         "ZPALA_NODE_METRICS_PORT": "tcp://10.0.0.1:9090",
     }
-    assert load_config(None, {}, {"ZPALA_LOG_FORMAT": "json", "HOME": "/", **of_kubernetes}) == Config()
+    assert load_config(None, {}, {"ZPALA_LOG_FOLLOWED": "1", "HOME": "/", **of_kubernetes}) == Config()
     assert not caplog.messages
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from gymnasium.envs.classic_control import CartPoleEnv
 
-print('{"event": "metrics"', end="", flush=True)
+print("{from the import", end="", flush=True)
 
 
 class Chatty(CartPoleEnv):

@@ -1,8 +1,7 @@
-"""Output of a node: JSON lines for launch, text for the user, and log.txt."""
+"""Output of a node: text for the user, and log.txt."""
 
 from __future__ import annotations
 
-import json
 import logging
 import re
 import sys
@@ -10,32 +9,21 @@ from pathlib import Path
 
 import pytest
 
+from zpala.gossip.messages import EndReason
 from zpala.node.logs import Console
+from zpala.node.shutdown import log_error
+from zpala.system.global_state import own_settings_kept
 
 LOG = logging.getLogger("zpala.somewhere")
 
 
-def test_json_lines(capsys: pytest.CaptureFixture[str]) -> None:
-    with Console(json_lines=True) as console:
-        LOG.info("hello %d", 5)
-        console.row({"env_steps": 3, "charts/SPS": float("nan")})
-        console.summary({"node": "n0", "reason": "budget"})
-    output = capsys.readouterr()
-    assert [json.loads(line) for line in output.out.splitlines()] == [
-        {"event": "log", "level": "INFO", "text": "hello 5"},
-        {"event": "metrics", "env_steps": 3, "charts/SPS": None},
-        {"event": "summary", "node": "n0", "reason": "budget"},
-    ]
-    assert output.err == ""
-
-
 def test_text_for_people(capsys: pytest.CaptureFixture[str]) -> None:
-    with Console(json_lines=False) as console:
+    with Console() as console:
         LOG.warning("careful")
         LOG.debug("not shown")
         console.row({"env_steps": 3, "gossip/averaged": 2, "gossip/live": 3})
-        console.summary({"node": "n0", "reason": "target", "checkpoint": "somewhere"})
-        console.summary({"node": "n1", "reason": "signal", "checkpoint": "runs/a b/nodes/n1/checkpoints/final"})
+        console.summary("n0", EndReason.TARGET, Path("somewhere"))
+        console.summary("n1", EndReason.SIGNAL, Path("runs/a b/nodes/n1/checkpoints/final"))
     output = capsys.readouterr()
     assert "averaged with 2/3 peers" in output.out
     assert "[n0] ended (target), checkpoint somewhere\n" in output.out
@@ -44,45 +32,82 @@ def test_text_for_people(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def test_the_log_file_has_time_level_thread_and_the_traceback(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    with Console(json_lines=True) as console:
+    with Console() as console:
         LOG.info("before")
         console.log_to(tmp_path / "log.txt")
-        try:
-            raise ValueError("broken")
-        except ValueError:
-            LOG.exception("it failed")
+        LOG.error("it failed", exc_info=ValueError("broken"))
     LOG.warning("after")
     text = (tmp_path / "log.txt").read_text()
-    assert re.match(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z ERROR MainThread it failed\n", text)
-    assert "ValueError: broken" in text
-    assert "before" not in text
-    assert "after" not in text
-    assert "ValueError: broken" in json.loads(capsys.readouterr().out.splitlines()[1])["text"]
+    assert re.fullmatch(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z ERROR \[MainThread\] it failed\nValueError: broken\n", text)
+    assert "ValueError: broken" in capsys.readouterr().err
 
 
-def test_errors_are_shown_whatever_an_environment_does_to_logging(
+def silence_logging(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Does the worst that ``logging.config.dictConfig`` and ``logging.disable`` can do to zpala, without their effect on other tests."""
+    monkeypatch.setattr(logging.root, "level", logging.WARNING)
+    monkeypatch.setattr(logging.root.manager, "disable", logging.CRITICAL)
+    for name in ("zpala", LOG.name, log_error.__module__):
+        logger = logging.getLogger(name)
+        monkeypatch.setattr(logger, "disabled", True)
+        logger.setLevel(logging.CRITICAL + 1)
+        for handler in list(logger.handlers):
+            handler.close()
+            logger.removeHandler(handler)
+
+
+def test_a_constructor_that_silences_logging_does_not_silence_the_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with Console() as console:
+        console.log_to(tmp_path / "log.txt")
+        LOG.info("before")
+        with own_settings_kept():
+            silence_logging(monkeypatch)
+        LOG.info("after")
+        assert not logging.getLogger("simulator").isEnabledFor(logging.ERROR)
+    assert [line.split()[-1] for line in (tmp_path / "log.txt").read_text().splitlines()] == ["before", "after"]
+
+
+def test_an_error_is_shown_although_a_step_has_silenced_logging(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with Console(json_lines=False) as console:
+    with Console() as console:
         console.log_to(tmp_path / "log.txt")
-        # The state after logging.config.dictConfig and logging.disable, without their effect on other tests.
-        monkeypatch.setattr(logging.root.manager, "disable", logging.CRITICAL)
-        for logger in (LOG, logging.getLogger("zpala")):
-            monkeypatch.setattr(logger, "disabled", True)
-            monkeypatch.setattr(logger, "level", logging.CRITICAL + 1)
-            monkeypatch.setattr(logger, "handlers", [])
-        LOG.error("the reason")
+        silence_logging(monkeypatch)
+        log_error(ValueError("the reason"))
     assert "the reason" in capsys.readouterr().err
     assert "the reason" in (tmp_path / "log.txt").read_text()
-    LOG.error("after")
-    assert capsys.readouterr().err == "", "as a library, zpala's loggers obey Python's logging"
 
 
-def test_a_full_disk_under_the_log_ends_nothing(capsys: pytest.CaptureFixture[str]) -> None:
-    with Console(json_lines=False) as console:
-        console.log_to(Path("/dev/full"))
-        LOG.error("the reason")
-    assert "the reason" in capsys.readouterr().err
+def test_as_a_library_zpala_obeys_the_settings_of_logging(monkeypatch: pytest.MonkeyPatch) -> None:
+    logger = logging.getLogger("zpala")
+    before = (list(logger.handlers), logger.propagate)
+    with Console():
+        assert len(logger.handlers) == len(before[0]) + 1
+    assert (list(logger.handlers), logger.propagate) == before
+    with own_settings_kept():
+        monkeypatch.setattr(LOG, "disabled", True)
+    assert LOG.disabled
+
+
+@pytest.mark.parametrize("followed", [False, True])
+@pytest.mark.parametrize("path", ["/dev/full", "/no/such/folder/log.txt"])
+def test_a_log_file_that_cannot_be_written_loses_no_line(capsys: pytest.CaptureFixture[str], path: str, followed: bool) -> None:
+    with Console(followed=followed) as console:
+        console.log_to(Path(path))
+        LOG.error("first")
+        LOG.error("second")
+    assert [line.split()[-1] for line in capsys.readouterr().err.splitlines()] == ["first", "second"]
+
+
+def test_the_log_continues_on_a_new_line_when_the_disk_has_space_again(tmp_path: Path) -> None:
+    path = tmp_path / "log.txt"
+    path.symlink_to("/dev/full")
+    with Console() as console:
+        console.log_to(path)
+        LOG.error("lost")
+        path.unlink()
+        path.write_text("cut of")
+        LOG.error("kept")
+    assert [line.split()[-1] for line in path.read_text().splitlines()] == ["of", "kept"]
 
 
 def test_a_reader_that_has_gone_ends_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -93,13 +118,5 @@ def test_a_reader_that_has_gone_ends_nothing(monkeypatch: pytest.MonkeyPatch) ->
         def flush(self) -> None: ...
 
     monkeypatch.setattr(sys, "stdout", Gone())
-    with Console(json_lines=True) as console:
+    with Console() as console:
         console.row({"env_steps": 3})
-
-
-def test_the_logger_is_left_as_it_was() -> None:
-    logger = logging.getLogger("zpala")
-    before = (list(logger.handlers), logger.propagate)
-    with Console(json_lines=False):
-        assert len(logger.handlers) == len(before[0]) + 1
-    assert (list(logger.handlers), logger.propagate) == before

@@ -1,14 +1,14 @@
 """``zpala launch``: starts several ``zpala node`` processes on this machine, shows their progress and stops them together.
 
-One thread waits for output, timers and signals. Each child writes one JSON object per line on stdout (see ``node.logs``). The output of
-environments is on its stderr, which is shown up to a limit. Nodes get Ctrl-C only from this process. If it is killed, they end with a
-checkpoint (see ``ChildProcess``).
+One thread waits for output, timers and signals. The display is fed from the nodes' files: metrics.jsonl, log.txt and run.json. A node's
+stderr has the output of environments and the log lines that are not in log.txt; it is shown up to a limit. Nodes get Ctrl-C only from this
+process. If it is killed, they end with a checkpoint (see ``ChildProcess``).
 """
 
 from __future__ import annotations
 
 import importlib
-import json
+import logging
 import os
 import selectors
 import shlex
@@ -20,7 +20,6 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
-from io import IOBase
 from multiprocessing.connection import Connection
 from pathlib import Path
 from types import FrameType
@@ -32,12 +31,14 @@ from zpala.errors import ConfigError, ExitCode, RunDirectoryError, describe_stat
 from zpala.network.binding import free_ports
 from zpala.network.discovery import read_hosts
 from zpala.network.topology_files import load_topology
-from zpala.node.logs import FORMAT_VARIABLE
+from zpala.node.logs import FOLLOWED_VARIABLE
 from zpala.node.start import check_wandb
 from zpala.runs.directory import default_run_directory, lock, node_path, write_atomically, write_run_files
+from zpala.runs.follower import NodeFollower
+from zpala.runs.log_file import parse_log_line
 from zpala.runs.metrics_log import read_rows
 from zpala.system.child_process import CAN_FORK, START_LIMIT_S, ChildProcess, StartMethod, run_command, start_fork_server
-from zpala.system.pipes import PIPE_BYTES, Lines, ProcessOutput
+from zpala.system.pipes import PIPE_BYTES, ProcessOutput
 from zpala.system.signals import SAME_SIGNAL_S, ending_signals, signal_name, status_after
 from zpala.system.stdio import own_stdout
 from zpala.system.terminal import progress
@@ -54,13 +55,13 @@ NodeMain = Callable[[Connection, Sequence[str]], object]  # runs in a node's pro
 
 @dataclass(slots=True)
 class NodeProcess:
-    """One node's process and its output."""
+    """One node's process, its files and its stderr."""
 
     process: ChildProcess
+    files: NodeFollower
     state: ShownNode
     killed: bool = False  # by this process
-    events: Lines = field(default_factory=Lines)  # stdout
-    output: ProcessOutput = field(default_factory=ProcessOutput)  # stderr
+    output: ProcessOutput = field(default_factory=ProcessOutput)
 
 
 def run_to_resume(argument: Path | None, overrides: Mapping[str, object]) -> Path:
@@ -121,20 +122,21 @@ def launch(
     with _signals() as received, display, selectors.DefaultSelector() as selector, ExitStack() as processes:
         children = []
         for rank, name in enumerate(names):
+            files = NodeFollower(node_path(run, name))
             process = ChildProcess(
                 node_main,
                 _node_arguments(config, run, rank, name, resume),
                 start_method=start_method,
-                stdout=subprocess.PIPE,
+                stdout=subprocess.DEVNULL,
                 stderr=subprocess.PIPE,
-                variables={FORMAT_VARIABLE: "json"},
+                variables={FOLLOWED_VARIABLE: "1"},
                 grace_s=limit_s,
             )
-            child = NodeProcess(processes.enter_context(process), display.states[name])
+            child = NodeProcess(processes.enter_context(process), files, display.states[name])
             children.append(child)
-            for stream in filter(None, (process.stdout, process.stderr)):
-                os.set_blocking(stream.fileno(), False)
-                selector.register(stream, selectors.EVENT_READ, child)
+            assert process.stderr is not None  # noqa: S101  # it is a pipe
+            os.set_blocking(process.stderr.fileno(), False)
+            selector.register(process.stderr, selectors.EVENT_READ, child)
         status = _watch(children, selector, received, display, limit_s)
     if status in SETUP_FAILURES and not any(state.rows for state in display.states.values()):
         for file, text in before.items():  # the new settings don't fit the checkpoints
@@ -253,9 +255,14 @@ def _watch(children: list[NodeProcess], selector: selectors.BaseSelector, receiv
     status = 0
     forwarded = 0  # number of received signals that were sent on to the children
     kill_at: float | None = None
+    read_at = 0.0
     while True:
         for key, _ in selector.select(TICK_S):
-            _read(key, selector, display)
+            _read_stderr(key, selector, display)
+        if time.monotonic() >= read_at:  # the output of an environment may end every wait at once
+            read_at = time.monotonic() + TICK_S
+            for child in children:
+                _read_files(child, display)
         for child in children:
             if child.state.exit_code is None and child.process.poll() is not None:
                 exit_code = child.state.exit_code = _take_end(child, selector, display, received)
@@ -286,69 +293,55 @@ def _watch(children: list[NodeProcess], selector: selectors.BaseSelector, receiv
     return status_after(received[0])
 
 
-def _read(key: selectors.SelectorKey, selector: selectors.BaseSelector, display: Display) -> None:
+def _read_files(child: NodeProcess, display: Display) -> None:
+    """Shows what a node has written since the last call."""
+    for line in child.files.take_log_lines():
+        child.state.ready = True  # a node opens its log.txt once everything is built
+        display.log(child.state.name, line)
+    for row in child.files.take_rows():
+        display.take_row(child.state.name, row)
+
+
+def _read_stderr(key: selectors.SelectorKey, selector: selectors.BaseSelector, display: Display) -> None:
     """Shows the lines that a child has completed; a half line waits for its end."""
     child: NodeProcess = key.data
     try:
         data = os.read(key.fd, PIPE_BYTES)
     except BlockingIOError:
         return
-    if key.fileobj is child.process.stdout:
-        for line in child.events.take(data) if data else child.events.end():
-            _take(child, line, display)
-    else:
-        for line in child.output.take(data, time.monotonic()):
-            display.note(child.state.name, line)
+    _show_stderr(child, child.output.take(data, time.monotonic()), display)
     if not data:
-        _close(selector, key.fileobj)
+        selector.unregister(key.fileobj)
+
+
+def _show_stderr(child: NodeProcess, lines: Sequence[str], display: Display) -> None:
+    for line in lines:
+        display.log(child.state.name, parse_log_line(line, logging.WARNING))  # the output of environments is always shown
 
 
 def _take_end(child: NodeProcess, selector: selectors.BaseSelector, display: Display, received: Sequence[int]) -> int:
     """Shows the last output of an ended child, then why it ended unless it obeyed a signal; returns its exit status."""
     for key in list(selector.get_map().values()):
         if key.data is child:
-            _read(key, selector, display)
-            if not key.fileobj.closed:  # type: ignore[union-attr]  # a process that its environment started holds the pipe
-                _close(selector, key.fileobj)
-    for line in child.output.take(b"", time.monotonic()):
-        display.note(child.state.name, line)
+            _read_stderr(key, selector, display)
+            if key.fd in selector.get_map():  # a process that its environment started may hold the pipe
+                selector.unregister(key.fileobj)
+    _show_stderr(child, child.output.take(b"", time.monotonic()), display)
+    _read_files(child, display)
+    if (record := child.files.record()) is not None:
+        child.state.take_record(record)
     child.process.close()  # ends the processes that its environments have left
     exit_code = child.process.poll()
     assert exit_code is not None  # noqa: S101  # it has ended
-    finished = exit_code in (ExitCode.FINISHED, ExitCode.TARGET_MISSED) and child.state.summary is not None
-    stopped = exit_code == ExitCode.STOPPED and child.state.summary is not None  # it has logged the reason
-    if finished or stopped or child.killed or (received and exit_code == status_after(received[0])):
+    in_order = exit_code in (ExitCode.FINISHED, ExitCode.TARGET_MISSED, ExitCode.STOPPED) and child.state.reason is not None
+    if in_order or child.killed or (received and exit_code == status_after(received[0])):
         return exit_code
-    for line in child.output.last_hidden():
-        display.note(child.state.name, line)
+    _show_stderr(child, child.output.last_hidden(), display)
     if exit_code == 0:
         display.note(child.state.name, "ended before the run was finished: code of the environment or of a library called exit")
         return ExitCode.UNEXPECTED
     display.note(child.state.name, f"ended with exit status {exit_code}: {describe_status(exit_code)}")
     return exit_code
-
-
-def _take(child: NodeProcess, text: str, display: Display) -> None:
-    try:
-        event = json.loads(text) if text.startswith("{") else {}
-    except json.JSONDecodeError:
-        event = {}
-    match event.pop("event", None) if isinstance(event, dict) else None:
-        case "metrics":
-            child.state.take_row(event)
-            display.row_came(child.state)
-        case "summary":
-            child.state.take_summary(event)
-        case "log":
-            display.log(child.state, str(event.get("level")), str(event.get("text", "")))
-        case _:
-            display.note(child.state.name, text)
-
-
-def _close(selector: selectors.BaseSelector, stream: object) -> None:
-    assert isinstance(stream, IOBase)  # noqa: S101  # a pipe of a child
-    selector.unregister(stream)
-    stream.close()
 
 
 def _signal(children: Sequence[NodeProcess], number: int) -> None:

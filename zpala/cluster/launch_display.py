@@ -5,6 +5,7 @@ Only this module writes to stdout of ``zpala launch``.
 
 from __future__ import annotations
 
+import logging
 import math
 import shlex
 import shutil
@@ -26,8 +27,11 @@ from rich.text import Text
 
 from zpala.config.sections import Config
 from zpala.errors import ExitCode
+from zpala.gossip.messages import EndReason
 from zpala.runs.checkpoints import checkpoint_paths
+from zpala.runs.log_file import LogLine
 from zpala.runs.metrics_log import format_number, format_percent, format_return
+from zpala.runs.node_state import NodeRecord, State
 from zpala.system.stdio import discard_output
 from zpala.system.terminal import console_for, in_notebook
 from zpala.system.user_code.files import file_label
@@ -42,7 +46,6 @@ OTHER_LINES = 6  # lines of the live view without the rows of nodes
 MERGE_S = 1.0  # the same message of several nodes within this time becomes one
 MERGE_START_S = 10.0  # as MERGE_S, while the nodes start one after the other
 BLOCKS = "▁▂▃▄▅▆▇█"
-INTERRUPTED = (ExitCode.STOPPED, ExitCode.HANGUP, ExitCode.INTERRUPTED)
 
 
 @dataclass(slots=True)
@@ -53,23 +56,20 @@ class ShownNode:
     row: dict[str, Any] = field(default_factory=dict)
     rows: int = 0
     ready: bool = False  # everything is built, it connects to its peers
-    summary: dict[str, Any] | None = None
+    reason: EndReason | None = None  # why its training has ended
     exit_code: int | None = None
 
     @property
     def failed(self) -> bool:
         """Whether it ended with an error. Its last row is out of date while the others continue."""
-        return self.exit_code not in (None, ExitCode.FINISHED, ExitCode.TARGET_MISSED, *INTERRUPTED)
+        return self.exit_code is not None and State.after_exit(self.exit_code) is State.FAILED
 
-    def take_row(self, row: dict[str, Any]) -> None:
-        self.row.update(row)
-        self.rows += 1
-
-    def take_summary(self, facts: dict[str, Any]) -> None:
-        self.row.update(facts)
-        if (time_s := _value(self.row, "time_s")) > 0:  # the last interval says little about its speed
+    def take_record(self, record: NodeRecord) -> None:
+        """Takes the record of the node's process, which has ended."""
+        self.reason = record.reason
+        time_s = _value(self.row, "time_s")
+        if record.reason is not None and time_s > 0:  # the last interval says little about its speed
             self.row["charts/SPS"] = _value(self.row, "env_steps") / time_s
-        self.summary = facts
 
 
 class Display:
@@ -122,27 +122,32 @@ class Display:
         if self._live is not None:
             self._live.stop()
 
-    def log(self, state: ShownNode, level: str, text: str) -> None:
+    def log(self, name: str, line: LogLine) -> None:
         """Takes one log line of a node. Its log file has all of them; INFO lines are shown on request."""
-        state.ready = True  # a node logs its first line once everything is built
-        if self._verbose or level != "INFO":
-            self.note(state.name, text)
+        if self._verbose or line.level > logging.INFO:
+            self.note(name, line.text)
 
     def note(self, name: str, text: str) -> None:
         """Prints lines about one node, soon; the same lines of several nodes are printed once."""
         for line in text.splitlines():
             self._messages.add(name, line, time.monotonic())
 
-    def row_came(self, state: ShownNode) -> None:
-        """Ends the interval once every running node has sent a new row. Without a terminal, prints a line about all nodes then.
+    def take_row(self, name: str, row: dict[str, Any]) -> None:
+        """Takes a row of a node's metrics, and prints the result of every evaluation.
 
-        Prints the result of every evaluation.
+        An interval ends once every running node has a new row. Without a terminal, a line about all nodes is printed then.
         """
+        state = self.states[name]
+        repeated = "eval/return" in row and row.get("time_s") == state.row.get("time_s")  # an evaluation that ended after training
+        state.row.update(row)
         evaluated = int(_value(state.row, "eval/cluster_env_steps"))
         if evaluated > self._evaluated:
             self._evaluated = evaluated
             self._line(f"evaluation at {evaluated:,} env_steps: return {format_return(_value(state.row, 'eval/return'))}")
-        alive = [state for state in self.states.values() if state.exit_code is None and state.summary is None]
+        if repeated:
+            return
+        state.rows += 1
+        alive = [state for state in self.states.values() if state.exit_code is None]
         overtaken = state.rows > self._shown_rows[state.name] + 1  # one node sends nothing: the others' rows do not wait for it
         if overtaken or all(other.rows > self._shown_rows[other.name] for other in alive):
             self._shown_rows = {name: other.rows for name, other in self.states.items()}
@@ -241,13 +246,13 @@ class Display:
         if status != ExitCode.FINISHED:
             failed = ", ".join(state.name for state in self.states.values() if state.exit_code == status)
             return f"failed: {failed} ended with exit status {status}"
-        reasons = {state.summary.get("reason") for state in self.states.values() if state.summary}
-        if "stop" in reasons:
+        reasons = {state.reason for state in self.states.values()}
+        if EndReason.STOP in reasons:
             return "finished: stopped by a callback"
-        if "target" in reasons:
+        if EndReason.TARGET in reasons:
             return f"finished: target {target} reached"
         patience = self._config.run.eval_patience
-        return f"finished: {patience} evaluations without a better one," if "patience" in reasons else "finished: budget spent"
+        return f"finished: {patience} evaluations without a better one," if EndReason.PATIENCE in reasons else "finished: budget spent"
 
     def _view(self) -> RenderableType:
         """The live view."""
@@ -306,11 +311,9 @@ class Display:
         }
 
     def _phase(self, state: ShownNode) -> str:
-        if state.exit_code is not None:
-            if state.exit_code in INTERRUPTED:
-                return "interrupted"
-            return f"exit {state.exit_code}" if state.failed else "finished"
-        return str(state.row.get("phase", "starting")).lower()
+        if state.exit_code is None:
+            return str(state.row.get("phase", State.STARTING))
+        return f"exit {state.exit_code}" if state.failed else State.after_exit(state.exit_code).value
 
     def _newest_rows(self) -> list[dict[str, Any]]:
         """The rows of the nodes that have not failed, or of all if there is none."""

@@ -1,147 +1,79 @@
-"""Console output of one node: log lines, metrics and the summary, as text or as JSON for ``zpala launch``.
+"""The output of one node: log lines on stderr and in log.txt, rows of metrics and the summary on stdout.
 
-Configures the ``zpala`` loggers while the node runs. With ``ZPALA_LOG_FORMAT=json`` every line on stdout is one JSON object:
-``{"event": "metrics", ...row}``, ``{"event": "log", "level": ..., "text": ...}``, ``{"event": "summary", ...}``. Otherwise rows go to
-stdout and log lines to stderr. Any thread may log; rows and the summary come from one thread.
+Any thread may log. Rows and the summary come from one thread.
 """
 
 from __future__ import annotations
 
-import json
 import logging
-import os
 import shlex
-import time
 from contextlib import suppress
 from pathlib import Path
-from typing import ClassVar
 
-from zpala.runs.metrics_log import Row, format_line, jsonable
+from zpala.gossip.messages import FINISH_REASONS, EndReason
+from zpala.runs.log_file import FORMATTER, LogFile
+from zpala.runs.metrics_log import Row, format_line
+from zpala.system.loggers import set_handlers
 from zpala.system.stdio import print_error, print_result
 
-FORMAT_VARIABLE = "ZPALA_LOG_FORMAT"
-CLOSE_LIMIT_S = 2.0  # timeout for a thread that is writing a log line
-
-_LOGGER = logging.getLogger("zpala")
-_PERSON = logging.Formatter("%(asctime)s %(message)s", "%H:%M:%S")
-_EVENT = logging.Formatter("%(message)s")
-_FILE = logging.Formatter("%(asctime)s.%(msecs)03dZ %(levelname)s %(threadName)s %(message)s", "%Y-%m-%dT%H:%M:%S")
-_FILE.converter = time.gmtime
+FOLLOWED_VARIABLE = "ZPALA_LOG_FOLLOWED"  # ``zpala launch`` sets it for its nodes, see ``Console``
+_SHORT_FORMATTER = logging.Formatter("%(asctime)s %(message)s", "%H:%M:%S")
 
 
 class Console:
-    """Use as a context manager around the life of a node; ``json_lines`` is the format for ``launch``."""
+    """Use as a context manager around the life of a node.
 
-    def __init__(self, *, json_lines: bool) -> None:
-        self._json_lines = json_lines
-        self._handler = _Handler(self)
-        self._log_file: _LogFile | None = None
-        self._classes: dict[logging.Logger, type[logging.Logger]] = {}
+    Args:
+        followed: Another program shows both log.txt and stderr. So stderr gets only the lines that are not in the file, in its format.
+    """
+
+    def __init__(self, *, followed: bool = False) -> None:
+        self._followed = followed
+        self._stderr = _StderrHandler()
+        self._stderr.setFormatter(FORMATTER if followed else _SHORT_FORMATTER)
+        self._file: LogFile | None = None
 
     def __enter__(self) -> Console:
-        _LOGGER.setLevel(logging.INFO)
-        _LOGGER.propagate = False
-        _LOGGER.addHandler(self._handler)
-        _NodeLogger.handler = self._handler
-        for name, logger in list(logging.Logger.manager.loggerDict.items()):
-            if isinstance(logger, logging.Logger) and (name == "zpala" or name.startswith("zpala.")):
-                self._classes[logger] = type(logger)
-                logger.__class__ = _NodeLogger
+        set_handlers(self._stderr)
         return self
 
     def __exit__(self, *exception: object) -> None:
-        for logger, kind in self._classes.items():
-            logger.__class__ = kind
-        _LOGGER.setLevel(logging.NOTSET)
-        _LOGGER.propagate = True
-        _LOGGER.removeHandler(self._handler)
-        self._handler.close()
-        # A thread that is still logging must not write into a file that gets this descriptor next. If it hangs, the file stays open.
-        lock = self._handler.lock
-        if self._log_file is not None and lock is not None and lock.acquire(timeout=CLOSE_LIMIT_S):
-            self._log_file.close()
-            self._log_file = None
-            lock.release()
+        set_handlers()
+        if self._file is not None:
+            with suppress(OSError):
+                self._file.close()
 
     def log_to(self, path: Path) -> None:
-        """Also writes log lines to ``path`` from now on, with their time in UTC. A full disk doesn't end the run."""
-        self._log_file = _LogFile(path)
+        """Writes log lines to ``path`` from now on, with their time in UTC. A full disk doesn't end the run."""
+        if self._followed:
+            self._file = LogFile(path, fallback=self._stderr)
+            set_handlers(self._file)
+        else:
+            self._file = LogFile(path)
+            set_handlers(self._file, self._stderr)
 
     def row(self, row: Row) -> None:
         """Shows one row of metrics. Never raises."""
-        self._print(_event("metrics", row) if self._json_lines else format_line(row))
+        self._print(format_line(row))
 
-    def summary(self, facts: Row) -> None:
-        """Shows how the run ended for this node: ``reason``, ``checkpoint``, ``exit_code``, final numbers. Never raises."""
-        checkpoint = str(facts.get("checkpoint", "none"))
-        text = f"[{facts.get('node', 'node')}] ended ({facts.get('reason', '-')}), checkpoint {checkpoint}"
-        if facts.get("reason") in ("signal", "memory", "failure") and checkpoint != "none":
-            run = Path(checkpoint).parents[3]  # of RUN/nodes/NAME/checkpoints/final
+    def summary(self, node: str, reason: EndReason, checkpoint: Path | None) -> None:
+        """Shows how the run ended for this node. Never raises."""
+        text = f"[{node}] ended ({reason}), checkpoint {checkpoint or 'none'}"
+        if reason not in FINISH_REASONS and checkpoint is not None:
+            run = checkpoint.parents[3]  # of RUN/nodes/NAME/checkpoints/final
             text += f"\nto continue, repeat the command; with other settings, add --run-dir {shlex.quote(str(run))} --resume auto"
-        self._print(_event("summary", facts) if self._json_lines else text)
-
-    def log(self, record: logging.LogRecord) -> None:
-        """Shows one log line and writes it to the log file."""
-        if self._log_file is not None:
-            self._log_file.append(_FILE.format(record))
-        if self._json_lines:
-            self._print(_event("log", {"level": record.levelname, "text": _EVENT.format(record)}))
-        else:
-            print_error(_PERSON.format(record))
+        self._print(text)
 
     def _print(self, text: str) -> None:
         with suppress(OSError, ValueError):
             print_result(text)
 
 
-class _Handler(logging.Handler):
-    def __init__(self, console: Console) -> None:
-        super().__init__()
-        self._console = console
+class _StderrHandler(logging.Handler):
+    """Writes to zpala's own stderr, which an environment can't close or replace."""
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            self._console.log(record)
+            print_error(self.format(record))
         except Exception:  # its arguments can't be formatted
             self.handleError(record)
-
-
-class _NodeLogger(logging.Logger):
-    """The class of zpala's loggers while a node runs. It logs even if an environment changes Python's logging.
-
-    ``logging.config.dictConfig`` disables all existing loggers by default, and ``logging.disable`` silences the whole process.
-    """
-
-    handler: ClassVar[logging.Handler]
-
-    def isEnabledFor(self, level: int) -> bool:  # noqa: N802  # the name is Python's
-        return level >= logging.INFO
-
-    def handle(self, record: logging.LogRecord) -> None:
-        self.handler.handle(record)
-
-
-class _LogFile:
-    """Appends whole lines. Never raises: lines that can't be written are lost."""
-
-    def __init__(self, path: Path) -> None:
-        self._descriptor: int | None = None
-        self._torn = False  # a full disk cut the last line
-        with suppress(OSError):
-            self._descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
-
-    def append(self, line: str) -> None:
-        if self._descriptor is None:
-            return
-        data = (("\n" if self._torn else "") + line + "\n").encode("utf-8", errors="backslashreplace")
-        with suppress(OSError):
-            self._torn = os.write(self._descriptor, data) < len(data)
-
-    def close(self) -> None:
-        if self._descriptor is not None:
-            with suppress(OSError):
-                os.close(self._descriptor)
-
-
-def _event(name: str, facts: Row) -> str:
-    return json.dumps({"event": name, **jsonable(facts)})

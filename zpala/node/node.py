@@ -47,7 +47,7 @@ from zpala.node.callbacks import Callbacks
 from zpala.node.evaluation import Evaluations
 from zpala.node.init_from import Weights, are_others
 from zpala.node.learner import train
-from zpala.node.logs import FORMAT_VARIABLE, Console
+from zpala.node.logs import FOLLOWED_VARIABLE, Console
 from zpala.node.metrics import Report, Row, gossip_row
 from zpala.node.prometheus import Monitor
 from zpala.node.resume import earlier_runs_of, finished_run, run_to_continue
@@ -59,6 +59,7 @@ from zpala.rl.rollout import Rollout
 from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, Content, checkpoint_paths
 from zpala.runs.directory import NodeDirectory, Resume, create_node_directory, default_run_directory, node_path
 from zpala.runs.metrics_log import MetricsLog
+from zpala.system.loggers import restore_loggers
 from zpala.system.memory import MemoryLimit, available_bytes, free_bytes
 from zpala.system.signals import SAME_SIGNAL_S, signal_name
 from zpala.system.threads import Supervisor
@@ -90,8 +91,7 @@ def run_node(
     Raises: ``ConfigError``, ``RunDirectoryError``: nothing was started.
     """
     topology = load_topology(config.gossip.topology, len(hosts))
-    json_lines = os.environ.get(FORMAT_VARIABLE) == "json"
-    with Console(json_lines=json_lines) as console, Ending() as ending, ExitStack() as stack:
+    with Console(followed=FOLLOWED_VARIABLE in os.environ) as console, Ending() as ending, ExitStack() as stack:
         ending.preparing = True
         built = _build(config, hosts, hosts_source, name, resume, read_weights, stack)
         config, host, run = built.config, built.host, built.run
@@ -310,6 +310,7 @@ class _Node:
         )
         for actor in self._actors:
             actor.start()
+        restore_loggers()  # many simulators start in their first reset
 
     def _stop_environments(self) -> None:
         self._ending.abandoned |= not stop_actors(self._actors)
@@ -348,6 +349,7 @@ class _Node:
         except Exception as error:  # of any thread; the checkpoint is written below
             if not (isinstance(error, EnvironmentFailed) and ending.wait_for_signal(SAME_SIGNAL_S)):
                 failure = error
+        restore_loggers()
         if missed := bool(self._config.run.targets) and reason is EndReason.BUDGET:
             self._report.check_targets()
         if reason and ending.signal != signal.SIGINT:  # the run is finished; a batch system would restart it after SIGTERM's status
@@ -364,6 +366,7 @@ class _Node:
         return reason or (EndReason.SIGNAL if ending.signal else EndReason.MEMORY)
 
     def _log_row(self, row: Row) -> None:
+        restore_loggers()  # an environment may configure logging in any step
         now, of_process = time.monotonic(), int(row["env_steps"]) - self._report.env_steps(0)
         gossip = gossip_row(self._connection, self._report.elapsed_s(now), of_process)
         if (complete := self._connection.return_before_leave) is not None:  # the nodes of a run end one after the other
@@ -436,8 +439,7 @@ class _Node:
         if self._saver.failed and ending.exit_code in (ExitCode.FINISHED, ExitCode.TARGET_MISSED, ExitCode.MEMORY):
             ending.exit_code = int(ExitCode.UNEXPECTED)  # a script must not take the run for complete
         self._directory.record_training(reason, checkpoint)
-        summary: Row = {"exit_code": ending.exit_code, "reason": reason, "checkpoint": str(checkpoint or "none")}
-        self._console.summary({"node": self._built.host.name, **summary})
+        self._console.summary(self._built.host.name, reason, checkpoint)
 
     def _call_back(self, call: Callable[..., None], *arguments: object) -> None:
         """Calls the callbacks after training. An exception changes the exit status; the checkpoint is written anyway."""

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 
 from zpala.errors import ConfigError, Error, ExitCode, Interrupted, RunDirectoryError
+from zpala.system.loggers import restore_loggers
 from zpala.system.signals import SAME_SIGNAL_S, ending_signals, signal_name, status_after
 
 PREPARATION_LIMIT_S = 3.0
@@ -119,6 +120,7 @@ def exit_code_of(error: BaseException) -> int:
 
 def log_error(error: Exception) -> None:
     """Logs one paragraph for errors that the user can correct, and a traceback for errors in code."""
+    restore_loggers()
     match error:
         case Error():
             _log.error("%s", error, exc_info=_error_in_code(error))

@@ -16,6 +16,8 @@ from contextlib import contextmanager, suppress
 import numpy as np
 import torch
 
+from zpala.system.loggers import restore_loggers
+
 _lock = threading.Lock()
 _directory_of_environments: str | None = None  # working directory that their modules have set
 
@@ -23,7 +25,7 @@ _directory_of_environments: str | None = None  # working directory that their mo
 @contextmanager
 def own_settings_kept(*, importing: bool = False) -> Iterator[None]:
     """Around the import of the user's module and its constructors: restores NumPy's error handling, warnings that became errors, the
-    working directory, the locale, the handlers of signals, and torch's threads, default device and gradients.
+    working directory, the locale, the handlers of signals, a node's loggers, and torch's threads, default device and gradients.
 
     Args:
         importing: start in zpala's working directory. Constructors start in the one that their module has set, so that they find their
@@ -55,6 +57,7 @@ def own_settings_kept(*, importing: bool = False) -> Iterator[None]:
         if torch.get_default_device() != device:
             torch.set_default_device(None if device.type == "cpu" else device)
         torch.set_grad_enabled(gradients)
+        restore_loggers()
 
 
 @contextmanager

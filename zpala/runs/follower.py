@@ -1,0 +1,61 @@
+"""Reads the files of a node while they grow, as ``tail -f`` does."""
+
+from __future__ import annotations
+
+import logging
+from pathlib import Path
+from typing import Any
+
+from zpala.runs.log_file import LogLine, parse_log_line
+from zpala.runs.metrics_log import parse_rows
+from zpala.runs.node_state import NodeRecord, read_record
+from zpala.system.pipes import Lines
+
+
+class NodeFollower:
+    """Returns what a node's next process writes into ``directory``. Create it before that process starts."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._metrics = _GrowingFile(directory / "metrics.jsonl")
+        self._log = _GrowingFile(directory / "log.txt")
+        self._level = logging.INFO  # of the newest message
+        self._earlier_record = read_record(directory)
+
+    def take_rows(self) -> list[dict[str, Any]]:
+        """Returns the rows of metrics that are new since the last call."""
+        return list(parse_rows(self._metrics.take_lines()))
+
+    def take_log_lines(self) -> list[LogLine]:
+        """Returns the lines of log.txt that are new since the last call."""
+        lines = []
+        for text in self._log.take_lines():
+            line = parse_log_line(text, self._level)
+            self._level = line.level
+            lines.append(line)
+        return lines
+
+    def record(self) -> NodeRecord | None:
+        """Returns the record of the process, or None if it has not written one."""
+        record = read_record(self._directory)
+        return None if record == self._earlier_record else record
+
+
+class _GrowingFile:
+    """A file that may not exist yet. It is opened for each reading, so that many nodes need no descriptors."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._position = path.stat().st_size if path.exists() else 0
+        self._lines = Lines()
+
+    def take_lines(self) -> list[str]:
+        """Returns the lines that were completed since the last call."""
+        try:
+            with self._path.open("rb") as file:
+                file.seek(self._position)
+                data = file.read()
+        except OSError:
+            return []
+        self._position += len(data)
+        return self._lines.take(data)

@@ -1,0 +1,48 @@
+"""Sends the messages of zpala's loggers to a node's handlers, even if the user's code configures ``logging`` in another way.
+
+``logging.config.dictConfig`` disables all existing loggers by default, and ``logging.disable`` silences the whole process. Outside of a
+node, zpala is a library and obeys such settings.
+"""
+
+from __future__ import annotations
+
+import logging
+
+_LOGGER = logging.getLogger("zpala")
+_handlers: tuple[logging.Handler, ...] = ()  # of the running node
+
+
+def set_handlers(*handlers: logging.Handler) -> None:
+    """From now on, zpala's messages from INFO upwards go to ``handlers`` instead of the root logger. No handlers undo this."""
+    global _handlers
+    before = _handlers
+    _handlers = handlers
+    restore_loggers()
+    for handler in before:
+        if handler not in handlers:
+            _LOGGER.removeHandler(handler)
+    if not handlers:
+        _LOGGER.setLevel(logging.NOTSET)
+        _LOGGER.propagate = True
+
+
+def restore_loggers() -> None:
+    """Undoes all changes that would keep messages from the handlers of ``set_handlers``. Does nothing if there are none."""
+    if not _handlers:
+        return
+    if silenced_level := logging.root.manager.disable:
+        logging.disable(logging.NOTSET)
+        logging.root.setLevel(max(logging.root.level, silenced_level + 1))  # so that the user's libraries stay quiet
+    for name, logger in logging.root.manager.loggerDict.copy().items():
+        if name.startswith("zpala.") and isinstance(logger, logging.Logger):
+            _enable(logger, logging.NOTSET, propagate=True)
+    _enable(_LOGGER, logging.INFO, propagate=False)
+    for handler in _handlers:
+        _LOGGER.addHandler(handler)  # ``dictConfig`` also closes handlers, but a ``FileHandler`` opens its file again
+
+
+def _enable(logger: logging.Logger, level: int, *, propagate: bool) -> None:
+    logger.disabled = False
+    logger.propagate = propagate
+    if logger.level != level:  # ``setLevel`` clears the caches of all loggers
+        logger.setLevel(level)
