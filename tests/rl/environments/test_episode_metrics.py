@@ -71,6 +71,25 @@ def test_every_kind_of_environment_reports_the_last_info_of_an_episode(factory: 
     assert [episode.metrics for episode in found[:4]] == [{"env/at": 3.0}] * 2 + [{"env/at": 2.0, "env/is_success": 1.0}] * 2
 
 
+class AtLevel(ScriptedEnv):
+    def __init__(self, level: object) -> None:
+        super().__init__(0, [Game(3, True, False)])
+        self._level = level
+
+    def step(self, action: Any) -> Any:
+        return *super().step(action)[:4], {"level": self._level}
+
+
+def make_levels(num_envs: int) -> VectorEnv[Any, Any, Any]:
+    return SyncVectorEnv([lambda: AtLevel(1.0), lambda: AtLevel("last")])
+
+
+def test_the_infos_of_a_vector_environment_may_differ_in_their_types() -> None:
+    """Fails if Gymnasium stops calling its private ``_add_info``, which zpala replaces."""
+    found = episodes(make_environments(f"{HERE}:make_levels", 2, seeds=[2, 3]))
+    assert [episode.metrics for episode in found[:2]] == [{"env/level": 1.0}, {}]
+
+
 def test_only_single_numbers_of_the_environment_itself_count() -> None:
     numbers = {"a": True, "b": np.float32(0.5), "c": np.array(3), "d": torch.tensor(2.0), "e": 10**400}
     others = {"text": "1", "array": np.ones(1), "list": [1], "none": None, "terms": {"x": 1.0}}
