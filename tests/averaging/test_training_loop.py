@@ -112,12 +112,12 @@ def test_tensors_that_are_replaced_are_followed_and_new_layers_refused() -> None
     model.register_buffer("mask", torch.full((2, 2), -torch.inf).triu(1))
     model.register_buffer("table", torch.zeros(2))
     flat = FlatModel(model.share_memory())
-    assert "mask" not in flat.views(flat.vector)  # the difference of two infinite numbers is nan
+    assert "mask" not in flat.views(flat.parameters)  # the difference of two infinite numbers is nan
     model.to(torch.float64).to(torch.float32)
     model.table = torch.zeros(3)  # for longer inputs
     nn.init.ones_(first.weight)
     flat.follow()
-    flat.vector.add_(1.0)
+    flat.parameters.add_(1.0)
     torch.testing.assert_close(first.weight.detach(), torch.full((2, 2), 2.0))
     assert first.weight.is_shared()  # type: ignore[no-untyped-call] # other processes of this machine train it, too
     model.append(nn.Linear(1, 1))
@@ -142,7 +142,7 @@ def test_frozen_parameters_stay_local_whatever_their_dtype() -> None:
     base = nn.Sequential(linear, nn.BatchNorm1d(2)).requires_grad_(False).bfloat16()
     model = nn.ModuleDict({"base": base, "offloaded": nn.Linear(2, 2, device="meta").requires_grad_(False), "adapter": nn.Linear(2, 2)})
     flat = FlatModel(model)
-    assert [name for name, *_ in flat.schema.entries] == ["adapter.weight", "adapter.bias"]
+    assert [name for name, *_ in flat.entries] == ["adapter.weight", "adapter.bias"]
     before = flat.frozen_checksum()
     nn.init.zeros_(linear.weight)
     assert not torch.equal(flat.frozen_checksum(), before)
@@ -169,14 +169,14 @@ def test_a_model_may_be_on_any_gpu() -> None:
     """Also on one that is not the current device, as in a new thread."""
     model = nn.Linear(2, 2).to(f"cuda:{torch.cuda.device_count() - 1}")
     flat = FlatModel(model)
-    flat.vector.fill_(3.0)
+    flat.parameters.fill_(3.0)
     assert model.weight.tolist() == [[3.0, 3.0], [3.0, 3.0]]
 
 
 def test_only_running_statistics_do_not_count_for_distances() -> None:
     model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
-    assert FlatModel(model).schema.learnt_from == 0
-    assert FlatModel(nn.Sequential(*model, nn.BatchNorm1d(2))).schema.learnt_from == 32  # mean and variance
+    assert FlatModel(model).learnt_from == 0
+    assert FlatModel(nn.Sequential(*model, nn.BatchNorm1d(2))).learnt_from == 32  # mean and variance
 
 
 def test_variances_stay_positive(tmp_path: Path) -> None:
@@ -185,7 +185,7 @@ def test_variances_stay_positive(tmp_path: Path) -> None:
     hosts.write_text(f"127.0.0.1:{free_ports(1)[0]}\n", encoding="utf-8")
     norm = nn.BatchNorm1d(2)
     with zpala.Gossip(norm, peers=hosts) as gossip:
-        gossip._connection.add(torch.full_like(gossip._model.vector, -3.0))
+        gossip._connection.add(torch.full_like(gossip._model.parameters, -3.0))
     assert (norm.running_mean.tolist(), norm.running_var.tolist()) == ([-3.0, -3.0], [0.5, 0.5])  # type: ignore[union-attr]
 
 

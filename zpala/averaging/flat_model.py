@@ -10,15 +10,14 @@ import torch
 import xxhash
 from torch import Tensor, nn
 
-from zpala.gossip.schema import Schema
+from zpala.averaging.flat_vector import FlatVector
 
-ALIGNMENT = 16  # floats: 64 bytes
 SEARCH_S = 1.0  # between two searches for new layers
 SAMPLED = 1024  # elements of each frozen parameter that are compared
 
 
-class FlatModel:
-    """Makes the parameters of ``model`` that train, and its floating-point buffers, views of ``vector``, f32[numel].
+class FlatModel(FlatVector):
+    """Makes the parameters of ``model`` that train, and its floating-point buffers, views of one vector.
 
     Buffers come first: as running statistics they count neither for norms nor for distances. Those with infinite elements are masks, and
     stay local. So do buffers of another dtype or device in a model with frozen parameters: they belong to these.
@@ -33,42 +32,34 @@ class FlatModel:
         parameters = {name: parameter for name, parameter in everything.items() if parameter.requires_grad}
         self.frozen = {name: parameter for name, parameter in everything.items() if name not in parameters}
         if not parameters:
-            raise TypeError("the model has no parameters that train" + " (requires_grad is False for all)" * bool(self.frozen))
+            reason = " (requires_grad is False for all)" if self.frozen else ""
+            raise TypeError(f"the model has no parameters that train{reason}")
         device = next(iter(parameters.values())).device
-        entries: list[tuple[str, tuple[int, ...], int, int]] = []
-        offset = 0
-        for name, tensor in (dict(model.named_buffers()) | parameters).items():
-            if name not in parameters:
-                local = self.frozen and (tensor.device, tensor.dtype) != (device, torch.float32)
-                if local or not tensor.is_floating_point():
-                    continue
-            if tensor.device != device:
-                raise TypeError(f"{name} is on {tensor.device}, other parameters are on {device}. Move the whole model to one device.")
-            if tensor.dtype is not torch.float32:
-                raise TypeError(
-                    f"{name} is {tensor.dtype}, but only float32 can be averaged. Train in float32, with torch.autocast for speed."
-                )
-            if not tensor.isfinite().all():
-                if name not in parameters:
-                    continue
+        buffers = {}
+        for name, buffer in model.named_buffers():
+            local = self.frozen and (buffer.device, buffer.dtype) != (device, torch.float32)
+            if buffer.is_floating_point() and not local:
+                _check(name, buffer, device)
+                if buffer.isfinite().all():
+                    buffers[name] = buffer
+        for name, parameter in parameters.items():
+            _check(name, parameter, device)
+            if not parameter.isfinite().all():
                 raise ValueError(f"{name} has elements that are not finite. Load a model that is not damaged.")
-            entries.append((name, tuple(tensor.shape), offset, tensor.numel()))
-            offset += -(-max(tensor.numel(), 1) // ALIGNMENT) * ALIGNMENT
-        self.schema = Schema(tuple(entries), offset, next(offset for name, _, offset, _ in entries if name in parameters))
-        self.vector = torch.zeros(offset, dtype=torch.float32, device=device)
+        super().__init__(buffers | parameters, statistics=buffers, device=device)
         # With worker processes that train it.
         self._shared = device.type == "cpu" and next(iter(parameters.values())).is_shared()  # type: ignore[no-untyped-call]
         if self._shared:
-            self.vector.share_memory_()  # type: ignore[no-untyped-call]
-        self._parameters = set(parameters)
-        self._views = self.views(self.vector)
+            self.parameters.share_memory_()  # type: ignore[no-untyped-call]
+        self._trained = set(parameters)
+        self._views = self.views(self.parameters)
         self._search_at = -math.inf
         self.follow()
 
     def describe(self) -> str:
         """Number of elements, and the shape of every tensor."""
-        shapes = [f"{name} {'x'.join(map(str, shape))}" for name, shape, _, _ in self.schema.entries]
-        return f"{sum(entry[3] for entry in self.schema.entries):,} elements ({', '.join(shapes)})"
+        shapes = [f"{entry.name} {'x'.join(map(str, entry.shape))}" for entry in self.entries]
+        return f"{sum(entry.size for entry in self.entries):,} elements ({', '.join(shapes)})"
 
     def frozen_checksum(self) -> Tensor:
         """Of names and some elements of each frozen parameter: f32[4], whole numbers below 2**16."""
@@ -79,10 +70,6 @@ class FlatModel:
                 some = parameter.detach().flatten()[:: parameter.numel() // SAMPLED + 1]
                 digest.update(some.cpu().contiguous().view(torch.uint8).numpy().data)
         return torch.tensor([digest.intdigest() >> shift & 0xFFFF for shift in (0, 16, 32, 48)], dtype=torch.float32, device="cpu")
-
-    def views(self, vector: Tensor) -> dict[str, Tensor]:
-        """Cuts a vector of this layout into tensors by name."""
-        return {name: vector[offset : offset + size].view(shape) for name, shape, offset, size in self.schema.entries}
 
     @torch.no_grad()
     def follow(self) -> None:
@@ -101,10 +88,10 @@ class FlatModel:
         for (name, view), tensor in zip(self._views.items(), self.tensors(), strict=True):
             if tensor is None or tensor.data_ptr() != view.data_ptr():
                 if tensor is None or (tensor.shape, tensor.dtype, tensor.device) != (view.shape, view.dtype, view.device):
-                    if name not in self._parameters:
+                    if name not in self._trained:
                         continue
                     raise RuntimeError(f"{name} was removed or has another shape, dtype or device than in Gossip(model). Change it before.")
-                if name in self._parameters and not isinstance(tensor, nn.Parameter):  # pruning computes it from a new parameter
+                if name in self._trained and not isinstance(tensor, nn.Parameter):  # pruning computes it from a new parameter
                     raise RuntimeError(f"{name} was removed after Gossip(model). Change it before.")
                 view.copy_(tensor)
                 tensor.data = view if self._shared else _with_own_storage(view)  # the same Parameter, so the optimiser keeps it
@@ -112,24 +99,32 @@ class FlatModel:
     def _search(self) -> None:
         parameters = dict(self._model.named_parameters())
         training = {name for name, parameter in parameters.items() if parameter.requires_grad}
-        for name in sorted(training - self._parameters):
+        for name in sorted(training - self._trained):
             if name in self.frozen:
                 raise RuntimeError(
                     f"{name} has been unfrozen after Gossip(model), which averages only what trains. Call requires_grad_(True) before "
                     "Gossip(model), and freeze the parameter after it."
                 )
-        if changed := sorted(training - self._parameters | self._parameters - parameters.keys()):
+        if changed := sorted(training - self._trained | self._trained - parameters.keys()):
             raise RuntimeError(f"{changed[0]} was added or removed after Gossip(model). Create all layers before.")
         self._owners = [self._owner(name) for name in self._views]
 
     def tensors(self) -> list[Tensor | None]:
-        """Those of the model, in the order of ``schema``."""
+        """Those of the model, in the order of ``entries``."""
         return [getattr(module, name, None) for module, name in self._owners]
 
     def _owner(self, name: str) -> tuple[nn.Module, str]:
         """The module that has the tensor, and the tensor's name there. Asking it is much faster than ``named_parameters``."""
         path, _, leaf = name.rpartition(".")
         return self._model.get_submodule(path), leaf
+
+
+def _check(name: str, tensor: Tensor, device: torch.device) -> None:
+    """Raises TypeError unless ``tensor`` is float32 and on ``device``."""
+    if tensor.device != device:
+        raise TypeError(f"{name} is on {tensor.device}, other parameters are on {device}. Move the whole model to one device.")
+    if tensor.dtype is not torch.float32:
+        raise TypeError(f"{name} is {tensor.dtype}, but only float32 can be averaged. Train in float32, with torch.autocast for speed.")
 
 
 def _with_own_storage(view: Tensor) -> Tensor:

@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 
 from zpala.averaging.flat_model import FlatModel
 
-SLOTS = 16  # numbers per parameter, as many floats as the smallest one takes in ``FlatModel.vector``
+SLOTS = 16  # numbers per parameter, as many floats as the smallest one takes in ``FlatModel.parameters``
 TENSORS_MAX = 14  # per parameter; a state has at most 16 vectors
 NUMBERS = "numbers"
 NONE, COPIED, LOST = 0.0, 1.0, -1.0  # the first slot: the parameter had no state, it is here, or it can't be copied
@@ -62,9 +62,9 @@ class OptimizerStates:
             if kept is not None:
                 found.append(kept)
         self.names = " ".join(sorted({name for kept in found for name in kept.names}))
-        self.sizes = {f"state {i}": model.schema.numel for i in range(max((len(kept.tensors) for kept in found), default=0))}
+        self.sizes = {f"state {i}": model.numel for i in range(max((len(kept.tensors) for kept in found), default=0))}
         if any(kept.names for kept in found):
-            self.sizes[NUMBERS] = SLOTS * len(model.schema.entries)
+            self.sizes[NUMBERS] = SLOTS * len(model.entries)
 
     def capture(self, vectors: Mapping[str, Tensor]) -> None:
         """Copies the state into ``vectors``, f32[sizes[name]]."""
@@ -108,12 +108,12 @@ class OptimizerStates:
 
     def _places(self, vectors: Mapping[str, Tensor], index: int) -> tuple[Tensor, list[Tensor]]:
         """Where the numbers and tensors of a parameter are in ``vectors``."""
-        _, shape, offset, size = self._model.schema.entries[index]
-        tensors = [vector[offset : offset + size].view(shape) for name, vector in vectors.items() if name.startswith("state ")]
+        entry = self._model.entries[index]
+        tensors = [entry.view(vector) for name, vector in vectors.items() if name.startswith("state ")]
         return vectors[NUMBERS][SLOTS * index : SLOTS * (index + 1)], tensors
 
     def _parameters(self) -> Iterator[tuple[Optimizer, Kept | None, Tensor, int]]:
-        """Every parameter of the model that has an optimiser, with its number in the schema."""
+        """Every parameter of the model that has an optimiser, with its index in ``FlatModel.entries``."""
         numbers = {tensor: number for number, tensor in enumerate(self._model.tensors()) if tensor is not None}
         for place, optimizer in enumerate(self._optimizers):
             for group_number, group in enumerate(optimizer.param_groups):

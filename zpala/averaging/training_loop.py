@@ -26,6 +26,7 @@ from zpala.errors import ConfigError, Error
 from zpala.gossip.arguments import Cluster, Goal, History
 from zpala.gossip.codec import shortened
 from zpala.gossip.hosts import Host, HostList
+from zpala.gossip.schema import Schema
 from zpala.gossip.settings import GossipSettings
 from zpala.network.binding import Claim, claim_line
 from zpala.network.discovery import hosts_at_start, is_file, own_name
@@ -272,7 +273,7 @@ class TrainingLoopConnection(Connection):
     def __init__(self, claim: Claim, cluster: Cluster, model: FlatModel, optimizers: Sequence[Optimizer], hosts_file: Path | None) -> None:
         self._model = model
         self._optimizers = OptimizerStates(optimizers, model)
-        self._variances = [view for name, view in model.views(model.vector).items() if name.endswith("running_var")]
+        self._variances = [view for name, view in model.views(model.parameters).items() if name.endswith("running_var")]
         self._hosts = cluster.hosts
         self._start: Tensor | None = None  # until the first steps are compared with a peer's
         self._changes = 0
@@ -286,7 +287,7 @@ class TrainingLoopConnection(Connection):
             replace(cluster, agreement={**cluster.agreement, "optimizer state": shortened(self._optimizers.names)}),
             Goal(budget=NO_END),
             History(version=self._optimizers.steps),
-            LiveModel(model.schema, {"parameters": model.vector, **vectors}),
+            LiveModel(Schema(model.entries, model.numel, model.learnt_from), {"parameters": model.parameters, **vectors}),
             ProcessControl(Supervisor()),
             hosts_file=hosts_file,
         )
@@ -301,13 +302,13 @@ class TrainingLoopConnection(Connection):
     def capture(self, state: Mapping[str, Tensor]) -> None:
         for vector in state.values():
             vector.zero_()
-        state["parameters"].copy_(self._model.vector)
+        state["parameters"].copy_(self._model.parameters)
         self._optimizers.capture(state)
         if FROZEN in state:
             state[FROZEN].copy_(self._model.frozen_checksum())
 
     def adopt(self, state: Mapping[str, Tensor]) -> None:
-        self._model.vector.copy_(state["parameters"])
+        self._model.parameters.copy_(state["parameters"])
         self._optimizers.adopt(state)
         if FROZEN in state and not torch.equal(state[FROZEN], self._model.frozen_checksum()):
             _log.warning(
@@ -322,7 +323,7 @@ class TrainingLoopConnection(Connection):
         self._start = self._learnt().clone()
 
     def _learnt(self) -> Tensor:
-        return self._parameters[self._model.schema.learnt_from :]
+        return self._parameters[self._model.learnt_from :]
 
     def _publish(self, progress: Progress, *, urgent: bool) -> None:
         if self._start is None or not self._compares(self._start, urgent):

@@ -1,6 +1,6 @@
 """The layout of the flat parameter vector, with a fingerprint that nodes compare.
 
-Names, shapes and offsets only: ``rl.flat`` builds the vector. Offsets and sizes count float32 elements, never bytes.
+Names, shapes and offsets only: ``FlatVector`` builds the vector. Offsets and sizes count float32 elements, never bytes.
 """
 
 from __future__ import annotations

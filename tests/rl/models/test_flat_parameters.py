@@ -8,10 +8,11 @@ import torch
 from torch import nn
 
 from tests.rl.rollouts import assert_views
+from zpala.averaging.flat_vector import ALIGNMENT
 from zpala.rl.environments.action_spaces import Discrete
 from zpala.rl.environments.stepping import EnvironmentSpec
 from zpala.rl.learning.optimizers import RMSprop
-from zpala.rl.models.flat_parameters import ALIGNMENT, FlatParameters, matching
+from zpala.rl.models.flat_parameters import FlatParameters, matching
 from zpala.rl.models.networks import ActorCritic, build_network
 
 

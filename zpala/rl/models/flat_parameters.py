@@ -1,7 +1,7 @@
 """All parameters of a network as views of one flat vector, all gradients as views of another.
 
-An optimiser step, a snapshot and averaging are then one operation each. The layout is the same on every node: ``named_parameters`` order,
-each tensor contiguous at a multiple of 64 bytes, padding 0. Writing ``parameters`` in place changes the network.
+An optimiser step, a snapshot and averaging are then one operation each. The layout is the same on every node: that of ``FlatVector``, in
+the order of ``named_parameters``. Writing ``parameters`` in place changes the network.
 
 ``requires_grad_(False)`` freezes a parameter, at any time: neither the optimiser nor averaging changes it until it learns again. Only a
 copy of another node's whole state does.
@@ -12,23 +12,12 @@ from __future__ import annotations
 import warnings
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
-from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
 
+from zpala.averaging.flat_vector import FlatVector
 from zpala.rl.models.normalizer import STATISTICS
-
-ALIGNMENT = 16  # floats: 64 bytes, a cache line and an AVX-512 register
-
-
-class FlatEntry(NamedTuple):
-    """Position of one named parameter: ``size`` floats from float ``offset`` on."""
-
-    name: str
-    shape: tuple[int, ...]
-    offset: int
-    size: int
 
 
 def matching(names: Sequence[str], patterns: Sequence[str]) -> list[str]:
@@ -49,20 +38,13 @@ def matching(names: Sequence[str], patterns: Sequence[str]) -> list[str]:
     return [name for name in names if name in found and (name not in statistics or statistics <= found)]
 
 
-def _padded(size: int) -> int:
-    return -(-size // ALIGNMENT) * ALIGNMENT
-
-
-class FlatParameters:
+class FlatParameters(FlatVector):
     """Moves the parameters of ``module`` (f32) into one vector on ``device`` and makes them views of it, their gradients of another.
 
     Buffers move to ``device`` as they are.
 
     Attributes:
-        parameters, gradients: f32[numel].
-        entries: one per parameter, in order.
-        numel: length of both vectors, padding included, a multiple of 16.
-        learnt_from: offset of the first parameter that is no running statistic of observations.
+        gradients: f32[numel], in the layout of ``parameters``. ``FlatVector`` describes the other attributes.
     Raises:
         TypeError: a parameter is not float32.
         ValueError: two names share one parameter, or there is none.
@@ -72,18 +54,12 @@ class FlatParameters:
         named = list(module.to(device).named_parameters(remove_duplicate=False))
         if not named or len({id(parameter) for _, parameter in named}) != len(named):
             raise ValueError("a flat vector needs at least one parameter, and every name its own")
-        entries: list[FlatEntry] = []
-        offset = 0
         for name, parameter in named:
             if parameter.dtype is not torch.float32:
                 raise TypeError(f"parameter {name} is {parameter.dtype}, only float32 can be flattened")
-            entries.append(FlatEntry(name, tuple(parameter.shape), offset, parameter.numel()))
-            offset += _padded(parameter.numel())
-        self.entries = tuple(entries)
-        self.numel = offset
-        self.learnt_from = next((entry.offset for entry in entries if not entry.name.startswith(STATISTICS)), offset)
-        self.parameters = torch.zeros(offset, dtype=torch.float32, device=device)
-        self.gradients = torch.zeros(offset, dtype=torch.float32, device=device)
+        statistics = {name for name, _ in named if name.startswith(STATISTICS)}
+        super().__init__(dict(named), statistics, device)
+        self.gradients = torch.zeros_like(self.parameters)
         self._parameter_views = self.views(self.parameters)
         self._owned: list[nn.Parameter] = []  # those of the module
         for (name, old), view, gradient in zip(named, self._parameter_views.values(), self.views(self.gradients).values(), strict=True):
@@ -99,12 +75,6 @@ class FlatParameters:
             if isinstance(layer, nn.RNNBase):  # on a GPU, its forward pass would move the parameters out of the vector
                 layer.flatten_parameters = lambda: None  # type: ignore[method-assign]
                 warnings.filterwarnings("ignore", "RNN module weights are not part of single contiguous chunk")  # cuDNN copies them
-
-    def views(self, vector: Tensor) -> dict[str, Tensor]:
-        """Cuts any f32[numel] vector of this layout into its named tensors, without copying."""
-        if vector.shape != (self.numel,):
-            raise ValueError(f"expected a vector of {self.numel} floats, not of shape {tuple(vector.shape)}")
-        return {entry.name: vector[entry.offset : entry.offset + entry.size].view(entry.shape) for entry in self.entries}
 
     def named_parameters(self) -> dict[str, Tensor]:
         """The live parameters by name, as views."""
@@ -129,7 +99,7 @@ class FlatParameters:
             if wanted:
                 joined = parts and parts[-1].stop == entry.offset
                 start = parts.pop().start if joined else entry.offset
-                parts.append(slice(start, entry.offset + _padded(entry.size)))
+                parts.append(slice(start, entry.stop))
         return parts
 
     @torch.no_grad()

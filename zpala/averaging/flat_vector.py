@@ -1,0 +1,64 @@
+"""Named tensors as views of one float32 vector, so that copying or averaging a model is one operation.
+
+Nodes (``FlatParameters``) and ``zpala.Gossip`` (``FlatModel``) share this layout. The module needs only PyTorch, so ``rl/`` may import it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Container, Mapping
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+ALIGNMENT = 16  # floats: 64 bytes, a cache line and an AVX-512 register
+
+
+class FlatEntry(NamedTuple):
+    """The place of one named tensor: ``size`` floats from float ``offset`` on."""
+
+    name: str
+    shape: tuple[int, ...]
+    offset: int
+    size: int
+
+    @property
+    def stop(self) -> int:
+        """The offset of the next tensor. An empty tensor takes ``ALIGNMENT`` floats, too."""
+        return self.offset + ALIGNMENT * max(1, math.ceil(self.size / ALIGNMENT))
+
+    def view(self, vector: Tensor) -> Tensor:
+        """Returns this tensor's part of ``vector``, without copying."""
+        return vector[self.offset : self.offset + self.size].view(self.shape)
+
+
+class FlatVector:
+    """A vector of zeros with a place for each of ``tensors``: in their order, contiguous, and at a multiple of 64 bytes.
+
+    A subclass copies the values into it, and makes the tensors of its model views of it.
+
+    Args:
+        statistics: The names of the tensors that are running statistics. They come first in ``tensors``.
+    Attributes:
+        parameters: The vector, f32[numel]. Its padding stays 0.
+        entries: The place of every tensor, in order.
+        numel: The length of the vector, padding included.
+        learnt_from: The offset of the first tensor that is no running statistic.
+    """
+
+    def __init__(self, tensors: Mapping[str, Tensor], statistics: Container[str], device: torch.device | str) -> None:
+        entries: list[FlatEntry] = []
+        self.numel = 0
+        for name, tensor in tensors.items():
+            entries.append(FlatEntry(name, tuple(tensor.shape), self.numel, tensor.numel()))
+            self.numel = entries[-1].stop
+        self.entries = tuple(entries)
+        self.learnt_from = next((entry.offset for entry in entries if entry.name not in statistics), self.numel)
+        self.parameters = torch.zeros(self.numel, dtype=torch.float32, device=device)
+
+    def views(self, vector: Tensor) -> dict[str, Tensor]:
+        """Cuts any f32[numel] vector of this layout into its named tensors, without copying."""
+        if vector.shape != (self.numel,):
+            raise ValueError(f"expected a vector of {self.numel} floats, not of shape {tuple(vector.shape)}")
+        return {entry.name: entry.view(vector) for entry in self.entries}
