@@ -237,7 +237,7 @@ def _try_torch(connection: Connection) -> None:
 
 def preload_nodes() -> StartMethod:
     """Starts the fork server, which imports PyTorch once for all nodes. Returns the start method for their processes."""
-    return start_fork_server("zpala.node.node", "zpala.cli.main", "torch.utils.tensorboard")
+    return start_fork_server("zpala.node.node", "zpala.cli.commands", "torch.utils.tensorboard")
 
 
 def _node_arguments(config: Config, run: Path, rank: int, name: str, resume: bool) -> list[str]:
