@@ -212,11 +212,8 @@ def check_memory(config: Config, spec: EnvironmentSpec, nodes_here: int, availab
     """
     limit_mb = config.node.max_memory_mb
     share = limit_mb * 1_000_000 if isinstance(limit_mb, int) else int(STOP_SHARE * available / nodes_here)
-    try:
-        kind = find_algorithm(config.algorithm.name)
-        kind.check_memory(config.algorithm, spec, config.environment.num_envs, max(0, share - NODE_BYTES))
-    except ValueError as error:
-        raise ConfigError(f"{error}.") from error
+    kind = find_algorithm(config.algorithm.name)
+    kind.check_memory(config.algorithm, spec, config.environment.num_envs, max(0, share - NODE_BYTES))
 
 
 def build_actors(

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from tests.rl.q_agents import FOUR, q_agent
 from tests.rl.rollouts import act_everywhere, fill_with_noise, noisy_rollout
+from zpala.errors import ConfigError
 from zpala.rl.algorithms.dqn import DQN, DQNSettings
 from zpala.rl.environments.action_spaces import Discrete
 from zpala.rl.environments.stepping import EnvironmentSpec
@@ -257,7 +258,7 @@ def test_a_replay_buffer_that_is_too_large_is_rejected_with_a_capacity_that_fits
     pong = EnvironmentSpec("ALE/Pong-v5", (4, 84, 84), np.dtype(np.uint8), Discrete(6), 4, True, "pong")
     settings = DQNSettings(capacity=1_000_000, prioritized=prioritized)
     DQN.check_memory(settings, pong, 8, 10_000_000_000)
-    with pytest.raises(ValueError, match=re.escape("algorithm.capacity = 1,000,000 env_steps of ALE/Pong-v5 need 7.")) as refused:
+    with pytest.raises(ConfigError, match=re.escape("algorithm.capacity = 1,000,000 env_steps of ALE/Pong-v5 need 7.")) as refused:
         DQN.check_memory(settings, pong, 8, 2_000_000_000)
     fits = int(re.findall(r"Use at most about ([\d,]+)", str(refused.value))[0].replace(",", ""))
     alpha = 0.6 if prioritized else 0.0

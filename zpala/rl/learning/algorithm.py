@@ -136,7 +136,7 @@ class Algorithm(ABC):
 
     @classmethod  # noqa: B027 - optional
     def check_memory(cls, settings: Any, spec: EnvironmentSpec, num_envs: int, available_bytes: int) -> None:
-        """Raises ValueError if the algorithm needs more than ``available_bytes``; the text names the field and a value that fits."""
+        """Raises ConfigError if the algorithm needs more than ``available_bytes``; the text names the field and a value that fits."""
 
     def per_step(self) -> Mapping[str, PerStep]:
         """Further tensors of the rollout, by name, which only the algorithm uses. They are in ``rollout.extra``."""

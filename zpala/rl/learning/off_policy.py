@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from pydantic import Field
 from torch import Tensor
 
+from zpala.errors import ConfigError
 from zpala.rl.environments.stepping import EnvironmentSpec
 from zpala.rl.learning.algorithm import Algorithm, Statistics
 from zpala.rl.learning.hyperparameters import AlgorithmSettings
@@ -76,9 +77,9 @@ class OffPolicy(Algorithm):
         needed = bytes_needed(spec, settings.capacity, num_envs, priority_alpha=cls._priority_alpha(settings))
         if needed > available_bytes:
             fits = int(0.95 * settings.capacity * available_bytes / needed)  # memory is nearly proportional to the capacity
-            raise ValueError(
+            raise ConfigError(
                 f"algorithm.capacity = {settings.capacity:,} env_steps of {spec.id} need {needed / 1e9:.1f} GB of memory, but this "
-                f"node may use {available_bytes / 1e9:.1f} GB. Use at most about {fits:,}"
+                f"node may use {available_bytes / 1e9:.1f} GB. Use at most about {fits:,}."
             )
 
     def learn_meanwhile(self, env_steps: int, learning_rate: float, progress: float, time_left: Callable[[], float]) -> bool:

@@ -33,7 +33,7 @@ class OwnTrunk(Trunk):
         spec: without masks.
         args: keyword arguments of the module.
     Raises:
-        ValueError: it can't be found, created or used; the text has the reason.
+        ConfigError: it can't be found, created or used; the text has the reason.
     """
 
     def __init__(self, name: str, args: Mapping[str, Any], spec: EnvironmentSpec) -> None:
@@ -46,14 +46,14 @@ class OwnTrunk(Trunk):
         try:
             _, make = import_attribute(name)
         except ConfigError as error:
-            raise ValueError(f"{name}: {error}") from error
+            raise ConfigError(f"{name}: {error}") from error
         if not isinstance(make, type) or not issubclass(make, nn.Module):
-            raise ValueError(f"{name}: {module} has no subclass of torch.nn.Module called {kind!r}")
+            raise ConfigError(f"{name}: {module} has no subclass of torch.nn.Module called {kind!r}")
         try:
             self.module: nn.Module = make(shape, **args)
         except Exception as error:
             what = f"{type(error).__name__}: {error}{raised_at(error)}. Its first argument is the shape; set others with --network-arg"
-            raise ValueError(f"can't create {name} with the shape {shape} and {args or 'no arguments'}: {what}") from error
+            raise ConfigError(f"can't create {name} with the shape {shape} and {args or 'no arguments'}: {what}") from error
         self.size = self._check({part.name: part.shape for part in spec.parts} or {"": spec.observation_shape})
 
     def forward(self, observation: Tensor) -> Tensor:
@@ -70,11 +70,11 @@ class OwnTrunk(Trunk):
 
     @torch.enable_grad()
     def _check(self, shapes: Mapping[str, tuple[int, ...]]) -> int:
-        """The number of features. Raises ValueError where zpala can't learn with the module."""
+        """The number of features. Raises ConfigError where zpala can't learn with the module."""
         drawn = {name: torch.rand((_BATCH, *shape), dtype=torch.float32) for name, shape in shapes.items()}
 
         def refuse(text: str, cause: Exception | None = None) -> NoReturn:
-            raise ValueError(f"{self.name}: {text}") from cause
+            raise ConfigError(f"{self.name}: {text}") from cause
 
         def features(first: int, end: int) -> Tensor:
             try:

@@ -57,9 +57,9 @@ def import_attribute(name: str) -> tuple[ModuleType, Any]:
     module_name, _, attribute = name.rpartition(":")
     try:
         module = import_named(module_name, attribute)
-    except ConfigError:
-        raise
     except (Exception, SystemExit) as error:  # of the user's code
+        if isinstance(error, ConfigError) and not raised_at(error):  # the module was not found, so none of its code ran
+            raise
         raise ConfigError(f"can't import {module_name}: {type(error).__name__}: {error}{raised_at(error)}") from error
     return module, getattr(module, attribute, None)
 
