@@ -1,12 +1,34 @@
-"""The descriptions of exit statuses."""
+"""The classes of errors, and the descriptions of exit statuses."""
 
 from __future__ import annotations
 
+import pickle
 import signal
 
 import pytest
 
+import zpala
 from zpala.errors import ExitCode, describe_status
+
+
+@pytest.mark.parametrize(
+    ("error", "exit_code"),
+    [
+        (zpala.Error("what to do"), 1),
+        (zpala.Error("what to do", ExitCode.NUMERICAL), 5),
+        (zpala.ConfigError("what to do"), 2),
+        (zpala.UnsupportedEnvironment("what to do"), 2),
+        (zpala.RunDirectoryError("what to do"), 2),
+        (zpala.NetworkError("what to do"), 3),
+        (zpala.SecurityError("what to do"), 4),
+        (zpala.EnvironmentFailed("what to do"), 7),
+    ],
+)
+def test_an_error_reaches_another_process_with_its_exit_status(error: zpala.Error, exit_code: int) -> None:
+    copy = pickle.loads(pickle.dumps(error))  # noqa: S301  # it is our own
+    assert type(copy) is type(error)
+    assert str(copy) == "what to do"
+    assert copy.exit_code == exit_code
 
 
 @pytest.mark.parametrize(

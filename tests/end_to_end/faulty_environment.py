@@ -14,8 +14,6 @@ class Faulty(gymnasium.Env[np.ndarray, np.int64]):
     """Observation f32[3], two actions, games of ten steps. At step ``after`` of its life the fault happens."""
 
     def __init__(self, fault: str, after: int) -> None:
-        if fault == "construction":
-            raise OSError("the arm is not connected")
         self.observation_space = gymnasium.spaces.Box(-1.0, 1.0, (3,), np.float32)
         self.action_space = gymnasium.spaces.Discrete(2)
         self._fault = fault

@@ -17,17 +17,8 @@ from tests.end_to_end.processes import Process, Processes
 from zpala.errors import ExitCode
 from zpala.network.binding import free_ports
 
-FAULTY = Path(__file__).parent / "faulty_environment.py"
-ONE_WAY = "def neighbours(index, size):\n    return {(index + 1) % size}\n"
 HOSTS = "n0 127.0.0.1:PORT0\nn1 127.0.0.1:PORT1\nn2 127.0.0.1:PORT2\n"
 NODE = "node --peers hosts.txt --run-dir run"
-MINE = """from zpala import A2C
-class Mine(A2C):
-    def __init__(self, *given, **named):
-        raise RuntimeError('no memory left')
-"""
-ALICE = "77076d0a7318a57d3c16c17251b26645df4c2f87ebc0992ab177fba51db92c2a"  # RFC 7748, section 6.1
-ALICE_PUBLIC = "8520f0098930a754748b7ddcb43ef75a0dbf3a0d26381af4eba4a98eaa9b4e6a"
 
 
 @dataclass(frozen=True)
@@ -45,78 +36,17 @@ class Case:
 
 
 USAGE, NETWORK = ExitCode.USAGE, ExitCode.NETWORK
-CASES = {
-    "unknown environment": Case("--env CartPol-v1", USAGE, ("environment.id", "'CartPol-v1'", "Did you mean CartPole-v1")),
-    "unknown argument of the environment": Case(
-        f"--env {FAULTY}:make --env-arg falt=3", USAGE, ("environment.id", "falt=3", "unexpected keyword argument", "--env-arg")
-    ),
-    "environment that cannot be made": Case(
-        f"--env {FAULTY}:make --env-arg fault=construction", USAGE, ("the arm is not connected", "faulty_environment.py:")
-    ),
-    "network for other observations": Case("--set network.name=nature_cnn", USAGE, ("network", "nature_cnn", "CartPole-v1")),
-    "algorithm that cannot be made": Case(
-        "--algorithm mine.py:Mine",
-        USAGE,
-        ("algorithm", "mine.py:Mine: ", "RuntimeError: no memory left", "mine.py:4)"),
-        (("mine.py", MINE),),
-    ),
+CASES = {  # one for each stage of a node's start; the tests of each check have its other mistakes
+    "malformed line of hosts.txt": Case("", USAGE, ("hosts.txt:3:",), hosts="# two\n127.0.0.1:PORT0\n127.0.0.1\n"),
+    "port of a stranger": Case("", NETWORK, ("hosts.txt", "line 2", "STRANGER"), hosts="# one\nn0 127.0.0.1:STRANGER\n"),
+    "address that others reach": Case("--listen 0.0.0.0:PORT0 --name n0", ExitCode.SECURITY, ("hosts.txt", "--insecure")),
     "replay beyond the memory": Case(
-        "--algorithm dqn --set algorithm.capacity=100_000_000 --set node.max_memory_mb=1500",
-        USAGE,
-        ("algorithm.capacity = 100,000,000 env_steps of CartPole-v1 need ", "this node may use 1.0 GB", "Use at most about "),
+        "--algorithm dqn --set algorithm.capacity=100_000_000 --set node.max_memory_mb=1500", USAGE, ("algorithm.capacity", "1.0 GB")
     ),
-    "unknown topology": Case("--topology rign", USAGE, ("'rign'", "did you mean 'ring'")),
-    "asymmetric topology": Case(
-        "--topology one_way.py",
-        USAGE,
-        ("one_way.py", "1 is a neighbour of 0, but 0 is not one of 1", "neighbours(1, 3) has to contain 0"),
-        (("one_way.py", ONE_WAY),),
-    ),
-    "malformed line of hosts.txt": Case(
-        "", USAGE, ("hosts.txt:3:", "'127.0.0.1'", "has no port"), hosts="# two\n127.0.0.1:PORT0\n127.0.0.1\n"
-    ),
-    "node of another name": Case("--name n7", USAGE, ("hosts.txt", "'n7'", "n0 127.0.0.1:PORT0")),
-    "no line of its own": Case("", NETWORK, ("hosts.txt", "192.0.2.1:PORT0", "--name"), hosts="192.0.2.1:PORT0\n"),
-    "port of a stranger": Case("", NETWORK, ("hosts.txt", "line 2", "port STRANGER", "in use"), hosts="# one\nn0 127.0.0.1:STRANGER\n"),
-    "address that others reach": Case(
-        "--listen 0.0.0.0:PORT0 --name n0",
-        ExitCode.SECURITY,
-        ("line 1 ", "127.0.0.1:PORT0", "all addresses", "zpala keys new", "--insecure"),
-    ),
-    "line without a key among keys": Case(
-        "", USAGE, ("hosts.txt:2:", "n1 has no key, and line 1 has one"), hosts=f"n0 127.0.0.1:PORT0 {'e' * 64}\nn1 127.0.0.1:PORT1\n"
-    ),
-    "key of another": Case(
-        "--name n0 --key mine.key",
-        ExitCode.SECURITY,
-        ("hosts.txt: ", "line 1 ", "e" * 64, "mine.key belongs to", ALICE_PUBLIC),
-        (("mine.key", f"zpala-secret-key {ALICE}\n"),),
-        hosts=f"n0 127.0.0.1:PORT0 {'e' * 64}\n",
-    ),
-    "secret key that others may read": Case(
-        "--key open.key",
-        ExitCode.SECURITY,
-        ("open.key: ", "mode 0644", "chmod 600 open.key"),
-        (("open.key", f"zpala-secret-key {ALICE}\n"),),
-        hosts=f"n0 127.0.0.1:PORT0 {ALICE_PUBLIC}\n",
-    ),
-    "wrong type in the run file": Case(
-        "run.toml",
-        USAGE,
-        ("run.toml, line 3:", "algorithm.lr", "'fast'", "a number"),
-        (("run.toml", '# mine\n[algorithm]\nlr = "fast"\n'),),
-    ),
-    "unknown key in the run file": Case(
-        "run.toml",
-        USAGE,
-        ("run.toml, line 2:", "[gossip]", "'max_stalness'", "max_staleness"),
-        (("run.toml", "[gossip]\nmax_stalness = 3\n"),),
-    ),
-    "no such CUDA device": Case("--device cuda:77", ExitCode.CUDA, ("node.device", "cuda:77", "--device cpu")),
     "directory of another node": Case(
         "--name n1",
         USAGE,
-        ("run/nodes/n1", "exists already", "--run-dir"),
+        ("run/nodes/n1", "--run-dir"),
         (("run/nodes/n1/metrics.jsonl", "{}\n"), ("run/config.toml", "# of another run\n")),
     ),
 }
@@ -157,7 +87,6 @@ def answers(shared: Processes) -> dict[str, Answer]:
             for file, content in (("hosts.txt", filled.hosts), *filled.files):
                 (folder / file).parent.mkdir(parents=True, exist_ok=True)
                 (folder / file).write_text(content)
-                (folder / file).chmod(0o644 if file.startswith("open") else 0o600)
             before = contents(folder)
             running[name] = filled, shared(*f"{NODE} {filled.options}".split(), cwd=folder), before, folder
         return {

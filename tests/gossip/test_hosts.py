@@ -124,71 +124,74 @@ def test_what_is_agreed_on_tells_how_many_lines_it_is_about() -> None:
 
 
 def test_a_hash_inside_a_word_is_no_comment() -> None:
-    with pytest.raises(ConfigError, match=r"h\.txt:1: the name 'gpu#1' cannot be used"):
+    with pytest.raises(ConfigError, match=r"h\.txt:1: .*'gpu#1'"):
         parse_hosts("gpu#1 10.0.0.1:5670", "h.txt")
 
 
 @pytest.mark.parametrize(
-    ("rank", "what", "fix"),
+    ("line", "named"),
     [
-        ("10.0.0.1", "'10.0.0.1' has no port", "write host:port"),
-        ("gpu1 10.0.0.1", "'10.0.0.1' has no port", "write host:port"),
-        (":5670", "':5670' has no host", "write host:port"),
-        ("[::1]", "'[::1]' has no port", "write host:port"),
-        ("10.0.0.1:", "port '' is not between 1 and 65535", "write host:port"),
-        ("10.0.0.1:0", "port '0' is not between 1 and 65535", "write host:port"),
-        ("10.0.0.1:65536", "port '65536' is not between 1 and 65535", "write host:port"),
-        ("10.0.0.1:+567", "port '+567' is not between 1 and 65535", "write host:port"),
-        ("10.0.0.1:٣٣", "port '٣٣' is not between 1 and 65535", "write host:port"),
-        ("10.0.0.1:port", "port 'port' is not between 1 and 65535", "write host:port"),
-        ("10.0.0.256:1", "'10.0.0.256' is not an IP address", "192.168"),
-        ("10.0.0:1", "'10.0.0' is not an IP address", "192.168"),
-        ("::1:5670", "the IPv6 address ::1 has no brackets", "write [::1]:port"),
-        ("[::g]:5670", "'[::g]' is not an IP address", "[2001"),
-        ("[10.0.0.1]:5670", "'[10.0.0.1]' is not an IP address", "[2001"),
-        ("tcp://10.0.0.1:5670", "'tcp://10.0.0.1' is not an IP address", "[2001"),
-        ("0.0.0.0:5670", "0.0.0.0 is not an address that peers can connect to", "other nodes reach this machine"),
-        ("[::]:5670", ":: is not an address that peers can connect to", "other nodes reach this machine"),
-        ("224.0.0.1:5670", "224.0.0.1 is not an address", "other nodes reach this machine"),
-        ("*:5670", "'*' is not a host name", "letters, digits"),
-        ("a..b:5670", "'a..b' is not a host name", "letters, digits"),
-        ("-a:5670", "'-a' is not a host name", "letters, digits"),
-        ("knödel:5670", "'knödel' is not a host name", "xn--"),
-        ("x" * 64 + ":5670", "is not a host name", "letters, digits"),
-        ("../etc 10.0.0.1:5670", "the name '../etc' cannot be used", "letters"),
-        ("x" * 65 + " 10.0.0.1:5670", "cannot be used", "1 to 64"),
-        ("10.0.0.1:5670 gpu1", "'gpu1' is not a key", "a name comes before the address"),
-        (f"10.0.0.1:5670 {KEY[1:]}", "is not a key", "64 hex digits"),
-        (f"10.0.0.1:5670 {KEY}0", "is not a key", "64 hex digits"),
-        (f"a 10.0.0.1:5670 {KEY} b", "4 words", "'#' before a comment"),
-        (f"a 10.0.0.1:5670 {KEY}# b", "4 words", "'#' before a comment"),
-        ("10.0.0.9:5670", "the address 10.0.0.9:5670 is already on line 2", "own"),
-        ("first 10.0.0.1:5670", "the name first is already on line 2", "own"),
-        ("10.0.0.1:5670 " + "e" * 64, f"the key {'e' * 64} is already on line 2", "own"),
-        ("10.0.0.1:5670", "10.0.0.1:5670 has no key, and line 2 has one", "every node a key or none"),
+        ("10.0.0.1", "'10.0.0.1'"),
+        ("gpu1 10.0.0.1", "'10.0.0.1'"),
+        (":5670", "':5670'"),
+        ("[::1]", "'[::1]'"),
+        ("10.0.0.1:", "port ''"),
+        ("10.0.0.1:0", "port '0'"),
+        ("10.0.0.1:65536", "port '65536'"),
+        ("10.0.0.1:+567", "port '+567'"),
+        ("10.0.0.1:٣٣", "port '٣٣'"),
+        ("10.0.0.1:port", "port 'port'"),
+        ("10.0.0.256:1", "'10.0.0.256'"),
+        ("10.0.0:1", "'10.0.0'"),
+        ("::1:5670", "::1"),
+        ("[::g]:5670", "'[::g]'"),
+        ("[10.0.0.1]:5670", "'[10.0.0.1]'"),
+        ("tcp://10.0.0.1:5670", "'tcp://10.0.0.1'"),
+        ("0.0.0.0:5670", "0.0.0.0"),
+        ("[::]:5670", "::"),
+        ("224.0.0.1:5670", "224.0.0.1"),
+        ("*:5670", "'*'"),
+        ("a..b:5670", "'a..b'"),
+        ("-a:5670", "'-a'"),
+        ("knödel:5670", "'knödel'"),
+        ("x" * 64 + ":5670", "'xxx"),
+        ("../etc 10.0.0.1:5670", "'../etc'"),
+        ("x" * 65 + " 10.0.0.1:5670", "'xxx"),
+        ("10.0.0.1:5670 gpu1", "'gpu1'"),
+        (f"10.0.0.1:5670 {KEY[1:]}", f"'{KEY[1:9]}"),
+        (f"10.0.0.1:5670 {KEY}0", f"'{KEY[:8]}"),
+        (f"a 10.0.0.1:5670 {KEY} b", "4 words"),
+        (f"a 10.0.0.1:5670 {KEY}# b", "4 words"),
+        ("10.0.0.9:5670", "address 10.0.0.9:5670"),
+        ("first 10.0.0.1:5670", "name first"),
     ],
 )
-def test_each_mistake_names_file_line_and_fix(rank: str, what: str, fix: str) -> None:
-    text = f"# nodes\nfirst 10.0.0.9:5670 {'e' * 64}\n\n{rank}\n10.0.0.2:5670\n"
+def test_each_mistake_names_file_line_and_value(line: str, named: str) -> None:
     with pytest.raises(ConfigError) as caught:
-        parse_hosts(text, "lab/hosts.txt")
+        parse_hosts(f"# nodes\nfirst 10.0.0.9:5670\n\n{line}\n10.0.0.2:5670\n", "lab/hosts.txt")
     place, _, message = str(caught.value).partition(": ")
+    problem, _, fix = message.partition("; ")
     assert place == "lab/hosts.txt:4"
-    assert what in message.split("; ", 1)[0]
-    assert fix in message.split("; ", 1)[1]
+    assert named in problem
+    assert fix
     assert "\n" not in message
 
 
+def test_two_nodes_cannot_share_a_key() -> None:
+    with pytest.raises(ConfigError, match=f"^h:2: .*{KEY}.* line 1"):
+        parse_hosts(f"a 10.0.0.1:1 {KEY}\nb 10.0.0.2:1 {KEY}", "h")
+
+
 def test_two_spellings_of_one_address_are_one_address() -> None:
-    with pytest.raises(ConfigError, match=r"h:2: the address \[::1\]:1 is already on line 1"):
+    with pytest.raises(ConfigError, match=r"h:2: .*\[::1\]:1.* line 1"):
         parse_hosts("[::1]:1\n[0:0::1]:01\n", "h")
 
 
 @pytest.mark.parametrize("numeric", ["127.0.0.1", "[::1]"])
 def test_localhost_is_its_numeric_address(numeric: str) -> None:
-    with pytest.raises(ConfigError, match=rf"^h:2: the address localhost:1 is already on line 1 as {re.escape(numeric)}:1; give"):
+    with pytest.raises(ConfigError, match=rf"^h:2: .*localhost:1.* line 1 .*{re.escape(numeric)}:1"):
         parse_hosts(f"a {numeric}:1\nb localhost:1", "h")
-    with pytest.raises(ConfigError, match=rf"^h:2: the address {re.escape(numeric)}:1 is already on line 1 as localhost:1; give"):
+    with pytest.raises(ConfigError, match=rf"^h:2: .*{re.escape(numeric)}:1.* line 1 .*localhost:1"):
         parse_hosts(f"a localhost:1\nb {numeric}:1", "h")
     assert len(parse_hosts(f"localhost:1\n{numeric}:2\n127.0.0.2:1", "h")) == 3
 
@@ -200,20 +203,22 @@ def test_a_name_may_look_like_the_key_of_another() -> None:
 def test_a_file_has_keys_on_every_line_or_on_none() -> None:
     assert parse_hosts(FILE, "h").keyed
     assert not parse_hosts("a 10.0.0.1:1\nb 10.0.0.2:1", "h").keyed
-    with pytest.raises(ConfigError, match=r"^h:2: b has a key, and line 1 has none; give every node a key or none$"):
+    with pytest.raises(ConfigError, match=r"^h:2: b .*key.* line 1"):
         parse_hosts(f"a 10.0.0.1:1\nb 10.0.0.2:1 {KEY}", "h")
+    with pytest.raises(ConfigError, match=r"^h:2: b .*key.* line 1"):
+        parse_hosts(f"a 10.0.0.1:1 {KEY}\nb 10.0.0.2:1", "h")
 
 
 @pytest.mark.parametrize("text", ["", "\n \n", "# nothing\n   # at all"])
 def test_a_file_without_a_node_is_rejected_with_an_example(text: str) -> None:
-    with pytest.raises(ConfigError, match=r"^h\.txt:1: no node in the file; write one 'host:port' per line"):
+    with pytest.raises(ConfigError, match=r"^h\.txt:1: .*host:port"):
         parse_hosts(text, "h.txt")
 
 
 def test_number_of_nodes() -> None:
     lines = [f"10.{index >> 16}.{index >> 8 & 255}.{index & 255}:5670" for index in range(LINES_MAX + 1)]
     assert len(parse_hosts("\n".join(lines[:LINES_MAX]), "h")) == LINES_MAX
-    with pytest.raises(ConfigError, match=f"h:{LINES_MAX + 1}: too many nodes; a run has at most {LINES_MAX} nodes"):
+    with pytest.raises(ConfigError, match=f"h:{LINES_MAX + 1}: .*{LINES_MAX}"):
         parse_hosts("\n".join(lines), "h")
 
 

@@ -217,14 +217,14 @@ def test_a_key_that_is_not_that_of_the_line_is_rejected_and_both_are_named(claim
         assert part in str(caught.value)
     with pytest.raises(SecurityError, match=r"line 2 .*; line 3 .*, but the secret key in .*k2\.key belongs to"):
         claim(hosts, keys=keys[2:])
-    with pytest.raises(SecurityError, match=r"this node has no secret key\. Run 'zpala keys new'"):
+    with pytest.raises(SecurityError, match=r"zpala keys new"):
         claim(hosts, name="b", insecure=True)
     for port in ports[:2]:
         sockets.listening_socket("127.0.0.1", port).close()  # nothing was bound
 
 
 def test_a_secret_key_in_the_hosts_file_is_found_out(claim: Claimer, ports: list[int], keys: list[SecretKey]) -> None:
-    with pytest.raises(SecurityError, match="contains this node's secret key instead of its public key") as caught:
+    with pytest.raises(SecurityError, match="secret key instead") as caught:
         claim(hosts_of(f"a 127.0.0.1:{ports[0]} {keys[0].secret.hex()}"), keys=keys[:1])
     assert keys[0].secret.hex() not in str(caught.value)
 

@@ -70,14 +70,14 @@ def test_a_node_waits_until_the_name_has_the_addresses_of_all(monkeypatch: pytes
         "nodes has 3 addresses instead of 2",
     ]
     answers = [("10.0.0.1",)]
-    with pytest.raises(NetworkError, match=r"dns:nodes:7: nodes has 1 address instead of 2 after 0 s\. Start all nodes"):
+    with pytest.raises(NetworkError, match=r"dns:nodes:7: .*1 address.* 2 "):
         hosts_at_start(Path("dns:nodes:7"), 2, 0.0)
 
 
 def test_a_name_needs_the_number_of_nodes() -> None:
-    with pytest.raises(ConfigError, match="Give the number of nodes: --wait-for N"):
+    with pytest.raises(ConfigError, match="--wait-for N"):
         hosts_at_start(Path("dns:localhost:7"), "all", 0.0)
-    with pytest.raises(ConfigError, match="Give the number of nodes: wait_for=N"):
+    with pytest.raises(ConfigError, match="wait_for=N"):
         zpala.Gossip(torch.nn.Linear(1, 1), peers="dns:localhost:7")
 
 

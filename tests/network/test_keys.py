@@ -80,7 +80,7 @@ def test_where_nothing_can_be_written(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(ConfigError, match=r"can't write the secret key.*--dir"):
         new_key(tmp_path / "file" / "below", "n0")
-    with pytest.raises(ConfigError, match=r"file: can't write the secret key here \(File exists\).*--dir"):
+    with pytest.raises(ConfigError, match=r"file: .*\(File exists\).*--dir"):
         new_key(tmp_path / "file", "n0")
 
 

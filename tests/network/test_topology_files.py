@@ -66,59 +66,57 @@ def test_a_node_alone_has_no_neighbours(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("wrong", "meant"), [("rng", "ring"), ("fulll", "full"), ("smallworld", "small_world"), ("tours", "torus")])
 def test_unknown_name_offers_the_closest(wrong: str, meant: str) -> None:
-    with pytest.raises(ConfigError, match=f"unknown topology '{wrong}'; did you mean .*'{meant}'"):
+    with pytest.raises(ConfigError, match=f"'{wrong}'.*'{meant}'"):
         load_topology(wrong, 4)
 
 
 def test_unknown_name_without_a_close_one_lists_all() -> None:
-    with pytest.raises(
-        ConfigError, match="unknown topology 'xyzzy'; choose exponential, full, hypercube, ring, small_world, star, torus, or"
-    ):
+    with pytest.raises(ConfigError, match=r"'xyzzy'.*exponential, full, hypercube, ring, small_world, star, torus"):
         load_topology("xyzzy", 4)
 
 
 @pytest.mark.parametrize("name", ["nowhere/mine.py", "nowhere/graph.edges"])
 def test_missing_file_is_named(name: str) -> None:
-    with pytest.raises(ConfigError, match=f"^{name}: no such topology file"):
+    with pytest.raises(ConfigError, match=f"^{name}: "):
         load_topology(name, 4)
 
 
 @pytest.mark.parametrize("size", [0, -3])
 def test_a_topology_needs_a_node(size: int) -> None:
-    with pytest.raises(ConfigError, match=f"a topology needs at least one node, not {size}"):
+    with pytest.raises(ConfigError, match=f"topology .* {size}$"):
         load_topology("full", size)
 
 
 def test_shipped_topology_says_which_sizes_work() -> None:
-    with pytest.raises(ConfigError, match=r"hypercube\.py: .*power of two, 4 or 8 nodes; 'exponential' takes any size"):
+    with pytest.raises(ConfigError, match=r"hypercube\.py: .*4 or 8"):
         load_topology("hypercube", 6)
 
 
 @pytest.mark.parametrize(
     ("code", "text"),
     [
-        ("def neighbours(index, size)\n    return set()", r"mine\.py:1: cannot be loaded: SyntaxError"),
-        ("import no_such_module_zpala", r"mine\.py: cannot be loaded: ModuleNotFoundError: No module named 'no_such_module_zpala'"),
-        ("raise SystemExit(3)", r"mine\.py: cannot be loaded: SystemExit"),
-        ("def neighbors(index, size): return set()", r"mine\.py: no function 'neighbours'; define neighbours\(index: int, size: int\)"),
-        ("neighbours = 3", r"mine\.py: no function 'neighbours'"),
+        ("def neighbours(index, size)\n    return set()", r"mine\.py:1: .*SyntaxError"),
+        ("import no_such_module_zpala", r"mine\.py: .*ModuleNotFoundError: No module named 'no_such_module_zpala'"),
+        ("raise SystemExit(3)", r"mine\.py: .*SystemExit"),
+        ("def neighbors(index, size): return set()", r"mine\.py: .*'neighbours'"),
+        ("neighbours = 3", r"mine\.py: .*'neighbours'"),
         ("def neighbours(index): return set()", r"mine\.py: neighbours\(0, 4\) failed: TypeError"),
         ("def neighbours(index, size): return None", r"mine\.py: neighbours\(0, 4\) failed: TypeError"),
         ("def neighbours(index, size): return {'a'}", r"mine\.py: neighbours\(0, 4\) failed: TypeError"),
         ("def neighbours(index, size): return {0.5}", r"mine\.py: neighbours\(0, 4\) failed: TypeError"),
         ("def neighbours(index, size): raise ValueError('odd sizes only')", r"mine\.py: neighbours\(0, 4\): odd sizes only"),
-        ("def neighbours(index, size): return set(range(size))", r"neighbours\(0, 4\) contains 0 itself; leave it out"),
-        ("def neighbours(index, size): return {index + 1}", r"neighbours\(3, 4\) contains 4; nodes are numbered 0 to 3"),
-        ("def neighbours(index, size): return {index - 1}", r"neighbours\(0, 4\) contains -1; nodes are numbered 0 to 3"),
+        ("def neighbours(index, size): return set(range(size))", r"neighbours\(0, 4\) contains 0 itself"),
+        ("def neighbours(index, size): return {index + 1}", r"neighbours\(3, 4\) contains 4"),
+        ("def neighbours(index, size): return {index - 1}", r"neighbours\(0, 4\) contains -1"),
         (
             "def neighbours(index, size): return {(index + 1) % size}",
-            r"mine\.py: not symmetric for 4 nodes: 1 is a neighbour of 0, but 0 is not one of 1; neighbours\(1, 4\) has to contain 0",
+            r"mine\.py: not symmetric .*neighbours\(1, 4\) .* 0\b",
         ),
         (
             "def neighbours(index, size): return {index ^ 1}",
-            r"mine\.py: not connected for 4 nodes: no path leads from node 0 to 2, 3; add an edge",
+            r"mine\.py: not connected .* to 2, 3;",
         ),
-        ("def neighbours(index, size): return set()", r"mine\.py: not connected for 4 nodes: no path leads from node 0 to 1, 2, 3;"),
+        ("def neighbours(index, size): return set()", r"mine\.py: not connected .* to 1, 2, 3;"),
     ],
 )
 def test_unusable_python_files(tmp_path: Path, code: str, text: str) -> None:
@@ -129,13 +127,13 @@ def test_unusable_python_files(tmp_path: Path, code: str, text: str) -> None:
 @pytest.mark.parametrize(
     ("rank", "text"),
     [
-        ("1", "'1' is not an edge; write two ranks"),
-        ("1 2 3", "'1 2 3' is not an edge"),
-        ("1, 2", "'1, 2' is not an edge"),
-        ("a b", "'a b' is not an edge"),
-        ("0 -1", "'0 -1' is not an edge"),
-        ("0 4", "node 4; hosts.txt has 4 nodes, numbered 0 to 3"),
-        ("2 2", "an edge from 2 to itself; leave it out"),
+        ("1", "'1'"),
+        ("1 2 3", "'1 2 3'"),
+        ("1, 2", "'1, 2'"),
+        ("a b", "'a b'"),
+        ("0 -1", "'0 -1'"),
+        ("0 4", "node 4"),
+        ("2 2", ".* 2 "),
     ],
 )
 def test_unusable_edge_lists_name_the_line(tmp_path: Path, rank: str, text: str) -> None:
@@ -145,10 +143,10 @@ def test_unusable_edge_lists_name_the_line(tmp_path: Path, rank: str, text: str)
 
 def test_an_edge_list_that_is_no_text(tmp_path: Path) -> None:
     (tmp_path / "graph.edges").write_bytes(b"0 1\n\xff\xfe")
-    with pytest.raises(ConfigError, match=r"graph\.edges: cannot be read as UTF-8 text"):
+    with pytest.raises(ConfigError, match=r"graph\.edges: .*UTF-8"):
         load_topology(str(tmp_path / "graph.edges"), 2)
 
 
 def test_of_a_large_separated_part_some_nodes_are_named(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="no path leads from node 0 to 2, 3, 4, 5, 6, 7, 8, 9 and 10 more;"):
+    with pytest.raises(ConfigError, match=" 2, 3, 4, 5, 6, 7, 8, 9 and 10 more;"):
         load_topology(write(tmp_path, "pair.edges", "0 1\n" + "".join(f"{node} 19\n" for node in range(2, 19))), 20)

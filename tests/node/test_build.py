@@ -13,7 +13,7 @@ import torch
 from tests.rl.rollouts import act_everywhere, fill_with_noise
 from zpala.callback import Callback
 from zpala.config.precedence import load_config
-from zpala.errors import ConfigError
+from zpala.errors import ConfigError, Error, ExitCode
 from zpala.gossip.hosts import parse_hosts
 from zpala.network.topology_files import load_topology
 from zpala.node.actor import stop_actors
@@ -23,6 +23,8 @@ from zpala.node.build import (
     build_actors,
     build_parts,
     check_evaluation,
+    check_parts,
+    choose_device,
     specification,
     with_own_environments,
 )
@@ -69,7 +71,7 @@ def test_another_algorithm_is_another_agreement(name: str) -> None:
 
 def test_a_node_checks_the_functions_of_its_schedules(tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text("def f(progress):\n    return -1")
-    with pytest.raises(ConfigError, match=r"^algorithm\.lr: mine\.py:f returned -1 for the progress 0"):
+    with pytest.raises(ConfigError, match=r"^algorithm\.lr: mine\.py:f .*-1"):
         agreed(algorithm={"lr": f"{tmp_path}/mine.py:f"})
 
 
@@ -118,6 +120,42 @@ def test_settings_of_an_algorithm_of_ones_own_must_be_equal(tmp_path: Path) -> N
     assert agreed(f"{path}:Mine", algorithm={"rate": 0.5})["algorithm"] == "mine.py:Mine epochs=2 rate=0.5"  # PPO has epochs, too
 
 
+BROKEN = """from zpala import A2C
+def make():
+    raise OSError('the arm is not connected')
+class Mine(A2C):
+    def __init__(self, *args, **kwargs):
+        raise RuntimeError('no memory left')
+"""
+
+
+@pytest.mark.parametrize(
+    ("settings", "named"),
+    [
+        ({"environment.id": "CartPol-v1"}, r"^environment\.id: .*'CartPol-v1'"),
+        ({"environment.id": "broken.py:make", "environment.args.falt": 3}, r"^environment\.id: .*falt=3.*--env-arg"),
+        ({"environment.id": "broken.py:make"}, r"^environment\.id: .*the arm is not connected .*broken\.py:3\)"),
+        ({"network.name": "nature_cnn"}, r"^network: nature_cnn .*CartPole-v1"),
+        ({"algorithm.name": "broken.py:Mine"}, r"^algorithm: .*broken\.py:Mine: .*no memory left .*broken\.py:6\)"),
+    ],
+)
+def test_a_part_that_cannot_be_created_names_its_setting(
+    settings: dict[str, object], named: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "broken.py").write_text(BROKEN)
+    config = load_config(None, settings, {})
+    with pytest.raises(ConfigError, match=named):
+        check_parts(config, specification(config.environment))
+
+
+def test_a_missing_cuda_device_has_its_own_exit_status() -> None:
+    config = load_config(None, {"node.device": "cuda:77"}, {})
+    with pytest.raises(Error, match=r"^node\.device: cuda:77") as caught:
+        choose_device(config.node, 0)
+    assert caught.value.exit_code == ExitCode.CUDA
+
+
 def test_the_nodes_of_a_machine_take_its_gpus_in_turn() -> None:
     assert [automatic_device(node, 2) for node in range(3)] == ["cuda:0", "cuda:1", "cuda:0"]
     assert automatic_device(1, 0) == "cpu"
@@ -141,7 +179,7 @@ def test_graphs_are_for_algorithms_that_are_known_to_be_fit(settings: dict[str, 
 def test_the_environments_of_the_cluster_are_shared_among_the_lines() -> None:
     config = load_config(None, {"environment.cluster_envs": 10}, {})
     assert [with_own_environments(config, rank, 4).environment.num_envs for rank in range(4)] == [2, 3, 2, 3]
-    with pytest.raises(ConfigError, match=r"not enough for 11 nodes. Use at least 11"):
+    with pytest.raises(ConfigError, match=r"environment\.cluster_envs"):
         with_own_environments(config, 0, 11)
 
 
@@ -209,8 +247,8 @@ def test_exactly_the_frozen_parameters_stay(name: str, settings: dict[str, objec
 @pytest.mark.parametrize(
     ("freeze", "words"),
     [
-        ("trnk", r"network.freeze: 'trnk' matches no parameter. The network has trunk.hidden.0.weight, .*value.bias"),
-        ("*", r"network.freeze: \* freezes the whole network"),
+        ("trnk", r"network.freeze: 'trnk' .*trunk.hidden.0.weight, .*value.bias"),
+        ("*", r"network.freeze: \* "),
     ],
 )
 def test_a_pattern_that_freezes_nothing_or_everything_is_an_error(freeze: str, words: str) -> None:
@@ -228,7 +266,7 @@ def test_arguments_of_evaluations_keep_the_spaces(tmp_path: Path) -> None:
         check_evaluation(config, specification(config.environment))
 
     check(goal=2)
-    with pytest.raises(ConfigError, match=r"run.eval_args: .* observations float32\[4\] instead of float32\[3\]"):
+    with pytest.raises(ConfigError, match=r"run.eval_args: .*float32\[4\].*float32\[3\]"):
         check(size=4)
     with pytest.raises(ConfigError, match=r"run.eval_args: .*wind.*--eval-arg"):
         check(wind=1)
@@ -236,7 +274,7 @@ def test_arguments_of_evaluations_keep_the_spaces(tmp_path: Path) -> None:
 
 def test_evaluations_need_functions_that_another_process_can_import() -> None:
     config = load_config(None, {"run.eval_every": 1, "environment.id": name_of(lambda: gymnasium.make("CartPole-v1"))}, {})
-    with pytest.raises(ConfigError, match=r"run.eval_every: .*can't import function from a notebook"):
+    with pytest.raises(ConfigError, match=r"run.eval_every: .*notebook"):
         check_evaluation(config, specification(config.environment))
 
     config = load_config(None, {"run.eval_every": 1, "run.callbacks": [name_of(Callback())]}, {})

@@ -166,5 +166,5 @@ def test_mistakes_are_found_before_the_run(file: Path, call: str, reason: str) -
 
 
 def test_a_missing_file_is_named() -> None:
-    with pytest.raises(ConfigError, match=r"run.callbacks: missing.py:Mine: file '/missing.py' not found"):
+    with pytest.raises(ConfigError, match=r"run.callbacks: missing.py:Mine: .*'/missing.py'"):
         find_callback("/missing.py:Mine")

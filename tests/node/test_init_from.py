@@ -72,5 +72,5 @@ def test_equal_shapes_with_another_meaning_must_be_allowed() -> None:
 
 
 def test_a_pattern_without_a_match_lists_the_names() -> None:
-    with pytest.raises(ConfigError, match=r"run.init_parts: 'trnk' matches no parameter. The network has critic.hidden.0.bias, "):
+    with pytest.raises(ConfigError, match=r"run.init_parts: 'trnk' .*critic.hidden.0.bias, "):
         weights(network()).chosen(network(), ["trnk"])

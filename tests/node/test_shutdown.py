@@ -12,8 +12,8 @@ import time
 import pytest
 import torch
 
-from zpala.errors import Error, ExitCode
-from zpala.node.shutdown import Ending, exit_code_of
+from zpala.errors import ConfigError, EnvironmentFailed, Error, ExitCode
+from zpala.node.shutdown import Ending, exit_code_of, log_error
 
 
 def test_the_first_signal_sets_the_flag_and_its_echo_changes_nothing() -> None:
@@ -80,3 +80,31 @@ def test_a_second_signal_ends_the_process_at_once() -> None:
 )
 def test_exit_statuses(error: BaseException, status: ExitCode) -> None:
     assert exit_code_of(error) == status
+
+
+def _caused(error: Error, cause: BaseException) -> Error:
+    error.__cause__ = cause
+    return error
+
+
+BUG = KeyError("in the user's code")
+
+
+@pytest.mark.parametrize(
+    ("error", "traceback_of"),
+    [
+        (Error("the loss is not finite"), None),
+        (_caused(ConfigError("environment.id"), BUG), None),
+        (_caused(Error("callback"), BUG), BUG),
+        (_caused(EnvironmentFailed("actor 0"), _caused(EnvironmentFailed("environment 3"), BUG)), BUG),
+        (_caused(EnvironmentFailed("actor 0"), EnvironmentFailed("the reward is nan")), None),
+        (BUG, BUG),
+    ],
+)
+def test_only_errors_in_code_are_logged_with_a_traceback(
+    error: Exception, traceback_of: Exception | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    log_error(error)
+    (record,) = caplog.records
+    assert str(error) in record.getMessage()
+    assert (record.exc_info[1] if record.exc_info else None) is traceback_of
