@@ -27,6 +27,12 @@ def terminate(context: Context) -> None:
     assert not helper.is_alive(), "open sockets remain in the test"
 
 
+@pytest.fixture(autouse=True)
+def _short_search_for_a_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Two nodes whose hosts file has a third line would first look for a run under way for 1.5 s."""
+    monkeypatch.setattr("zpala.gossip.startup.DISCOVER_S", 0.1)
+
+
 @pytest.fixture
 def context() -> Iterator[Context]:
     made: Context = zmq.Context()
