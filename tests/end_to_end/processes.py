@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 
+from examples.benchmarks.slow_environments import CARTPOLE
 from tests.programs import run_program
 from zpala.cluster.launch import preload_nodes
 from zpala.network.binding import free_ports
@@ -26,6 +27,8 @@ LIMIT_S = 40.0  # a process needs some seconds to load torch; on a busy machine 
 ZPALA = (sys.executable, "-m", "zpala")
 # CartPole with a network so small that an update takes a millisecond, and rows often enough to see what happened when.
 SMALL = ("--preset", "cartpole", "--num-envs", "4", "--set", "network.hidden_sizes=[16]", "--set", "run.log_interval_s=0.25")
+# At most 2,000 env_steps per second and node on any machine, so that a small budget outlasts what a test does meanwhile.
+PACED = ("--env", CARTPOLE, "--env-arg", "step_s=0.002")
 
 
 def start(command: Sequence[str], stdout: int, stderr: int, cwd: Path, variables: Mapping[str, str]) -> ChildProcess:

@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tests.end_to_end.processes import Process, Processes, column, spread, vector
+from tests.end_to_end.processes import PACED, Process, Processes, column, spread, vector
 from zpala.config.precedence import load_config
 from zpala.errors import ExitCode
 from zpala.node.build import specification
@@ -16,7 +16,7 @@ from zpala.rl.models.networks import build_network
 from zpala.runs.checkpoints import load_checkpoint
 from zpala.runs.metrics_log import read_rows
 
-BUDGET = 60_000  # several times what a node does while another one starts
+BUDGET = 16_000  # several times what a node does while another one starts
 
 
 def start_late(processes: Processes, *options: str, late_options: tuple[str, ...] = ()) -> tuple[Process, Process]:
@@ -40,14 +40,10 @@ def directories(processes: Processes) -> list[Path]:
 PPO = ("--algorithm", "ppo", "--set", "algorithm.epochs=3", "--set", "algorithm.minibatch_size=32")  # of 64 env_steps: 6 steps per update
 
 
-@pytest.mark.timeout(120)  # beside another test on a slow machine, the budget takes 45 s
-@pytest.mark.parametrize(
-    ("options", "steps", "budget"), [((), 1, BUDGET), pytest.param(PPO, 6, BUDGET // 4, marks=pytest.mark.slow)], ids=["a2c", "ppo"]
-)
-def test_it_adopts_before_its_first_update_and_ends_with_the_others(
-    processes: Processes, options: tuple[str, ...], steps: int, budget: int
-) -> None:
-    early, late = start_late(processes, "--total-env-steps", str(budget), *options)
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize(("options", "steps"), [pytest.param((), 1, id="a2c"), pytest.param(PPO, 6, id="ppo", marks=pytest.mark.slow)])
+def test_it_adopts_before_its_first_update_and_ends_with_the_others(processes: Processes, options: tuple[str, ...], steps: int) -> None:
+    early, late = start_late(processes, *PACED, "--total-env-steps", str(BUDGET), *options)
     assert (late.end(limit_s=80.0), early.end()) == (0, 0), early.text + late.text
     adopted = int(late.wait_for(r"received parameters of version (\d+)").group(1))
     first_row = next(index for index, line in enumerate(late.lines) if line.startswith("[n1]"))
@@ -66,7 +62,7 @@ def test_it_adopts_before_its_first_update_and_ends_with_the_others(
     assert spread([early_directory, late_directory]) <= 0.01
     first = next(read_rows(late_directory / "metrics.jsonl"))
     assert first["cluster_env_steps"] > first["env_steps"], "what was done before it came counts"
-    assert column(early_directory, "env_steps")[-1] + column(late_directory, "env_steps")[-1] >= budget
+    assert column(early_directory, "env_steps")[-1] + column(late_directory, "env_steps")[-1] >= BUDGET
 
 
 @pytest.mark.slow

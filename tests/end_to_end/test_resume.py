@@ -47,7 +47,7 @@ DQN = ("--algorithm", "dqn", "--total-env-steps", "5000", "--set", "algorithm.ke
 
 @pytest.mark.parametrize(
     "options",
-    [("--total-env-steps", "12800"), pytest.param((*DQN, "--set", "algorithm.learning_starts=200"), marks=pytest.mark.slow)],
+    [("--total-env-steps", "6400"), pytest.param((*DQN, "--set", "algorithm.learning_starts=200"), marks=pytest.mark.slow)],
     ids=["a2c", "dqn"],
 )
 def test_a_killed_deterministic_run_ends_as_if_nothing_had_happened(processes: Processes, options: tuple[str, ...]) -> None:

@@ -6,7 +6,6 @@ import json
 import os
 import select
 import signal
-import sys
 import time
 from pathlib import Path
 
@@ -14,7 +13,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from tests.end_to_end.processes import SMALL, Process, Processes, alive, children, column, launched_nodes
+from tests.end_to_end.processes import PACED, SMALL, Process, Processes, alive, children, column, launched_nodes
 from zpala.errors import ExitCode
 from zpala.gossip.settings import GossipSettings
 from zpala.runs.checkpoints import load_checkpoint
@@ -82,7 +81,7 @@ def test_a_signal_ends_a_node_whose_environment_hangs(processes: Processes) -> N
 @pytest.fixture(scope="module")
 def failed(shared: Processes) -> dict[str, Process]:
     """One node for each fault, at the same time; each has its own run directory of the fault's name. All have ended."""
-    broken_learner = (sys.executable, str(HERE / "broken_learner.py"))
+    broken_learner = ("--algorithm", f"{HERE / 'broken_learner.py'}:BrokenLearner")
     started = {
         fault: shared.node(
             shared.hosts(1, f"{fault}.txt"), "--run-dir", fault, *FAULTY, "--total-env-steps", "4000", "--env-arg", f"fault={fault}"
@@ -90,7 +89,7 @@ def failed(shared: Processes) -> dict[str, Process]:
         for fault in ("exception", "reward", "disk")
     }
     started["loss"] = shared.node(shared.hosts(1, "loss.txt"), "--run-dir", "loss", *LONG, "--lr", "1e30")
-    started["learner"] = shared.node(shared.hosts(1, "learner.txt"), "--run-dir", "learner", *LONG, command=broken_learner)
+    started["learner"] = shared.node(shared.hosts(1, "learner.txt"), "--run-dir", "learner", *LONG, *broken_learner)
     for fault, text in (
         ("exception", "step 50: exception"),
         ("reward", "step 50: reward"),
@@ -145,13 +144,13 @@ def test_an_exception_in_the_learner_is_exit_1_with_its_traceback(shared: Proces
     node = failed["learner"]
     assert node.end() == ExitCode.UNEXPECTED
     node.wait_for("unexpected error: ArithmeticError: the learner lost its way")
-    node.wait_for(r'File ".*/broken_learner.py", line \d+, in fail_at_last')
+    node.wait_for(r'File ".*/broken_learner.py", line \d+, in update')
     assert status_of(directory_of(shared, "learner")) == ExitCode.UNEXPECTED
 
 
 # ---- peers that go
 
-BUDGET = 40_000
+BUDGET = 10_000
 DEAD_S = 2.0  # a peer is missed sooner than by default
 
 
@@ -159,7 +158,7 @@ DEAD_S = 2.0  # a peer is missed sooner than by default
 def pair(processes: Processes) -> tuple[Process, Process]:
     """Two nodes that average with each other; the second one is about to go."""
     hosts = processes.hosts(2)
-    options = ["--total-env-steps", BUDGET, "--set", f"gossip.dead_s={DEAD_S}"]
+    options = [*PACED, "--total-env-steps", BUDGET, "--set", f"gossip.dead_s={DEAD_S}"]
     stays, goes = (processes.node(hosts, *options, "--name", name) for name in ("n0", "n1"))
     for process in (stays, goes):
         process.wait_for("averaged with 1/1 peers")

@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.end_to_end.processes import Process, Processes, column, spread
+from tests.end_to_end.processes import PACED, Process, Processes, column, spread
 from zpala.runs.checkpoints import load_checkpoint
 
-BUDGET = 30_000
+BUDGET = 12_000
+LONG_BUDGET = 30_000  # enough for nodes without gossip to grow apart
 OVERSHOOT_S = 1.5  # of the cluster's work: what is done before the news of the last steps has come round
 FILES = {
     "config.toml",
@@ -25,10 +26,10 @@ FILES = {
 }
 
 
-def run_twice(processes: Processes, *options: str) -> tuple[list[Process], list[Path]]:
+def run_twice(processes: Processes, budget: int, *options: str) -> tuple[list[Process], list[Path]]:
     """The same command twice, to its end; the processes in the order of the lines that they took, and their directories."""
     hosts = processes.hosts(2)
-    command = ("--total-env-steps", BUDGET, "--set", "gossip.max_staleness=64", *options)
+    command = ("--total-env-steps", budget, "--set", "gossip.max_staleness=64", *options)
     pair = [processes.node(hosts, *command), processes.node(hosts, *command)]
     assert [process.end() for process in pair] == [0, 0], pair[0].text + pair[1].text
     pair.sort(key=lambda process: process.wait_for(r"(n\d): line \d of ").group(1))
@@ -41,7 +42,7 @@ def rate(directories: list[Path]) -> float:
 
 
 def test_they_take_different_lines_and_become_one_run(processes: Processes) -> None:
-    pair, directories = run_twice(processes)
+    pair, directories = run_twice(processes, BUDGET, *PACED)
     for index, process in enumerate(pair):
         process.wait_for(f"n{index}: line {index + 1} of ")
         process.wait_for("averaged with 1/1 peers")
@@ -70,9 +71,9 @@ def test_they_take_different_lines_and_become_one_run(processes: Processes) -> N
 
 @pytest.mark.slow
 def test_without_gossip_they_share_the_budget_and_grow_apart(processes: Processes) -> None:
-    _, directories = run_twice(processes, "--no-gossip")
+    _, directories = run_twice(processes, LONG_BUDGET, "--no-gossip")
     assert {column(directory, "gossip/exchanges")[-1] for directory in directories} == {0.0}
     states = [load_checkpoint(directory).state for directory in directories]
     assert min(state["env_steps"] for state in states) > 0
-    assert BUDGET <= sum(state["env_steps"] for state in states) <= BUDGET + OVERSHOOT_S * rate(directories)
+    assert LONG_BUDGET <= sum(state["env_steps"] for state in states) <= LONG_BUDGET + OVERSHOOT_S * rate(directories)
     assert spread(directories) > 0.1

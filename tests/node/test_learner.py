@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import torch
 
-from tests.network.recording import Call, Recorder
+from tests.node.recording import Call, Recorder
 from zpala.averaging.connection import Connection, LiveModel, ProcessControl
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
@@ -31,7 +31,7 @@ from zpala.system.threads import Supervisor
 
 LIMIT_S = 40.0
 SMALL: dict[str, object] = {
-    "algorithm.name": "tests.network.recording:Recorder",
+    "algorithm.name": "tests.node.recording:Recorder",
     "environment.id": "tests.rl.scripted:GuessEnv",
     "environment.num_envs": 2,
     "network.hidden_sizes": [8],

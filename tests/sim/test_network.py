@@ -111,6 +111,7 @@ def test_a_replayed_message_comes_by_its_own_link_and_changes_nothing() -> None:
     assert cluster.ledger.half_applied() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec_every", [0, 1])
 def test_the_codec_changes_no_outcome(codec_every: int) -> None:
     def play(every: int) -> list[bytes]:

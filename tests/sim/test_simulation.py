@@ -13,6 +13,7 @@ from tests.sim.simulation import Scenario, Simulation, simulate
 from zpala.gossip.protocol import Protocol
 
 
+@pytest.mark.slow
 def test_a_seed_is_played_in_the_same_way_twice_and_another_is_not() -> None:
     first, again, traced, other = (
         simulate(Scenario(seed=seed, seconds=60.0, sizes=(6, 6)), traced=bool(traced)) for seed, traced in ((1, 0), (1, 0), (1, 1), (2, 0))
@@ -69,6 +70,7 @@ class Raises(Protocol):
         raise RuntimeError("a broken proxy")
 
 
+@pytest.mark.slow
 def test_an_exception_of_the_protocol_is_a_violation() -> None:
     for seed in range(20):
         outcome = simulate(Scenario(seed=seed, seconds=60.0, faults=("hang",)), Raises)
@@ -79,6 +81,7 @@ def test_an_exception_of_the_protocol_is_a_violation() -> None:
     pytest.fail("no gate was ever closed")
 
 
+@pytest.mark.slow
 def test_a_node_that_stands_still_is_noticed() -> None:
     simulation = Simulation(Scenario(seed=1, seconds=60.0, faults=()))
     cluster = simulation.cluster

@@ -7,8 +7,9 @@ import pytest
 import torch
 from torch import Tensor
 
+from tests.rl.marks import agent_for
 from tests.rl.rollouts import categorical
-from zpala.rl.algorithms.a2c import A2C, A2CLoss, A2CSettings, a2c_loss
+from zpala.rl.algorithms.a2c import A2C, DRAWS, A2CLoss, A2CSettings, a2c_loss
 from zpala.rl.environments.action_spaces import Discrete
 from zpala.rl.environments.stepping import EnvironmentSpec
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
@@ -315,3 +316,16 @@ def test_generalised_advantages_reach_the_loss() -> None:
     statistics = agent.update(rollout, 1e-3, 0.0)
     assert statistics.named["value_loss"] == pytest.approx(np.mean(advantages**2))
     assert statistics.named["policy_loss"] == pytest.approx(np.mean(advantages) * math.log(2))
+
+
+def test_with_squashing_the_rollout_has_actions_and_draws() -> None:
+    agent, environments = agent_for(A2C, A2CSettings(), "Aim", squash_actions=True)
+    rollout = Rollout(environments.spec, 4, 16, extra=agent.per_step())
+    environments.reset(rollout.observation(0, 0, 16))
+    agent.begin(rollout, 0.0)
+    for t in range(4):
+        rollout.set_actions(t, 0, 16, agent.act(rollout, t, 0, 16))
+        environments.step(rollout.action(t, 0, 16), rollout.row(t, 0, 16))
+    torch.testing.assert_close(rollout.actions, 2.0 * rollout.extra[DRAWS].tanh())
+    assert rollout.extra[DRAWS].abs().max() > 1.5
+    environments.close()

@@ -82,7 +82,7 @@ def test_the_help_names_all_algorithms() -> None:
     assert f"{', '.join(ALGORITHMS)}, or your own" in str(AlgorithmSettings.model_fields["name"].description)
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", [pytest.param(name, marks=pytest.mark.slow) if name == "sac" else name for name in NAMES])
 def test_a_guessing_game_is_solved_in_seconds(name: str) -> None:
     """Random play gets 8/3 of 8 points."""
     environments = environments_for(name, GUESS, 8)

@@ -1,4 +1,4 @@
-"""A short run of ``soak/learning.py``: its results, its files, and resuming."""
+"""A short run of ``examples/benchmarks/learning.py``: its results, its files, and resuming."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ import pytest
 from examples.benchmarks import learning
 from examples.benchmarks.learning import TASKS, judge
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(150)]
 
-
+@pytest.mark.slow
+@pytest.mark.timeout(150)
 def test_a_run_that_is_too_short_is_unsolved_and_not_played_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -1,4 +1,4 @@
-"""Long learning tests: all kinds of actions and observations, a recurrent network, and known values."""
+"""The algorithms learn: all kinds of actions and observations, a recurrent network, and known values."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ import numpy as np
 import pytest
 import torch
 
-from tests.rl.environments.test_spaces import KINDS, agent_for, learn
+from tests.rl.marks import agent_for
 from tests.rl.q_agents import q_agent, small_network
-from tests.rl.rollouts import spec
+from tests.rl.rollouts import assert_views, spec
 from zpala.rl.algorithms.a2c import A2C, A2CSettings, PolicyGradient
 from zpala.rl.algorithms.nstep_q import NStepQ, NStepQSettings
-from zpala.rl.algorithms.ppo import PPO
+from zpala.rl.algorithms.ppo import PPO, PPOSettings
 from zpala.rl.environments.make import make_environments
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
@@ -21,6 +21,28 @@ from zpala.rl.models.networks import build_network
 from zpala.rl.rollout import Rollout
 
 pytestmark = pytest.mark.slow
+
+KINDS: list[tuple[type[PolicyGradient], Any]] = [
+    (A2C, A2CSettings(gamma=0.5)),
+    (PPO, PPOSettings(gamma=0.5, epochs=2, minibatch_size=128)),
+]
+
+
+def learn(agent: PolicyGradient, environments: Any, updates: int, lr: float = 5e-3) -> list[float]:
+    rollout = Rollout(environments.spec, 8, 16, extra=agent.per_step())
+    environments.reset(rollout.observation(0, 0, 16))
+    returns: list[float] = []
+    for update in range(updates):
+        agent.begin(rollout, update / updates)
+        for t in range(8):
+            for start, stop in ((0, 8), (8, 16)):
+                rollout.set_actions(t, start, stop, agent.act(rollout, t, start, stop))
+            returns += [game.return_ for game in environments.step(rollout.action(t, 0, 16), rollout.row(t, 0, 16))]
+        assert agent.update(rollout, lr, update / updates).finite
+        assert_views(agent.network, agent.flat)
+        rollout.carry()
+    environments.close()
+    return returns
 
 
 @pytest.mark.parametrize(("kind", "settings"), KINDS)
