@@ -1,4 +1,4 @@
-"""``zpala stop`` with nodes that it can't stop. ``cluster/test_endings.py`` has the others."""
+"""``zpala stop`` with nodes that it can't stop. ``end_to_end/test_resume.py`` has the others."""
 
 from __future__ import annotations
 

@@ -62,7 +62,7 @@ def test_an_exchange_is_compared(capsys: pytest.CaptureFixture[str]) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(180)
 def test_stable_baselines3_is_measured() -> None:
-    pytest.importorskip("stable_baselines3")
+    pytest.importorskip("stable_baselines3", reason="needs the extra bench")
     config = load_config(None, {"preset": "cartpole", "environment.num_envs": 2, "node.device": "cpu"}, {})
     sb3.check(config)
     assert sb3.sps(config, 1, "dummy", 0.5) > 0

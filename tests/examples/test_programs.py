@@ -6,6 +6,7 @@ import os
 import re
 import shlex
 from collections.abc import Callable
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,11 @@ from zpala.runs.metrics_log import read_rows
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "examples"
+
+
+def needs(module: str, extra: str) -> pytest.MarkDecorator:
+    """Skips a test where ``module`` is not installed, without importing it."""
+    return pytest.mark.skipif(find_spec(module) is None, reason=f"needs the extra {extra}")
 
 
 def command_in(file: str, program: str) -> list[str]:
@@ -86,24 +92,25 @@ def test_a_script_trains_and_shows_the_agent(processes: Processes) -> None:
         Task("gossip_ppo.py", ("--env-steps", "8192"), r"env_steps (?P<steps>\d+)  return (?P<value>\S+)  peers 1 ", goal=40.0),
         pytest.param(
             Task("gossip_trainer.py", ("--steps", "60"), r"step (?P<steps>\d+)  loss (?P<value>\S+)  peers 1 ", 3.2, "loss"),
-            marks=pytest.mark.timeout(180),
+            marks=[needs("transformers", extra="trainers"), pytest.mark.timeout(180)],
         ),
         pytest.param(
             Task("gossip_lightning.py", ("--epochs", "4"), r"step (?P<steps>\d+)  accuracy (?P<value>\S+)%  peers 1 ", goal=80.0),
-            marks=pytest.mark.timeout(180),
+            marks=[needs("lightning", extra="trainers"), pytest.mark.timeout(180)],
         ),
-        Task(
-            "gossip_sb3.py",
-            ("--env-steps", "10240"),
-            r"(?s).*peers +\| 1 .*ep_rew_mean +\| (?P<value>\S+) .*total_timesteps +\| (?P<steps>\S+)",
-            goal=40.0,
+        pytest.param(
+            Task(
+                "gossip_sb3.py",
+                ("--env-steps", "10240"),
+                r"(?s).*peers +\| 1 .*ep_rew_mean +\| (?P<value>\S+) .*total_timesteps +\| (?P<steps>\S+)",
+                goal=40.0,
+            ),
+            marks=needs("stable_baselines3", extra="bench"),
         ),
     ],
     ids=lambda task: task.program,
 )
 def test_a_training_loop_of_ones_own_learns_with_a_peer(task: Task) -> None:
-    if task.program == "gossip_sb3.py":
-        pytest.importorskip("stable_baselines3")
     assert command_in(task.program, f"python examples/{task.program}") == ["--peers", "hosts.txt"]
     for outcome in run(task, "zpala", "none", 2, 50.0):
         assert not outcome.error

@@ -85,7 +85,7 @@ def test_of_two_halves_the_one_with_fewer_updates_copies_the_other_while_it_lear
 
 
 @pytest.mark.parametrize(
-    ("size", "seed"), [(2, 0), (4, 3), *(pytest.param(*case, marks=pytest.mark.slow) for case in ((2, 1), (2, 2), (4, 4), (6, 5)))]
+    ("size", "seed"), [(2, 0), *(pytest.param(*case, marks=pytest.mark.slow) for case in ((2, 1), (2, 2), (4, 3), (4, 4), (6, 5)))]
 )
 def test_it_ends_in_one_state_for_any_difference_in_updates(size: int, seed: int) -> None:
     """The versions of the halves lie between each other, so that either may give way, and the links break all the time."""

@@ -1,4 +1,4 @@
-"""Real nodes train while others are killed, paused, disconnected and restarted at random. Run by hand; cluster/ has a short version.
+"""Real nodes train while others are killed, paused, disconnected and restarted at random. Run by hand.
 
     python -m tests.soak.murder --minutes 15 --faults 200
     python -m tests.soak.murder --minutes 30 --faults 62 --nodes 32 --step-ms 100   # throughput with slow environments
