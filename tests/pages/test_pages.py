@@ -95,7 +95,7 @@ def test_the_exit_statuses_are_those_of_the_code() -> None:
 
 
 def test_the_metrics_exist() -> None:
-    source = (ROOT / "zpala" / "node" / "report.py").read_text(encoding="utf-8")
+    source = (ROOT / "zpala" / "node" / "metrics.py").read_text(encoding="utf-8")
     names = re.findall(r"`((?:charts|gossip)/\w+)`", "".join(PAGES.values()))
     assert not [name for name in names if f'"{name}"' not in source]
 
