@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 import json
+import os
+import socket
 import struct
+import subprocess
 import sys
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
+from threading import Thread
 
 import pytest
 
@@ -13,9 +18,28 @@ from tests.runs.test_metrics_log import ROW
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError
 from zpala.node.start import check_wandb
-from zpala.runs.metrics_log import MetricsLog
 
 pytest.importorskip("wandb")
+
+NODE = """
+import json, sys, time
+from pathlib import Path
+from zpala.runs import wandb_upload
+from zpala.runs.metrics_log import MetricsLog
+from zpala.system.stdio import end_process
+
+node = Path(sys.argv[1])
+wandb_upload.NETWORK_TIMEOUT_S = float(sys.argv[3])
+wandb_upload.FIRST_RETRY_S = 0.1
+upload = wandb_upload.WandbUpload(node, "project")
+with MetricsLog(node, tensorboard=False) as log:
+    for row in json.loads(sys.argv[2]):
+        log.log(row)
+while (node / "keep training").exists():
+    time.sleep(0.05)
+upload.close()
+end_process(75)
+"""
 
 
 def history(file: Path) -> list[dict[str, float]]:
@@ -38,18 +62,25 @@ def history(file: Path) -> list[dict[str, float]]:
     return rows
 
 
-@pytest.mark.slow
-def test_a_resumed_node_continues_its_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("WANDB_MODE", "offline")
-    node = tmp_path / "run" / "nodes" / "n0"
-    node.mkdir(parents=True)
+def run_node(node: Path, steps: list[int], timeout_s: float, **variables: str) -> list[str]:
+    """Logs a row for each of ``steps`` in a process that ends as a node does. Returns its lines on stderr."""
+    node.mkdir(parents=True, exist_ok=True)
     (node / "config.toml").write_text("[run]\nseed = 1\n")
+    rows = [{**ROW, "env_steps": env_steps} for env_steps in steps]
+    environ = {name: value for name, value in os.environ.items() if not name.startswith("WANDB_")}
+    environ |= {"HOME": str(node), **variables}
+    command = [sys.executable, "-c", NODE, str(node), json.dumps(rows), str(timeout_s)]
+    ended = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=50, check=False)
+    assert ended.returncode == 75, ended.stderr
+    assert ended.stdout == ""
+    return ended.stderr.splitlines()
+
+
+@pytest.mark.slow
+def test_a_resumed_node_continues_its_run(tmp_path: Path) -> None:
+    node = tmp_path / "run" / "nodes" / "n0"
     for steps in ([100, 200], [150, 300]):  # killed at 200, resumed from a checkpoint at 100
-        with MetricsLog(node, tensorboard=False, wandb="project") as log:
-            for env_steps in steps:
-                log.log({**ROW, "env_steps": env_steps})
-        assert log._upload is not None
-        assert log._upload._process.wait(40) == 0
+        assert run_node(node, steps, timeout_s=30.0, WANDB_MODE="offline") == []
     first, second = sorted(node.glob("wandb/offline-run-*/run-*.wandb"))
     assert first.name == second.name, "both are of one run"
     assert [row["_step"] for row in history(first)] == [100, 200]
@@ -60,6 +91,46 @@ def test_a_resumed_node_continues_its_run(tmp_path: Path, monkeypatch: pytest.Mo
         "charts/env_steps": 300,
         "charts/cluster_env_steps": ROW["cluster_env_steps"],
     }
+
+
+@pytest.mark.slow
+def test_a_server_that_never_answers_costs_one_warning(tmp_path: Path) -> None:
+    """The process ends while ``wandb.init`` waits. Without a timeout of that call, wandb's exit function would wait forever."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        url = f"http://127.0.0.1:{server.getsockname()[1]}"
+        (warning,) = run_node(tmp_path / "n0", [100], timeout_s=4.0, WANDB_BASE_URL=url, WANDB_API_KEY="0" * 40)
+    assert "Weights & Biases" in warning
+
+
+@pytest.mark.slow
+def test_a_failed_start_is_tried_again_and_costs_one_warning(tmp_path: Path) -> None:
+    keep_training = tmp_path / "keep training"
+    keep_training.touch()
+    attempts = []
+
+    class Refusing(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            if b"RunResumeStatus" in self.rfile.read(int(self.headers["Content-Length"])):
+                attempts.append(self.path)
+            if len(attempts) == 2:
+                keep_training.unlink(missing_ok=True)
+            self.send_error(400)
+
+    with HTTPServer(("127.0.0.1", 0), Refusing) as server:
+        Thread(target=server.serve_forever, daemon=True).start()
+        url = f"http://127.0.0.1:{server.server_port}"
+        try:
+            warnings = run_node(tmp_path, [100], timeout_s=30.0, WANDB_BASE_URL=url, WANDB_API_KEY="0" * 40)
+        finally:
+            server.shutdown()
+    assert len(attempts) >= 2
+    assert len(warnings) == 1
+
+
+@pytest.mark.slow
+def test_a_missing_key_costs_one_warning(tmp_path: Path) -> None:
+    (warning,) = run_node(tmp_path / "n0", [100], timeout_s=30.0, WANDB_BASE_URL="http://127.0.0.1:1")
+    assert "wandb login" in warning
 
 
 def test_without_the_extra_nothing_starts(monkeypatch: pytest.MonkeyPatch) -> None:

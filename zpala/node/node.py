@@ -59,6 +59,7 @@ from zpala.rl.rollout import Rollout
 from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, Content, checkpoint_paths
 from zpala.runs.directory import NodeDirectory, Resume, create_node_directory, default_run_directory, node_path
 from zpala.runs.metrics_log import MetricsLog
+from zpala.runs.wandb_upload import WandbUpload
 from zpala.system.loggers import restore_loggers
 from zpala.system.memory import MemoryLimit, available_bytes, free_bytes
 from zpala.system.signals import SAME_SIGNAL_S, signal_name
@@ -100,7 +101,7 @@ def run_node(
         stack.callback(lambda: directory.finish(ending.exit_code))
         console.log_to(directory.log_path)
         start = 0 if built.earlier is None else int(built.earlier.state["env_steps"])
-        metrics = MetricsLog(directory.path, tensorboard=True, hyperparameters=config.to_toml(), env_steps=start, wandb=config.run.wandb)
+        metrics = MetricsLog(directory.path, tensorboard=True, hyperparameters=config.to_toml(), env_steps=start)
         stack.callback(metrics.close)
         where = f"line {host.source_line} of {hosts_source}"
         _log.info("%s: %s, %s, %s, %d thread(s), in %s", host.name, where, built.spec.id, built.device, built.threads, run)
@@ -244,6 +245,8 @@ class _Node:
         self._learned: Sequence[Learned] = () if before is None else before.learned  # by the environments' wrappers, at the last checkpoint
         stack.callback(self._stop_environments)
         stack.callback(ending.end_within)
+        if self._config.run.wandb is not None:  # closes before that timeout starts, because it has a longer one of its own
+            stack.callback(WandbUpload(directory.path, self._config.run.wandb).close)
         stack.push(ending.take)
         history = History() if earlier is None else restore(earlier, self._config, parts, self._report)
         if earlier is not None and history.resumed is not None:

@@ -1,4 +1,4 @@
-"""Writes metrics: each row becomes a line of metrics.jsonl, scalars for TensorBoard and Weights & Biases, and one line on the console.
+"""Writes metrics: each row becomes a line of metrics.jsonl, scalars for TensorBoard, and one line on the console.
 
 To add a metric, see ``node/report.py``, which computes the rows. Statistics of a loss belong to their algorithm.
 
@@ -12,10 +12,7 @@ import json
 import logging
 import math
 import os
-import subprocess
-import sys
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -24,8 +21,6 @@ if TYPE_CHECKING:
 
 Value = float | int | str
 Row = Mapping[str, Value]
-
-UPLOAD_CLOSE_S = 3.0  # time that the node waits for the end of the upload
 
 LOG = logging.getLogger(__name__)
 
@@ -37,18 +32,14 @@ class MetricsLog:
         tensorboard: write TensorBoard events under ``tb/`` too, if the tb extra is installed.
         hyperparameters: the resolved run file, shown as text in TensorBoard.
         env_steps: of the checkpoint that the node resumes from; TensorBoard discards later points.
-        wandb: project to upload to.
     """
 
-    def __init__(
-        self, node_directory: Path, *, tensorboard: bool, hyperparameters: str = "", env_steps: int = 0, wandb: str | None = None
-    ) -> None:
+    def __init__(self, node_directory: Path, *, tensorboard: bool, hyperparameters: str = "", env_steps: int = 0) -> None:
         self._path = node_directory / "metrics.jsonl"
         self._file: int | None = None
         self._torn = False  # the last line was cut by a full disk
         self._told: set[str] = set()
         self._writer = self._open_tensorboard(node_directory / "tb", hyperparameters, env_steps) if tensorboard else None
-        self._upload = None if wandb is None else Upload(node_directory, wandb)
 
     def log(self, row: Row) -> None:
         """Adds one row. Never raises."""
@@ -63,8 +54,6 @@ class MetricsLog:
                     self._writer.add_scalar(tag, value, step)
             except Exception as error:  # of the writer's thread
                 self._tell("TensorBoard", error)
-        if self._upload is not None:
-            self._upload.check()
 
     def close(self) -> None:
         """Flushes and closes everything; a second call does nothing."""
@@ -77,8 +66,6 @@ class MetricsLog:
                 writer.close()
             except Exception as error:
                 self._tell("TensorBoard", error)
-        if self._upload is not None:
-            self._upload.close()
 
     def __enter__(self) -> MetricsLog:
         return self
@@ -114,34 +101,6 @@ class MetricsLog:
             self._tell("TensorBoard", error)
             return None
         return writer
-
-
-class Upload:
-    """The process ``zpala.runs.wandb_upload`` of one node. Its output is in wandb/upload.txt in ``node_directory``."""
-
-    def __init__(self, node_directory: Path, project: str) -> None:
-        self._log = node_directory / "wandb" / "upload.txt"
-        self._log.parent.mkdir(exist_ok=True)
-        self._told = False
-        command = [sys.executable, "-P", "-m", "zpala.runs.wandb_upload", str(node_directory), project]
-        with self._log.open("wb") as log:
-            self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=log, stderr=log, start_new_session=True)
-
-    def check(self) -> None:
-        """Logs a warning, once, if the upload has failed."""
-        if self._process.poll() and not self._told:
-            self._told = True
-            lines = self._log.read_text(encoding="utf-8", errors="replace").strip().splitlines()
-            reason = lines[-1] if lines else "no message"
-            LOG.warning("can't write to Weights & Biases (%s); training continues without it. See %s", reason, self._log)
-
-    def close(self) -> None:
-        """Uploads the last rows."""
-        if self._process.stdin is not None:
-            self._process.stdin.close()
-        with suppress(subprocess.TimeoutExpired):
-            self._process.wait(UPLOAD_CLOSE_S)
-        self.check()
 
 
 def scalars(row: Row) -> dict[str, float]:

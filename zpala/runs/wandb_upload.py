@@ -1,16 +1,14 @@
 """Uploads the metrics of a node to Weights & Biases while it trains, for ``run.wandb``.
 
-A separate process reads metrics.jsonl, so that training never waits for the network. A resumed node continues its W&B run, and uploads rows
-that could not be uploaded before.
+``wandb.init`` and ``run.finish`` wait for the network, so a thread calls them. The thread follows metrics.jsonl: a run that starts late, or
+is resumed, also gets the rows that could not be uploaded before.
 """
 
 from __future__ import annotations
 
+import logging
 import os
 import secrets
-import select
-import sys
-import time
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,54 +17,115 @@ from typing import Any
 
 from zpala.runs.metrics_log import parse_rows, scalars
 
-LAST_ROWS_S = 120.0  # time for the upload after the end of the node
-START_S = 1e7  # timeout of W&B's start, which waits for the network
+NETWORK_TIMEOUT_S = 10.0  # for the start of the W&B run, and for its last rows
+FIRST_RETRY_S = 15.0  # doubles with every attempt, because each one leaves a folder
+LONGEST_RETRY_S = 900.0
+
+_log = logging.getLogger(__name__)
 
 
-def upload(directory: Path, project: str, ended: Event) -> None:
-    """Uploads the rows of a node until ``ended``. W&B's step is the node's env_steps."""
+class WandbUpload:
+    """Uploads the rows of ``node_directory`` to its W&B run in ``project``, until ``close``. Only logs the first failure, and never raises.
+
+    Create it before the node connects to its peers: importing wandb takes a second.
+    """
+
+    def __init__(self, node_directory: Path, project: str) -> None:
+        self._directory = node_directory.resolve()  # an environment may change the working directory
+        self._project = project
+        self._closing = Event()
+        self._warned = False
+        self._thread = Thread(target=self._upload, name="wandb", daemon=True)
+        try:
+            _set_up_wandb()
+        except Exception as error:
+            self._warn(error)
+        else:
+            self._thread.start()
+
+    def close(self) -> None:
+        """Uploads the last rows. Waits at most ``NETWORK_TIMEOUT_S``."""
+        self._closing.set()
+        if self._thread.is_alive():
+            self._thread.join(NETWORK_TIMEOUT_S)
+        if self._thread.is_alive():
+            self._warn(TimeoutError(f"no answer for {NETWORK_TIMEOUT_S:g} s"))
+
+    def _upload(self) -> None:
+        try:
+            run = self._connect()
+            if run is None:
+                return
+            last_step = run.starting_step - 1
+            for row in self._rows():
+                if row.get("env_steps", 0) > last_step:  # W&B ignores earlier steps, which a node repeats after a crash
+                    last_step = row.get("env_steps", 0)
+                    run.log(scalars(row), step=last_step)
+            run.finish()
+        except Exception as error:
+            self._warn(error)
+
+    def _connect(self) -> Any:
+        """Starts or continues the node's W&B run, and returns it. Tries again while the network is down; returns None after ``close``."""
+        import wandb
+        from wandb.errors import CommError
+
+        settings = wandb.Settings(
+            console="off",
+            # wandb's exit function waits for the network, too, and only these two timeouts end it.
+            init_timeout=NETWORK_TIMEOUT_S,
+            finish_timeout=NETWORK_TIMEOUT_S,
+            stop_fn=lambda: None,  # by default, the stop button of the web page sends SIGINT to the node
+        )
+        retry_s = FIRST_RETRY_S
+        while True:
+            try:
+                return wandb.init(
+                    project=self._project,
+                    dir=self._directory,
+                    id=self._run_id(),
+                    resume="allow",
+                    reinit="create_new",  # never a run of the user's own code
+                    group=self._directory.parent.parent.name,
+                    name=self._directory.name,
+                    config=tomllib.loads((self._directory / "config.toml").read_text(encoding="utf-8")),
+                    settings=settings,
+                )
+            except CommError as error:
+                self._warn(error)
+            if self._closing.wait(retry_s):
+                return None
+            retry_s = min(2 * retry_s, LONGEST_RETRY_S)
+            wandb.teardown()  # its service process still reserves the run's id for the failed attempt
+            _set_up_wandb()
+
+    def _run_id(self) -> str:
+        """The id of the node's W&B run. A file keeps it for a resumed node."""
+        path = self._directory / "wandb" / "id"
+        if not path.exists():
+            path.parent.mkdir(exist_ok=True)
+            path.write_text(secrets.token_hex(8), encoding="utf-8")
+        return path.read_text(encoding="utf-8")
+
+    def _rows(self) -> Iterator[dict[str, Any]]:
+        """All rows of metrics.jsonl, and new ones until ``close``."""
+        path = self._directory / "metrics.jsonl"
+        path.touch()
+        with path.open(encoding="utf-8", errors="replace") as file:
+            while not self._closing.wait(1.0):
+                yield from parse_rows(file)
+            yield from parse_rows(file)
+
+    def _warn(self, error: Exception) -> None:
+        if not self._warned:
+            self._warned = True
+            reason = " ".join(str(error).split()) or type(error).__name__
+            _log.warning("can't write to Weights & Biases (%s); training continues without it", reason)
+
+
+def _set_up_wandb() -> None:
+    """Imports wandb and starts its service process. Needs no network."""
+    os.environ.setdefault("WANDB_ERROR_REPORTING", "false")  # wandb sends its own telemetry at the exit, and waits for the network
     import wandb
 
-    run_id = directory / "wandb" / "id"
-    if not run_id.exists():
-        run_id.write_text(secrets.token_hex(8), encoding="utf-8")
-    run = wandb.init(
-        project=project,
-        dir=directory,
-        id=run_id.read_text(encoding="utf-8"),
-        resume="allow",
-        group=directory.parent.parent.name,
-        name=directory.name,
-        config=tomllib.loads((directory / "config.toml").read_text(encoding="utf-8")),
-        settings=wandb.Settings(console="off", init_timeout=START_S),
-    )
-    last = run.starting_step - 1
-    for row in _rows(directory / "metrics.jsonl", ended):
-        if row.get("env_steps", 0) > last:  # W&B ignores earlier steps, which a node repeats after a crash
-            last = row["env_steps"]
-            run.log(scalars(row), step=last)
-    run.finish()
-
-
-def _rows(path: Path, ended: Event) -> Iterator[dict[str, Any]]:
-    """All rows of the file, and new ones until ``ended``."""
-    path.touch()
-    with path.open(encoding="utf-8", errors="replace") as file:
-        while not ended.wait(1.0):
-            yield from parse_rows(file)
-        yield from parse_rows(file)
-
-
-def _watch(node: int, ended: Event) -> None:
-    """Sets ``ended`` when the node has closed stdin or ended, and limits the remaining time."""
-    while os.getppid() == node and not select.select([sys.stdin], [], [], 1.0)[0]:
-        pass
-    ended.set()
-    time.sleep(LAST_ROWS_S)
-    os._exit(1)
-
-
-if __name__ == "__main__":
-    node_ended = Event()
-    Thread(target=_watch, args=(os.getppid(), node_ended), daemon=True).start()
-    upload(Path(sys.argv[1]).resolve(), sys.argv[2], node_ended)
+    wandb.setup(wandb.Settings(silent=True))  # prints nothing, and doesn't ask for a key on the terminal
