@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from zpala.errors import ConfigError
-from zpala.gossip import topology as topology_module
+from zpala.network import topology_files as topology_module
 from zpala.network.topology_files import load_topology, shipped_topologies
 
 SHIPPED = {"exponential", "full", "hypercube", "ring", "small_world", "star", "torus"}
@@ -30,7 +30,7 @@ def test_shipped_topologies_are_found_beside_the_installed_package(tmp_path: Pat
     installed.mkdir(parents=True)
     for name in ("full.py", "_private.py"):
         write(installed, name, "def neighbours(index, size): return set(range(size)) - {index}")
-    monkeypatch.setattr(topology_module, "__file__", str(installed.parent / "gossip" / "topology.py"))
+    monkeypatch.setattr(topology_module, "__file__", str(installed.parent / "network" / "topology_files.py"))
     assert shipped_topologies() == {"full": installed / "full.py"}
     assert load_topology("full", 3).neighbours(1) == {0, 2}
 

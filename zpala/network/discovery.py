@@ -110,9 +110,9 @@ def _name_and_port(peers: str) -> tuple[str, int]:
 
 def _addresses(name: str) -> tuple[str, ...] | None:
     """Empty for an unknown name; None: the name server does not answer."""
-    from zpala.network import dns as resolver
+    from zpala.network import dns
 
-    return resolver.look_up_all([name]).get(name)
+    return dns.look_up_all([name]).get(name)
 
 
 def hosts_text(addresses: Collection[str], port: int) -> str:

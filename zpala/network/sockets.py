@@ -13,7 +13,7 @@ Reasons for the options (measured with libzmq 4.3.5):
   The protocol has heartbeats, ``TCP_MAXRT`` (TCP_USER_TIMEOUT) frees the buffers of a stopped peer, and keepalive finds a lost one.
 * ``HANDSHAKE_IVL`` closes connections that send nothing after 3 s instead of 30.
 * High-water marks count messages, not bytes.
-* With keys every socket uses CURVE. ``ZAP_ENFORCE_DOMAIN`` makes the ROUTER ask ``security.Gatekeeper`` about every key.
+* With keys every socket uses CURVE. ``ZAP_ENFORCE_DOMAIN`` makes the ROUTER ask ``authentication.Gatekeeper`` about every key.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ def router_socket(
     """The ROUTER that accepts connections on ``listener``, which it takes over and closes.
 
     Args:
-        own_key: with it, only keys that ``security.Gatekeeper`` allows can connect.
+        own_key: with it, only keys that ``authentication.Gatekeeper`` allows can connect.
         monitor: address at which ``monitor_socket`` receives failed handshakes.
     """
     host, port = listener.getsockname()[:2]

@@ -121,7 +121,7 @@ def test_an_unknown_name_is_answered_with_the_list_and_the_closest() -> None:
         (GOOD, "mine.py:NoAlgorithm", ("not a subclass of Algorithm", "class NoAlgorithm(Algorithm)")),
         (GOOD, "mine.py:number", ("a int, not a class",)),
         (ABSTRACT, "mine.py:Mine", ("does not define choose, update", "zpala/rl/learning/algorithm.py")),
-        (NO_SETTINGS, "mine.py:Mine", ("Mine.Settings", "subclass of AlgorithmSettings")),
+        (NO_SETTINGS, "mine.py:Mine", ("Mine.Settings", "subclass of zpala.AlgorithmSettings")),
         ("import os\n\nraise OSError('the arm is gone')\n", "mine.py:Mine", ("OSError: the arm is gone", "mine.py:3)")),
         ("import no_such_package\n", "mine.py:Mine", ("No module named 'no_such_package'", "mine.py:1)")),
         ("import no_such_package\n", "mine:Mine", ("No module named 'no_such_package'", "mine.py:1)")),

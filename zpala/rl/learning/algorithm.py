@@ -64,7 +64,7 @@ class Statistics:
 
 
 class Executor:
-    """Runs an algorithm's functions on its device: this one directly, ``acceleration.graphs.Graphs`` as CUDA graphs.
+    """Runs an algorithm's functions on its device: this one directly, ``cuda_graphs.Graphs`` as CUDA graphs.
 
     A function that can be recorded once and replayed
 
@@ -111,7 +111,7 @@ class Algorithm(ABC):
         seed: of the algorithm's random numbers, different on every node (``seeding.torch_seed``).
     Attributes:
         executor: can be replaced before the first rollout.
-        reuse_activations: keep the activations of acting for learning (``acceleration.activations``) instead of a second forward pass.
+        reuse_activations: keep the activations of acting for learning (``models.activation_cache``) instead of a second forward pass.
             The gradients are the same. Can be set before the first rollout.
         average: averages the parameters with peers. ``update`` may call it between optimiser steps if it makes many.
     """
