@@ -24,7 +24,6 @@ from tests.rl.connect_four import ConnectFour
 from zpala import A2C
 from zpala.config.precedence import load_config
 from zpala.errors import ExitCode
-from zpala.system.user_code import objects as user_objects
 
 MATCH = """
 import gymnasium

@@ -17,7 +17,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 
 from zpala.gossip.messages import EndReason
-from zpala.node.logs import FOLLOWED_VARIABLE, Console
+from zpala.node.console import FOLLOWED_VARIABLE, Console
 from zpala.runs.directory import NodeDirectory, create_node_directory
 from zpala.runs.metrics_log import MetricsLog, Row
 

@@ -25,7 +25,7 @@ from zpala.gossip.membership import Phase
 from zpala.gossip.messages import Condition, Status
 from zpala.network.binding import free_ports
 from zpala.network.status_client import Answer, NoAnswer
-from zpala.node import prometheus as monitoring
+from zpala.node import prometheus
 from zpala.results.curves import RunCurves, curve
 from zpala.runs.node_state import NodeRecord, State
 
@@ -138,25 +138,25 @@ def test_new_rows_are_read_although_the_clock_of_another_machine_is_ahead(tmp_pa
 
 
 def test_silent_connections_take_few_threads_of_a_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(monitoring, "CONNECTIONS_MAX", 1)
+    monkeypatch.setattr(prometheus, "CONNECTIONS_MAX", 1)
     listener = socket.create_server(("127.0.0.1", 0))
-    server = monitoring._Server(listener, monitoring.Monitor(None, ""))
+    server = prometheus._Server(listener, prometheus.Monitor(None, ""))
     with ExitStack() as stack:
         stack.callback(server.server_close)
         stack.callback(server.shutdown)
         threading.Thread(target=server.serve_forever).start()
         _, second = (stack.enter_context(socket.create_connection(listener.getsockname())) for _ in range(2))
-        second.settimeout(monitoring.REQUEST_S / 2)
+        second.settimeout(prometheus.REQUEST_S / 2)
         assert second.recv(1) == b"", "it should be closed at once"
 
 
 def test_a_node_that_hangs_is_not_healthy(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 1.0
     monkeypatch.setattr(time, "monotonic", lambda: now)
-    monitor = monitoring.Monitor(None, "127.0.0.1")
+    monitor = prometheus.Monitor(None, "127.0.0.1")
     assert [monitor.answer(path)[0] for path in ("/healthz", "/readyz")] == [200, 503]
     monitor.updated()
-    now += monitoring.HANGS_S + 1
+    now += prometheus.HANGS_S + 1
     assert [monitor.answer(path)[0] for path in ("/healthz", "/readyz")] == [503, 200]
 
 

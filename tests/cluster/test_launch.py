@@ -21,7 +21,7 @@ from zpala.config.sections import Config
 from zpala.errors import ConfigError, ExitCode, RunDirectoryError
 from zpala.network.binding import PORTS, free_ports
 from zpala.runs.directory import lock
-from zpala.system.user_code import objects as user_objects
+from zpala.system.user_code import objects
 from zpala.system.user_code.objects import name_of
 
 
@@ -221,5 +221,5 @@ def test_a_program_that_has_used_cuda_is_not_copied(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(torch.cuda, "init", refuse)
     with pytest.raises(ConfigError, match="has used CUDA"):
         needs_copy(config)
-    monkeypatch.setattr(user_objects, "script_file", lambda: "/a/train.py")
+    monkeypatch.setattr(objects, "script_file", lambda: "/a/train.py")
     assert not needs_copy(load_config(None, {"environment.id": "/a/train.py:make"}, {})), "another process can import it"

@@ -10,7 +10,7 @@ from functools import cache, partial
 import pytest
 
 from zpala.gossip.hosts import parse_hosts
-from zpala.network import dns as resolver
+from zpala.network import dns
 from zpala.network.binding import Machine
 from zpala.network.dns import addresses_of, look_up, look_up_all
 
@@ -27,7 +27,7 @@ def silent(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
         return (f"{host}'s address",)
 
-    monkeypatch.setattr(resolver, "addresses_of", answer)
+    monkeypatch.setattr(dns, "addresses_of", answer)
     return may_answer.set
 
 

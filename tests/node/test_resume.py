@@ -16,7 +16,7 @@ from zpala.errors import RunDirectoryError
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.gossip.messages import Condition, Status
 from zpala.network.status_client import Answer
-from zpala.node import resume as continuation
+from zpala.node import resume
 from zpala.node.resume import finished_run, run_to_continue
 from zpala.runs.checkpoints import CheckpointFolder, Content
 from zpala.runs.directory import create_node_directory, default_run_directory
@@ -44,7 +44,7 @@ def trained(run: Path, reason: str, config: Config | None = None) -> Path:
 def alone(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """No other node answers."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(continuation, "ask", lambda hosts, keys, answer_s: [Answer(host) for host in hosts])
+    monkeypatch.setattr(resume, "ask", lambda hosts, keys, answer_s: [Answer(host) for host in hosts])
 
 
 def new_run() -> Path:
@@ -105,8 +105,8 @@ def test_a_node_whose_peers_have_begun_a_new_run_joins_them(monkeypatch: pytest.
         found = [Answer(hosts()[1], Status(node="", rank=1, nonce=nonce, agreement={}, condition=condition, peers=())) for nonce in nonces]
         return lambda hosts, keys, answer_s: found
 
-    monkeypatch.setattr(continuation, "ask", answers(b"\2" * 8))
+    monkeypatch.setattr(resume, "ask", answers(b"\2" * 8))
     assert run_to_continue(settings(), hosts(), "n0") is None
     for waiting_or_same in (b"", b"\1" * 8):
-        monkeypatch.setattr(continuation, "ask", answers(waiting_or_same))
+        monkeypatch.setattr(resume, "ask", answers(waiting_or_same))
         assert run_to_continue(settings(), hosts(), "n0") == run

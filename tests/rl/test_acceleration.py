@@ -7,7 +7,7 @@ import torch
 
 from tests.rl.learning.test_cuda_graphs import CASES, CPU, agent_of, learn
 from tests.rl.tape import TapeRecorder
-from zpala.rl.learning import cuda_graphs as graphs
+from zpala.rl.learning import cuda_graphs
 from zpala.rl.models.lstm import LSTM
 
 UPDATES = 6  # with graphs: some warm up and record
@@ -31,8 +31,8 @@ def test_an_acceleration_changes_nothing_but_the_rounding(acceleration: str, cas
     fast = agent_of(case, CPU)
     fast.reuse_activations = acceleration == "activations"
     if acceleration == "graphs":
-        monkeypatch.setattr(graphs, "WARM_UP", 1)
-        fast.executor = graphs.Graphs(TapeRecorder())
+        monkeypatch.setattr(cuda_graphs, "WARM_UP", 1)
+        fast.executor = cuda_graphs.Graphs(TapeRecorder())
     found = list(learn(fast, given, CPU, updates))
 
     for one, other in zip(expected, found, strict=True):
@@ -42,5 +42,5 @@ def test_an_acceleration_changes_nothing_but_the_rounding(acceleration: str, cas
             else:
                 assert torch.linalg.vector_norm(tensor - wanted) < 0.01 * torch.linalg.vector_norm(wanted) + 1e-4
     if acceleration == "graphs":
-        assert isinstance(fast.executor, graphs.Graphs)
+        assert isinstance(fast.executor, cuda_graphs.Graphs)
         assert set(fast.executor.recorded) == functions

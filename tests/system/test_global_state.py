@@ -26,7 +26,7 @@ from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import build_network
 from zpala.rl.registry import ALGORITHMS, build_algorithm
 from zpala.rl.rollout import Rollout
-from zpala.system import global_state as process_settings
+from zpala.system import global_state
 
 
 @pytest.fixture
@@ -90,7 +90,7 @@ def settings() -> list[object]:
 
 
 def test_a_constructor_changes_nothing_for_zpala(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(process_settings, "_directory_of_environments", None)
+    monkeypatch.setattr(global_state, "_directory_of_environments", None)
     before = settings()
     make_environments(f"{__name__}:Strict", 2, seeds=[1, 2], args={"folder": str(tmp_path)}).close()
     assert settings() == before
@@ -103,7 +103,7 @@ def test_a_module_finds_its_files_from_the_folder_that_it_changed_to(tmp_path: P
         "import os, gymnasium, pathlib\nos.chdir(os.path.dirname(__file__))\n"
         "def make(): return gymnasium.make(pathlib.Path('level.txt').read_text())\n"
     )
-    monkeypatch.setattr(process_settings, "_directory_of_environments", None)
+    monkeypatch.setattr(global_state, "_directory_of_environments", None)
     before = Path.cwd()
     for _ in range(2):
         make_environments(f"{module}:make", 2, seeds=[1, 2]).close()

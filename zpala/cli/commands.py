@@ -173,7 +173,7 @@ def evaluate(
     as_json: Json = False,
 ) -> None:
     """Evaluate the final agents and their average."""
-    from zpala.system.terminal import progress
+    from zpala.system.tables_and_progress import progress
 
     overrides = dict(parse_argument("environment.args", text) for text in env_arg or [])
     with progress("loading PyTorch"):
@@ -234,7 +234,7 @@ def video(
     env_arg: OtherArguments = None,
 ) -> None:
     """Film the trained agent with its score."""
-    from zpala.system.terminal import progress
+    from zpala.system.tables_and_progress import progress
 
     overrides = dict(parse_argument("environment.args", text) for text in env_arg or [])
     with progress("loading PyTorch"):
@@ -266,7 +266,7 @@ def export(
     checkpoint: Checkpoint = None,
 ) -> None:
     """Write the trained policy as an ONNX file, which needs neither zpala nor PyTorch."""
-    from zpala.system.terminal import progress
+    from zpala.system.tables_and_progress import progress
 
     with progress("exporting the policy"):
         from zpala.results.export import export as write
@@ -295,7 +295,7 @@ def status(
     as_json: Json = False,
 ) -> None:
     """Show the state of all nodes of a run, with advice, or check this machine. Exit status 3 if a node doesn't answer or average."""
-    from zpala.system.terminal import progress
+    from zpala.system.tables_and_progress import progress
 
     if peers is None:
         if watch:
@@ -333,7 +333,7 @@ def stop(
     ] = None,
 ) -> None:
     """End all nodes of a run, each with a checkpoint. Exit status 3 if one may still run: it doesn't answer, refuses or hangs."""
-    from zpala.system.terminal import progress
+    from zpala.system.tables_and_progress import progress
 
     with progress("stopping the nodes"):
         from zpala.cluster import stop as tool

@@ -31,17 +31,17 @@ from zpala.errors import ConfigError, ExitCode, RunDirectoryError, describe_stat
 from zpala.network.binding import free_ports
 from zpala.network.discovery import read_hosts
 from zpala.network.topology_files import load_topology
-from zpala.node.logs import FOLLOWED_VARIABLE
+from zpala.node.console import FOLLOWED_VARIABLE
 from zpala.node.start import check_wandb
 from zpala.runs.directory import default_run_directory, lock, node_path, write_atomically, write_run_files
 from zpala.runs.follower import NodeFollower
 from zpala.runs.log_file import parse_log_line
 from zpala.runs.metrics_log import read_rows
 from zpala.system.child_process import CAN_FORK, START_LIMIT_S, ChildProcess, StartMethod, run_command, start_fork_server
-from zpala.system.pipes import PIPE_BYTES, ProcessOutput
+from zpala.system.line_buffer import PIPE_BYTES, ProcessOutput
 from zpala.system.signals import SAME_SIGNAL_S, ending_signals, signal_name, status_after
 from zpala.system.stdio import own_stdout
-from zpala.system.terminal import progress
+from zpala.system.tables_and_progress import progress
 from zpala.system.user_code.files import file_label
 from zpala.system.user_code.objects import has_file, is_of_program
 

@@ -33,7 +33,7 @@ from zpala.runs.log_file import LogLine
 from zpala.runs.metrics_log import format_number, format_percent, format_return
 from zpala.runs.node_state import NodeRecord, State
 from zpala.system.stdio import discard_output
-from zpala.system.terminal import console_for, in_notebook
+from zpala.system.tables_and_progress import console_for, in_notebook
 from zpala.system.user_code.files import file_label
 from zpala.system.user_code.objects import has_file
 

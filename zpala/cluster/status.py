@@ -29,7 +29,7 @@ from zpala.runs.directory import node_path
 from zpala.runs.metrics_log import format_return
 from zpala.runs.node_state import NodeRecord, State, read_record
 from zpala.system.stdio import own_stdout, print_result
-from zpala.system.terminal import text_of
+from zpala.system.tables_and_progress import text_of
 
 WATCH_S = 2.0
 

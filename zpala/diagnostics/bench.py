@@ -22,7 +22,7 @@ from zpala.runs.directory import process_facts
 from zpala.runs.metrics_log import read_rows
 from zpala.system.cgroups import available_cores, cpu_name
 from zpala.system.child_process import ChildProcess, run_command
-from zpala.system.terminal import progress
+from zpala.system.tables_and_progress import progress
 
 SECONDS, WARMUP_S = 10.0, 3.0  # of the measurement, and of the training before it
 LIMIT_S = 300.0  # for the start of the node and the measurement

@@ -42,7 +42,7 @@ from zpala.rl.environments.stepping import MASK, EnvironmentSpec, Episode, Vecto
 from zpala.rl.rollout import Rollout
 from zpala.system.cgroups import available_cores
 from zpala.system.child_process import START_LIMIT_S, ChildProcess
-from zpala.system.pipes import KEPT_LINES, LINE_MAX, PIPE_BYTES, Lines
+from zpala.system.line_buffer import KEPT_LINES, LINE_MAX, PIPE_BYTES, Lines
 from zpala.system.stdio import end_process, print_error, separate_output
 from zpala.system.threads import call_in_thread
 from zpala.system.user_code.imports import describe

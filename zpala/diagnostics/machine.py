@@ -16,7 +16,7 @@ from rich.table import Table
 from zpala.diagnostics.environment_list import listing
 from zpala.system.cgroups import available_cores, cpu_quota
 from zpala.system.memory import available_bytes
-from zpala.system.terminal import text_of
+from zpala.system.tables_and_progress import text_of
 from zpala.version import __version__
 
 FILES_MIN = 4096

@@ -44,10 +44,10 @@ from zpala.node.build import (
     with_own_environments,
 )
 from zpala.node.callbacks import Callbacks
+from zpala.node.console import FOLLOWED_VARIABLE, Console
 from zpala.node.evaluation import Evaluations
 from zpala.node.init_from import Weights, are_others
 from zpala.node.learner import train
-from zpala.node.logs import FOLLOWED_VARIABLE, Console
 from zpala.node.metrics import Report, Row, gossip_row
 from zpala.node.prometheus import Monitor
 from zpala.node.resume import earlier_runs_of, finished_run, run_to_continue
@@ -60,7 +60,7 @@ from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, Content, checkp
 from zpala.runs.directory import NodeDirectory, Resume, create_node_directory, default_run_directory, node_path
 from zpala.runs.metrics_log import MetricsLog
 from zpala.runs.wandb_upload import WandbUpload
-from zpala.system.loggers import restore_loggers
+from zpala.system.logging_guard import restore_loggers
 from zpala.system.memory import MemoryLimit, available_bytes, free_bytes
 from zpala.system.signals import SAME_SIGNAL_S, signal_name
 from zpala.system.threads import Supervisor

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 
 from zpala.errors import ConfigError, Error, ExitCode, Interrupted, RunDirectoryError
-from zpala.system.loggers import restore_loggers
+from zpala.system.logging_guard import restore_loggers
 from zpala.system.signals import SAME_SIGNAL_S, ending_signals, signal_name, status_after
 
 PREPARATION_LIMIT_S = 3.0

@@ -39,7 +39,7 @@ from zpala.runs.trained_models import (
 )
 from zpala.system.cgroups import available_cores
 from zpala.system.global_state import torch_threads
-from zpala.system.terminal import METRICS_SHOWN, progress, text_of
+from zpala.system.tables_and_progress import METRICS_SHOWN, progress, text_of
 from zpala.system.user_code.files import file_label
 
 MEAN = "average"

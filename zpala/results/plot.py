@@ -20,7 +20,7 @@ from zpala.errors import ConfigError, RunDirectoryError
 from zpala.results.curves import Curve, RunCurves, Vector, csv_text, iqm_curve, mean_curve, metric_names, read_runs, title
 from zpala.runs.directory import create_folder_of, write_atomically
 from zpala.runs.metrics_log import format_return
-from zpala.system.terminal import METRICS_SHOWN, text_of
+from zpala.system.tables_and_progress import METRICS_SHOWN, text_of
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

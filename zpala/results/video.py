@@ -24,7 +24,7 @@ from zpala.rl.environments.simulators import plain_environment
 from zpala.rl.environments.stepping import Environments, EnvironmentSpec, PlainEnvironments
 from zpala.runs.trained_models import trained
 from zpala.system.global_state import variables
-from zpala.system.terminal import progress
+from zpala.system.tables_and_progress import progress
 from zpala.system.user_code.imports import describe
 
 HEIGHT_MIN = 320  # pixels; smaller pictures are enlarged by a whole number

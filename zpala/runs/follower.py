@@ -9,7 +9,7 @@ from typing import Any
 from zpala.runs.log_file import LogLine, parse_log_line
 from zpala.runs.metrics_log import parse_rows
 from zpala.runs.node_state import NodeRecord, read_record
-from zpala.system.pipes import Lines
+from zpala.system.line_buffer import Lines
 
 
 class NodeFollower:

@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 import numpy as np
 import torch
 
-from zpala.system.loggers import restore_loggers
+from zpala.system.logging_guard import restore_loggers
 
 _lock = threading.Lock()
 _directory_of_environments: str | None = None  # working directory that their modules have set

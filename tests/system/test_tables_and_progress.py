@@ -9,7 +9,7 @@ import pytest
 from rich import box
 from rich.table import Table
 
-from zpala.system.terminal import console_for, progress, text_of
+from zpala.system.tables_and_progress import console_for, progress, text_of
 
 
 class Stream(io.StringIO):

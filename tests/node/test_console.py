@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from zpala.gossip.messages import EndReason
-from zpala.node.logs import Console
+from zpala.node.console import Console
 from zpala.node.shutdown import log_error
 from zpala.system.global_state import own_settings_kept
 

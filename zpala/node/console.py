@@ -13,7 +13,7 @@ from pathlib import Path
 from zpala.gossip.messages import FINISH_REASONS, EndReason
 from zpala.runs.log_file import FORMATTER, LogFile
 from zpala.runs.metrics_log import Row, format_line
-from zpala.system.loggers import set_handlers
+from zpala.system.logging_guard import set_handlers
 from zpala.system.stdio import print_error, print_result
 
 FOLLOWED_VARIABLE = "ZPALA_LOG_FOLLOWED"  # ``zpala launch`` sets it for its nodes, see ``Console``
