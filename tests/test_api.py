@@ -24,6 +24,7 @@ from tests.rl.connect_four import ConnectFour
 from zpala import A2C
 from zpala.config.precedence import load_config
 from zpala.errors import ExitCode
+from zpala.system.user_code import objects
 
 MATCH = """
 import gymnasium
@@ -93,8 +94,8 @@ def test_objects_that_no_file_has_train_and_are_needed_again_by_another_program(
     assert isinstance(run.policy().module, torch.nn.Module)
     assert any(isinstance(part, Net) for part in run.policy().module.modules())
 
-    for name in [name for name in vars(user_objects) if name.startswith(("function_", "Mine_", "Net_"))]:
-        monkeypatch.delattr(user_objects, name)
+    for name in [name for name in vars(objects) if name.startswith(("function_", "Mine_", "Net_"))]:
+        monkeypatch.delattr(objects, name)
     with pytest.raises(zpala.ConfigError, match=r"algorithm\.name.*Define it again"):
         zpala.evaluate(run)
     assert zpala.evaluate(run, **given, episodes=2).scores[0].mean == 5.0

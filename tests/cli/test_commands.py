@@ -25,7 +25,7 @@ ROOT = Path(__file__).resolve().parents[2]
 def test_launch_passes_the_number_of_nodes_and_its_status(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[tuple[Config, int]] = []
 
-    def record(config: Config, *, nodes: int, resume: bool, verbose: bool, server: object) -> int:
+    def record(config: Config, *, nodes: int, resume: bool, verbose: bool) -> int:
         assert not resume
         assert verbose
         calls.append((config, nodes))

@@ -10,6 +10,7 @@ import math
 import os
 import random
 import re
+import signal
 import subprocess
 import threading
 import time
@@ -455,6 +456,7 @@ def _examine_for_parent(parent: Connection, config: EnvironmentConfig, steps: in
     def reached(stage: Stage, findings: Examination) -> None:
         parent.send(Reached(stage, findings))
 
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # so that the report names the signal, and not the exit status of a stopped node
     separate_output()
     _alive = partial(parent.send, Alive())
     _alive()

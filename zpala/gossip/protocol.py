@@ -1,6 +1,6 @@
 """All decisions of one node's proxy: every call takes an event and the time, and returns a list of actions.
 
-It has no sockets, threads or clock. The proxy (``network/proxy.py``) connects it to real ones, the simulator to virtual ones, and equal inputs
+It has no sockets, threads or clock. ``network/proxy.py`` connects it to real ones, the simulator to virtual ones, and equal inputs
 give equal outputs. This module passes each event to the part that handles it, then lets all parts act on the changes. They share
 ``NodeState``.
 
