@@ -37,7 +37,8 @@ def directories(processes: Processes) -> list[Path]:
     return [processes.folder / "run/nodes" / name for name in ("n0", "n1")]
 
 
-PPO = ("--algorithm", "ppo", "--set", "algorithm.epochs=3", "--set", "algorithm.minibatch_size=32")  # of 64 env_steps: 6 steps per update
+# A rollout of 64 env_steps gives 6 optimiser steps.
+PPO = ("--algorithm", "ppo", "--num-steps", "16", "--set", "algorithm.epochs=3", "--set", "algorithm.minibatch_size=32")
 
 
 @pytest.mark.timeout(120)

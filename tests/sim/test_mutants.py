@@ -6,11 +6,13 @@ from typing import Any
 
 import pytest
 
+from tests.sim.cluster import VirtualCluster
 from tests.sim.faults import NAMES
 from tests.sim.simulation import Scenario, simulate
 from zpala.gossip.exchange import Exchanges, State
 from zpala.gossip.membership import Membership
 from zpala.gossip.protocol import Protocol
+from zpala.gossip.settings import GossipSettings
 from zpala.gossip.snapshots import Shadow, Vector
 
 pytestmark = pytest.mark.slow
@@ -60,7 +62,15 @@ def test_freezing_the_snapshot_instead_of_the_shadow(monkeypatch: pytest.MonkeyP
     caught("its shadow is version")
 
 
+def violations_with_slow_sending() -> list[str]:
+    """Resets end exchanges while their payloads are still being sent. In ``simulate``, sending is too fast for that."""
+    cluster = VirtualCluster(4, settings=GossipSettings(dead_s=1.0, exchange_timeout_s=0.2), send_s=(0.0, 0.4), reset=0.02)
+    cluster.run(20.0)
+    return cluster.violations
+
+
 def test_freeing_buffers_before_they_are_sent(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert violations_with_slow_sending() == []
     original = Exchanges._send_data
 
     def send_data(self: Exchanges, exchange: Any, own: Any) -> None:
@@ -71,7 +81,7 @@ def test_freeing_buffers_before_they_are_sent(monkeypatch: pytest.MonkeyPatch) -
 
     monkeypatch.setattr(Exchanges, "_send_data", send_data)
     monkeypatch.setattr(Protocol, "on_sent", lambda self, payload, now: self.on_timer(now))
-    caught("was overwritten while it was being sent")
+    assert any("was overwritten while it was being sent" in violation for violation in violations_with_slow_sending())
 
 
 def test_blaming_others_for_the_own_pause(monkeypatch: pytest.MonkeyPatch) -> None:
