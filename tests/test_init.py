@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 import zpala
 
 
@@ -26,6 +28,7 @@ def test_help_loads_no_library_that_takes_long_to_import() -> None:
     assert not modules & {"torch", "zmq", "gymnasium", "ale_py"}
 
 
+@pytest.mark.slow
 def test_gossip_loads_nothing_of_reinforcement_learning_or_the_commands() -> None:
     modules = modules_loaded_by("from zpala import Gossip, rank")
     assert "zpala.averaging" in modules

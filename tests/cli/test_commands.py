@@ -214,6 +214,7 @@ def test_a_wrapper_that_does_not_exist_is_exit_2_with_the_closest(run: Run) -> N
     assert "Did you mean FrameStackObservation" in error
 
 
+@pytest.mark.slow
 def test_an_environment_that_does_not_exist_is_exit_2_with_the_closest(run: Run) -> None:
     for arguments in (("check", "CartPol-v1"), ("list", "cartpol-v1")):
         status, _, error = run("env", *arguments)

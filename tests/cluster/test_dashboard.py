@@ -49,6 +49,7 @@ def wait_for_states(port: int, expected: dict[str, str]) -> None:
         found = {node["name"]: node["state"] for node in json.loads(ask(port, "/state.json")[1])[0]["nodes"]}
 
 
+@pytest.mark.slow
 def test_a_run_is_shown_and_cannot_be_changed(processes: Processes) -> None:
     hosts, metrics = processes.hosts(3), free_ports(1)[0]
     settings = ("--total-env-steps", 10**9, "--set", f"node.metrics_port={metrics}")

@@ -57,6 +57,7 @@ def test_nothing_is_wrong_with_those_that_are_right(name: str, observation: str 
     assert found.episodes > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "args"),
     [
@@ -163,6 +164,7 @@ def test_what_is_against_the_rules_is_an_error_only_where_a_run_fails(name: str)
     assert check(f"{BROKEN}:{name}").usable is steps(f"{BROKEN}:{name}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "words"),
     [
@@ -211,6 +213,7 @@ def test_the_wrappers_that_help_are_shown_and_do() -> None:
         assert check("tests.diagnostics.broken_environments:Captioned", wrappers=[wrapper]).usable
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "error"),
     [
@@ -240,7 +243,9 @@ def test_a_name_that_nothing_has() -> None:
         check("CartPol-v1")
 
 
-@pytest.mark.parametrize(("env_id", "observation"), [("CartPole-v1", "float32[4]"), ("breakout", "uint8[4,84,84]")])
+@pytest.mark.parametrize(
+    ("env_id", "observation"), [("CartPole-v1", "float32[4]"), pytest.param("breakout", "uint8[4,84,84]", marks=pytest.mark.slow)]
+)
 def test_native_vector_environments(env_id: str, observation: str) -> None:
     found = check(env_id, max_episode_steps=20)
     assert (found.errors, found.warnings, found.observation, found.length_max) == ([], [], observation, 20)

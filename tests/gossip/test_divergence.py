@@ -184,7 +184,7 @@ def test_a_peer_that_dies_while_it_gives_its_state_leaves_the_node_with_its_own(
     assert cluster.run(20.0, lambda: node.protocol.phase == Phase.RUNNING)
     assert node.learner.updates > began
     assert distance(own, node.learner.vector) < 0.5
-    assert any("keeping this node's own" in log.text for log in node.console)
+    assert any("keeping this node's own" in log.text for log in node.logs)
     cluster.run(5.0)
     assert node.learner.state == "learning"
 
@@ -202,7 +202,7 @@ def test_damaged_parts_are_never_installed_and_not_requested_after_three() -> No
 
     cluster.network.corrupt = corrupt
     node = cluster.nodes[1]
-    assert cluster.run(20.0, lambda: any("keeping this node's own" in log.text for log in node.console))
+    assert cluster.run(20.0, lambda: any("keeping this node's own" in log.text for log in node.logs))
     assert damaged == 3
     assert node.protocol.phase == Phase.RUNNING
     assert cluster.run(20.0, lambda: cluster.distance() < 0.05)  # the next time it works

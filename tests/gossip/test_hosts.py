@@ -215,6 +215,7 @@ def test_a_file_without_a_node_is_rejected_with_an_example(text: str) -> None:
         parse_hosts(text, "h.txt")
 
 
+@pytest.mark.slow
 def test_number_of_nodes() -> None:
     lines = [f"10.{index >> 16}.{index >> 8 & 255}.{index & 255}:5670" for index in range(LINES_MAX + 1)]
     assert len(parse_hosts("\n".join(lines[:LINES_MAX]), "h")) == LINES_MAX

@@ -18,7 +18,7 @@ def test_all_start_at_once_know_the_totals_and_end_with_the_budget() -> None:
     cluster = VirtualCluster(SIZE, 1, topology=ring(SIZE), periods=PERIOD_S, budget=budget, start_times=[0.2 * i for i in range(SIZE)])
     assert cluster.run(0.2 * SIZE + 3.0, cluster.all_started), "as soon as the last one is there"
     assert len({node.protocol.nonce for node in cluster.nodes}) == 1
-    assert sum("starting run" in log.text for node in cluster.nodes for log in node.console) == 1
+    assert sum("starting run" in log.text for node in cluster.nodes for log in node.logs) == 1
     cluster.run(10.0)
     done = sum(node.learner.updates for node in cluster.nodes) * cluster.steps_per_update
     per_second = SIZE / PERIOD_S * cluster.steps_per_update
@@ -54,6 +54,6 @@ def test_two_runs_that_form_at_the_same_time_become_one() -> None:
     topology = load_topology("full", size)
     cluster = VirtualCluster(size, 5, topology=topology, settings=GossipSettings(wait_for=2), periods=3.0, start_times=starts)
     assert cluster.run(15.0, cluster.all_started)
-    assert sum(any("starting run" in log.text for log in node.console) for node in cluster.nodes) > 1
+    assert sum(any("starting run" in log.text for log in node.logs) for node in cluster.nodes) > 1
     assert len({node.protocol.nonce for node in cluster.nodes}) == 1
     assert [node.fatal for node in cluster.nodes] == [None] * size

@@ -158,7 +158,7 @@ def test_a_running_node_only_mentions_a_newcomer_that_disagrees() -> None:
     for node in cluster.nodes[:2]:
         assert node.fatal is None
         assert node.learner.state == "learning"
-        assert sum("do not agree" in log.text for log in node.console) == 1
+        assert sum("do not agree" in log.text for log in node.logs) == 1
 
 
 def two_runs(left: int, right: int, periods: Iterable[float] | float = 0.1, apart_s: float = 40.0) -> VirtualCluster:
@@ -209,7 +209,7 @@ def test_two_runs_of_several_nodes_reject_each_other_and_continue() -> None:
     cluster = two_runs(2, 2)
     assert [node.fatal for node in cluster.nodes] == [None] * 4
     for node in cluster.nodes:
-        assert any("another run" in log.text for log in node.console)
+        assert any("another run" in log.text for log in node.logs)
     for ending in cluster.nodes[0].endings:
         assert ending.peer.rank == 1
 

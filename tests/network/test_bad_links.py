@@ -52,6 +52,7 @@ def stage(make_pair: Callable[..., Pair]) -> Iterator[Stage]:
         yield Stage(pair, links, before)
 
 
+@pytest.mark.slow
 def test_latency_and_jitter_make_exchanges_slow_and_no_peer_dead(stage: Stage) -> None:
     pair = stage.pair
     for link in stage.links.values():

@@ -104,6 +104,7 @@ def test_a_port_that_another_program_uses_is_passed_over(claim: Claimer, local: 
             claim(local, name=f"127.0.0.1:{ports[0]}")
 
 
+@pytest.mark.slow
 def test_processes_that_start_at_the_same_instant_take_different_lines(local: HostList) -> None:
     program = (
         "import sys\n"

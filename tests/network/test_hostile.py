@@ -280,6 +280,7 @@ def down_frames(session: int) -> list[bytes]:
     return [codec.encode(message) for message in said]
 
 
+@pytest.mark.slow
 def test_damaged_answers_are_rejected(pair: Pair, server: RawServer) -> None:
     """The ROUTER of line 2 answers with damaged messages, payloads of any size where none belong, and surplus frames."""
     source = random.Random(3)

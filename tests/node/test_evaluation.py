@@ -79,6 +79,7 @@ def best(node: Path) -> float:
     return float(load_checkpoint(node / "checkpoints/best").model["w"][0])
 
 
+@pytest.mark.slow
 def test_the_best_model_is_kept_and_patience_counts_the_others(make: Make, model: Model, tmp_path: Path) -> None:
     node = tmp_path / "nodes/n0"
     node.mkdir(parents=True)
@@ -111,6 +112,7 @@ def test_the_best_model_is_kept_and_patience_counts_the_others(make: Make, model
     assert best_checkpoint([node, other]) == other / "checkpoints/best"
 
 
+@pytest.mark.slow
 def test_a_return_with_other_arguments_is_no_measure(make: Make, model: Model, tmp_path: Path) -> None:
     node = tmp_path / "nodes/n0"
     node.mkdir(parents=True)
@@ -120,6 +122,7 @@ def test_a_return_with_other_arguments_is_no_measure(make: Make, model: Model, t
         assert best(node) == (9.0 if level == 1 else 5.0)
 
 
+@pytest.mark.slow
 def test_one_that_fails_or_hangs_costs_a_warning(
     make: Make, model: Model, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

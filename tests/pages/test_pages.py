@@ -31,6 +31,7 @@ PAGES = {
     )
 }
 RUNNING = PAGES["examples/README.md"]
+COMMAND = get_command(app)
 
 
 def block(text: str, after: str) -> str:
@@ -81,7 +82,7 @@ def test_commands_exist(name: str) -> None:
 
 
 def parse(words: list[str], line: str) -> None:
-    command: Any = get_command(app)
+    command: Any = COMMAND
     while words and hasattr(command, "commands"):
         assert words[0] in command.commands, line
         command = command.commands[words.pop(0)]

@@ -40,6 +40,7 @@ def untrained(folder: Path, environment: str) -> Path:
     return folder / "run"
 
 
+@pytest.mark.slow
 def test_a_film_has_a_picture_for_every_step_of_its_episodes(tmp_path: Path) -> None:
     text = film(untrained(tmp_path, f"{__name__}:with_any_arguments"), tmp_path / "film.gif", episodes=2)
     returns = [int(word) for word in text.rpartition("return ")[2].split(", ")]
@@ -57,6 +58,7 @@ def test_a_film_can_have_other_arguments_than_training(tmp_path: Path) -> None:
     assert len(imageio.imread(tmp_path / "film.gif")) == 5
 
 
+@pytest.mark.slow
 def test_an_atari_film_is_in_colour(tmp_path: Path) -> None:
     run = untrained(tmp_path, "pong")
     assert film(run, tmp_path / "film.gif", seconds=2.0).endswith("so far")

@@ -61,6 +61,7 @@ def cuda(monkeypatch: pytest.MonkeyPatch) -> PretendedCuda:
     return install(monkeypatch)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", VARIANTS)
 def test_learning_on_a_gpu_equals_learning_on_the_cpu(name: str, cuda: PretendedCuda) -> None:
     case = VARIANTS[name]

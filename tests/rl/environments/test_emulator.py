@@ -49,6 +49,7 @@ def emulate(actions: NDArray[Any], life_loss: bool, limit: int | None) -> tuple[
     return steps, episodes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("life_loss", "limit"), [(False, None), (True, 30)])
 def test_breakout_is_the_emulators(life_loss: bool, limit: int | None) -> None:
     actions = np.random.default_rng(0).integers(0, 4, 400)

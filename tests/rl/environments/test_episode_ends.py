@@ -103,6 +103,7 @@ def test_lost_lives_are_those_of_a_plain_emulator_and_games_stay_whole(game: str
     assert [episode for games in ended for episode in games] == expected
 
 
+@pytest.mark.slow
 def test_a_lost_life_changes_nothing_but_what_is_terminated() -> None:
     (with_lives, games), (without, same_games) = atari("breakout", 150, 2, life_loss=True), atari("breakout", 150, 2)
     assert torch.equal(with_lives.observations, without.observations)
@@ -133,6 +134,7 @@ def test_a_game_without_lives_has_no_such_signal() -> None:
     assert not rollout.terminated.any()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("life_loss", [False, True])
 def test_atari_games_are_cut_off_after_exactly_so_many_env_steps(life_loss: bool) -> None:
     """Whatever number of no-ops they began with. (A game of Breakout by chance ends after about 170 steps.)"""
