@@ -59,6 +59,7 @@ def test_an_evaluation_without_a_better_return_ends_the_run_for_all(processes: P
     (processes.folder / "slow.py").write_text(ENVIRONMENT)
     before = processes.folder / "run/nodes/gone/checkpoints/best"
     before.mkdir(parents=True)
+    (before / "manifest.json").touch()
     (before / "evaluation.json").write_text('{"scores": [{"mean": 5.5}]}')
     hosts = processes.hosts(2)
     nodes = [processes.node(hosts, "--name", name, *LONG, "--eval-arg", "reward=0.5", "--eval-patience", 1) for name in ("n1", "n0")]

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import errno
 import json
+import os
 import random
+import shutil
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
@@ -109,6 +113,60 @@ def test_a_killed_process_loses_no_checkpoint_that_was_written(tmp_path: Path) -
     assert kill_while_writing(tmp_path, 12, random.Random(1)) > 0, "no kill interrupted a write"
 
 
+def keep_evaluated(checkpoints: CheckpointFolder, number: int) -> None:
+    model = checkpoints.write_model(content(number))
+    (model / "evaluation.json").write_text(json.dumps({"scores": [{"mean": number}]}))
+    checkpoints.keep_as_best(model)
+
+
+@pytest.mark.usefixtures("bucket")
+def test_in_a_bucket_a_kill_at_any_moment_leaves_the_newest_and_the_best(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    node = tmp_path / "node"
+    checkpoints = folder(node)
+    checkpoints.write(content(1), final=True)
+    keep_evaluated(checkpoints, 1)
+    moments: list[tuple[Path, int]] = []  # what a kill would have left, and the number of the checkpoint that was being written
+
+    def after_a_copy(change: Callable[..., None]) -> Callable[..., None]:
+        def changed(*arguments: Any, **options: Any) -> None:
+            moments.append((shutil.copytree(node, tmp_path / str(len(moments))), number))
+            change(*arguments, **options)
+
+        return changed
+
+    with monkeypatch.context() as patch:
+        for name in ("replace", "unlink", "rmdir", "fsync"):
+            patch.setattr(os, name, after_a_copy(getattr(os, name)))
+        for number in range(2, 6):
+            checkpoints.write(content(number), final=number == 2)
+            if number == 2:
+                keep_evaluated(checkpoints, number)
+    assert updates(node) == [1, 3, 4, 5]
+    assert sorted(path.name for path in (node / "checkpoints").iterdir()) == ["000001", "000003", "000004", "000005", "best"]
+    for left, number in moments:
+        assert load_checkpoint(left, complete=True).state["updates"] in (number - 1, number)
+        best = best_checkpoint([left])
+        assert best is not None
+        assert (best / "evaluation.json").exists()
+        assert load_checkpoint(best).state["updates"] in (min(number - 1, 2), 2)
+        folder(left).prepare()
+        assert all(load_checkpoint(path, complete=True) for path in (left / "checkpoints").iterdir())
+    assert not caplog.messages, "an unfinished checkpoint is not a damaged one"
+
+
+def test_a_complete_checkpoint_stays_when_a_later_step_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail_at_the_end(descriptor: int) -> None:
+        if (tmp_path / "checkpoints/final/manifest.json").exists():
+            raise OSError(errno.EIO, "Input/output error")
+
+    monkeypatch.setattr(os, "fsync", fail_at_the_end)
+    with pytest.raises(OSError, match="Input/output"):
+        folder(tmp_path).write(content(1), final=True)
+    assert updates(tmp_path) == [1]
+
+
 FULL = """
 import sys, numpy as np
 from pathlib import Path
@@ -147,7 +205,7 @@ def test_a_full_disk_costs_no_complete_checkpoint_and_the_last_one_keeps_its_mod
     assert load_checkpoint(paths[3]).model["w"].size == 50_000
     with pytest.raises(RunDirectoryError, match=r"incomplete: missing optimizer\.safetensors"):
         load_checkpoint(paths[3], complete=True)
-    assert not list((tmp_path / "copy").glob(".*"))
+    assert sorted((tmp_path / "copy").iterdir()) == paths
 
 
 def test_the_best_is_that_of_evaluations_or_else_of_training(tmp_path: Path) -> None:
@@ -156,10 +214,8 @@ def test_the_best_is_that_of_evaluations_or_else_of_training(tmp_path: Path) -> 
         folder(node).write(content(1, return_mean=mean, return_count=100))
         folder(node).write(content(2, return_mean=1.0, return_count=100))
     assert best_checkpoint(nodes) == nodes[1] / "checkpoints/000001"
-    for value in (2.0, 3.0):
-        model = folder(nodes[0]).write_model(content(int(value)))
-        (model / "evaluation.json").write_text(json.dumps({"scores": [{"mean": value}]}))
-        folder(nodes[0]).keep_as_best(model)
+    for number in (2, 3):
+        keep_evaluated(folder(nodes[0]), number)
     assert best_checkpoint(nodes) == nodes[0] / "checkpoints/best"
     assert load_checkpoint(nodes[0] / "checkpoints/best").state["updates"] == 3
     for number in range(3, 7):

@@ -156,6 +156,7 @@ def test_a_directory_that_is_no_run(tmp_path: Path) -> None:
         node_directories(tmp_path / "absent")
 
 
+@pytest.mark.usefixtures("bucket")
 def test_the_newest_run_is_latest(tmp_path: Path) -> None:
     for name in ("first", "second"):
         create(tmp_path / "runs" / name)

@@ -10,6 +10,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -116,6 +117,8 @@ class Saver:
         try:
             self.last, self.failed = self._folder.write(content, final=final), False
         except Exception as error:  # a checkpoint that can't be written never ends a run
+            with suppress(OSError):
+                self.last = self._folder.newest()  # the final one of an earlier process may have moved
             _log.warning("can't write a checkpoint (%s): %s", error, self._kept())
 
     def _kept(self) -> str:

@@ -9,9 +9,10 @@
         learned.json        what wrappers of the environments have learned, such as NormalizeReward; missing if they learn nothing
         optimizer.safetensors, local.safetensors, replay.safetensors
 
-A checkpoint is written to a hidden folder, synchronised to the disk and renamed. If the process is killed meanwhile, the old checkpoints
-stay, and the next process removes the hidden folder. A checkpoint that can't be read is skipped with a warning, and the one before it is
-used.
+No folder is ever renamed, because a mounted bucket can rename only files. The first file in a new folder is manifest.unfinished. When the
+other files are on the disk, it is renamed to manifest.json, and the checkpoint exists. Removal takes these steps in reverse. If the process
+is killed meanwhile, the other checkpoints stay, and the next process removes the unfinished folder. A checkpoint that can't be read is
+skipped with a warning, and the one before it is used.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ import os
 import secrets
 import shutil
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -34,6 +36,7 @@ from safetensors import SafetensorError
 from safetensors.numpy import load_file, save, save_file
 
 from zpala.errors import RunDirectoryError
+from zpala.system.paths import flush_to_disk
 from zpala.version import __version__
 
 FORMAT_VERSION = 2
@@ -41,6 +44,8 @@ FINAL = "final"
 BEST = "best"
 EVALUATION = "evaluation.json"  # output of ``zpala eval --json``, beside the model that it is about
 KEPT = 3  # newest checkpoints; besides them ``best_checkpoint``, and one every few hours
+_NEXT_BEST = "next_best"  # holds the best model while the folder ``BEST`` is rewritten
+_UNFINISHED = "manifest.unfinished"  # the manifest's name while a checkpoint is written or removed
 _CHUNK = 1 << 22  # bytes per read when a file is verified
 _MANIFEST, _STATE, _MODEL, _LEARNED, _OPTIMIZER, _LOCAL, _REPLAY = (
     "manifest.json",
@@ -102,8 +107,14 @@ class CheckpointFolder:
 
     def prepare(self) -> None:
         """Call before the first ``write``: removes partial checkpoints of a killed process."""
-        for left in self._path.glob(".*.tmp"):
-            shutil.rmtree(left, ignore_errors=True)
+        for path in self._path.glob("*"):
+            if path.match(".*.tmp") or _is_unfinished(path):
+                shutil.rmtree(path, ignore_errors=True)
+
+    def newest(self) -> Path | None:
+        """The folder of the newest checkpoint; None if there is none."""
+        paths = checkpoint_paths(self._path)
+        return paths[-1] if paths else None
 
     def write(self, content: Content, *, final: bool = False) -> Path:
         """Writes one checkpoint and removes those that are no longer needed; returns its folder.
@@ -111,42 +122,31 @@ class CheckpointFolder:
         If the disk is full, ``final`` writes the model without the rest and logs a warning.
 
         Raises:
-            OSError: nothing was written; earlier checkpoints are as they were.
+            OSError: nothing was written. Earlier checkpoints remain, but the earlier ``final`` may have got a number.
         """
-        partial = self._path / f".{secrets.token_hex(4)}.tmp"
-        try:
-            partial.mkdir(parents=True)
-            _write_files(partial, content, self._node, allow_partial=final)
-            if (self._path / FINAL).exists():  # of an earlier process: ``final`` is always the newest
-                os.rename(self._path / FINAL, self._path / self._next_name())
-            target = self._path / (FINAL if final else self._next_name())
-            os.rename(partial, target)
-            _sync(self._path)
-        except BaseException:
-            shutil.rmtree(partial, ignore_errors=True)
-            raise
+        if is_checkpoint(self._path / FINAL):  # of an earlier process: ``final`` is always the newest
+            _move(self._path / FINAL, self._path / self._next_name())
+        _remove(self._path / FINAL)  # it may be left without a manifest
+        target = self._path / (FINAL if final else self._next_name())
+        with _creating(target):
+            _write_files(target, content, self._node, allow_partial=final)
         self._remove_superseded()
         return target
 
     def write_model(self, content: Content) -> Path:
         """Writes a checkpoint that is no part of the folder until ``keep_as_best``. It may be removed. Raises OSError."""
         path = self._path / f".{secrets.token_hex(4)}.tmp"
-        try:
-            path.mkdir(parents=True)
+        with _creating(path):
             _write_files(path, content, self._node, allow_partial=False)
-        except BaseException:
-            shutil.rmtree(path, ignore_errors=True)
-            raise
         return path
 
     def keep_as_best(self, path: Path) -> None:
         """Replaces the best model with that of ``write_model``, which has been evaluated. Raises OSError."""
-        before = self._path / f".{secrets.token_hex(4)}.tmp"
-        if (self._path / BEST).exists():
-            os.rename(self._path / BEST, before)
-        os.rename(path, self._path / BEST)
-        _sync(self._path)
-        shutil.rmtree(before, ignore_errors=True)
+        next_best = self._path / _NEXT_BEST
+        if is_checkpoint(next_best):  # the last replacement was interrupted
+            _move(next_best, self._path / BEST)
+        _move(path, next_best)
+        _move(next_best, self._path / BEST)
 
     def _next_name(self) -> str:
         numbers = [int(path.name) for path in self._path.glob("[0-9]*") if path.name.isdecimal()] if self._path.is_dir() else []
@@ -170,28 +170,29 @@ class CheckpointFolder:
                 keep.add(path)
         for path in found:
             if path not in keep:
-                gone = path.with_name(f".{path.name}-{secrets.token_hex(4)}.tmp")
-                try:
-                    os.rename(path, gone)
-                except OSError:
-                    continue
-                shutil.rmtree(gone, ignore_errors=True)
+                with suppress(OSError):
+                    _remove(path)
 
 
 def checkpoint_paths(folder: Path) -> list[Path]:
-    """The checkpoints in ``folder``, oldest first; ``final`` is always the newest."""
+    """The checkpoints in ``folder``, oldest first; ``final`` is always the newest. Unfinished ones are left out, damaged ones are not."""
     numbered = sorted((path for path in folder.glob("[0-9]*") if path.name.isdecimal()), key=lambda path: int(path.name))
-    return [*numbered, *([folder / FINAL] if (folder / FINAL).is_dir() else [])]
+    return [path for path in (*numbered, folder / FINAL) if path.is_dir() and not _is_unfinished(path)]
 
 
 def best_checkpoint(nodes: Iterable[Path]) -> Path | None:
     """The model of ``nodes`` (their directories) with the highest return in evaluations, or, if there were none, in training."""
     folders = [node / "checkpoints" for node in nodes]
-    evaluated = {folder / BEST: found for folder in folders if (found := evaluated_return(folder / BEST)) is not None}
+    evaluated = {path: found for path in map(_best_in, folders) if is_checkpoint(path) and (found := evaluated_return(path)) is not None}
     if evaluated:
         return max(evaluated, key=lambda path: evaluated[path])
     states = {path: _read_state(path) for folder in folders for path in reversed(checkpoint_paths(folder))}
     return max((path for path in states if states[path] is not None), key=lambda path: _return_of(states[path]), default=None)
+
+
+def _best_in(folder: Path) -> Path:
+    """The place of the best evaluated model among the checkpoints in ``folder``."""
+    return folder / (_NEXT_BEST if is_checkpoint(folder / _NEXT_BEST) else BEST)
 
 
 def evaluated_return(path: Path) -> float | None:
@@ -283,6 +284,70 @@ def _read(path: Path, complete: bool) -> Checkpoint:
     )
 
 
+@contextmanager
+def _creating(path: Path) -> Iterator[None]:
+    """Makes ``path`` a checkpoint, in place of an earlier one. The block writes its files, and the manifest as ``_UNFINISHED``."""
+    _remove(path)
+    try:
+        path.mkdir(parents=True, exist_ok=True)
+        (path / _UNFINISHED).touch()
+        yield
+        flush_to_disk(path)
+        os.replace(path / _UNFINISHED, path / _MANIFEST)
+    except BaseException:
+        if not is_checkpoint(path):
+            shutil.rmtree(path, ignore_errors=True)
+        raise
+    flush_to_disk(path)
+    flush_to_disk(path.parent)
+
+
+def _move(source: Path, target: Path) -> None:
+    """Moves a checkpoint file by file. At any moment, at least one of the two folders has all of it."""
+    with _creating(target):
+        for file in _files_in(source):
+            if file.name == _MANIFEST:
+                copy = target / _UNFINISHED
+                shutil.copyfile(file, copy)
+            else:
+                copy = target / file.name
+                _link_or_copy(file, copy)
+            flush_to_disk(copy)
+    _remove(source)
+
+
+def _link_or_copy(file: Path, copy: Path) -> None:
+    """A hard link takes neither time nor space, but not every file system has them."""
+    try:
+        os.link(file, copy)
+    except OSError:
+        shutil.copyfile(file, copy)
+
+
+def _remove(path: Path) -> None:
+    """Removes the checkpoint ``path`` if it exists. It counts as unfinished until it is gone."""
+    if is_checkpoint(path):
+        os.replace(path / _MANIFEST, path / _UNFINISHED)
+    for file in _files_in(path):
+        if file.name != _UNFINISHED:
+            file.unlink()
+    shutil.rmtree(path, ignore_errors=True)
+
+
+def _is_unfinished(path: Path) -> bool:
+    """Whether the folder ``path`` is being written or removed, or was so when its process was killed."""
+    names = [file.name for file in _files_in(path)]
+    return not names or _UNFINISHED in names
+
+
+def _files_in(path: Path) -> list[Path]:
+    """The files of a checkpoint, without the hidden ones that NFS keeps while a removed file is open."""
+    try:
+        return [file for file in path.iterdir() if not file.name.startswith(".") and not file.is_dir()]
+    except (FileNotFoundError, NotADirectoryError):
+        return []
+
+
 def _write_files(folder: Path, content: Content, node: str, *, allow_partial: bool) -> None:
     """Writes the most useful files first, in case the disk is full."""
     digests: dict[str, str] = {}
@@ -296,14 +361,14 @@ def _write_files(folder: Path, content: Content, node: str, *, allow_partial: bo
     files |= {_OPTIMIZER: _packed(content.optimizer), _LOCAL: _packed(content.local)}
     digests |= {name: xxhash.xxh3_128_hexdigest(data) for name, data in files.items()}
     manifest = json.dumps({"format_version": FORMAT_VERSION, "files": digests}, indent=2).encode() + b"\n"
-    for name, data in {_MANIFEST: manifest, **files}.items():
+    for name, data in {_UNFINISHED: manifest, **files}.items():
         file = folder / name
         try:
             file.write_bytes(data)
-            _sync(file)
+            flush_to_disk(file)
         except OSError as error:
             file.unlink(missing_ok=True)
-            if not allow_partial or name in (_MANIFEST, _STATE, _MODEL):
+            if not allow_partial or name in (_UNFINISHED, _STATE, _MODEL):
                 raise
             _log.error(
                 "%s can't be written (%s): this checkpoint contains only the model: zpala eval works, resuming doesn't",
@@ -318,7 +383,7 @@ def _write_replay(folder: Path, replay: Tensors) -> dict[str, str]:
     file = folder / _REPLAY
     try:
         save_file({name: np.asarray(array, order="C") for name, array in replay.items()}, file)
-        _sync(file)
+        flush_to_disk(file)
     except (OSError, SafetensorError) as error:
         file.unlink(missing_ok=True)
         _log.warning("the replay buffer can't be written (%s): the checkpoint doesn't contain it", error)
@@ -353,11 +418,3 @@ def _return_of(state: Mapping[str, Any] | None) -> float:
     if not state or int(state.get("return_count", 0)) < 10:
         return float("-inf")
     return float(state.get("return_mean", float("-inf")))
-
-
-def _sync(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

@@ -33,6 +33,7 @@ from pathlib import Path
 
 from zpala.errors import RunDirectoryError
 from zpala.gossip.messages import EndReason
+from zpala.system.paths import flush_to_disk
 from zpala.version import __version__
 
 FORMAT_VERSION = 1
@@ -250,7 +251,7 @@ def write_atomically(path: Path, content: str | bytes) -> None:
     partial = path.with_name(f".{path.name}-{secrets.token_hex(4)}.tmp")
     try:
         partial.write_bytes(content if isinstance(content, bytes) else content.encode())
-        _sync(partial)
+        flush_to_disk(partial)
         os.replace(partial, path)
     except OSError:
         partial.unlink(missing_ok=True)
@@ -281,13 +282,10 @@ def _write_once(path: Path, text: str) -> None:
 def _point_latest(run: Path) -> None:
     """Points ``runs/latest`` at the newest run, if the file system supports links."""
     link = run.parent / "latest"
-    partial = run.parent / f".latest-{secrets.token_hex(4)}.tmp"
-    try:
-        if link.is_symlink() or not link.exists():
-            partial.symlink_to(run.name)
-            os.replace(partial, link)
-    except OSError:
-        partial.unlink(missing_ok=True)
+    with suppress(OSError):  # also if another node has just done the same
+        if link.is_symlink() and link.readlink() != Path(run.name):
+            link.unlink()  # first, so that it never names an older run
+        link.symlink_to(run.name)
 
 
 def create_folder_of(out: Path) -> None:
@@ -297,11 +295,6 @@ def create_folder_of(out: Path) -> None:
         tempfile.gettempdir()
     except FileNotFoundError:  # a container that can't write /tmp
         tempfile.tempdir = str(out.parent.resolve())
-
-
-def _sync(path: Path) -> None:
-    with path.open("rb") as file:
-        os.fsync(file.fileno())
 
 
 def _now() -> str:

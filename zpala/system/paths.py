@@ -1,8 +1,9 @@
-"""Paths and text files as users write them: with ``~``, byte order marks and any line ending."""
+"""Paths and text files as users write them: with ``~``, byte order marks and any line ending. Also flushes files to the disk."""
 
 from __future__ import annotations
 
 import codecs
+import errno
 import os
 from pathlib import Path
 
@@ -32,3 +33,19 @@ def decode_text(content: bytes) -> str:
         at = content.index(0)
         raise UnicodeDecodeError("utf-8", content, at, at + 1, "a zero byte")
     return text.replace("\r\n", "\n").replace("\r", "\n")
+
+
+def flush_to_disk(path: Path) -> None:
+    """Waits until the file or folder ``path`` is on the disk. Does nothing on a file system that doesn't offer this.
+
+    Raises:
+        OSError: the data can't be written.
+    """
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    except OSError as error:
+        if error.errno not in (errno.EINVAL, errno.ENOSYS, errno.ENOTSUP):
+            raise
+    finally:
+        os.close(descriptor)
