@@ -24,7 +24,6 @@ from tests.rl.connect_four import ConnectFour
 from zpala import A2C
 from zpala.config.precedence import load_config
 from zpala.errors import ExitCode
-from zpala.system.user_code import objects
 
 MATCH = """
 import gymnasium
@@ -75,10 +74,12 @@ def test_a_metric_of_the_environment_ends_the_run(tmp_path: Path) -> None:
     assert run.metrics()["env/answers"][-1] == 10
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
-def test_objects_that_no_file_has_train_and_are_needed_again_by_another_program(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_objects_that_no_file_has_work_in_workers_evaluations_and_resumed_runs(tmp_path: Path) -> None:
     class Mine(A2C):
-        pass
+        class Settings(A2C.Settings):  # type: ignore[misc, name-defined]
+            bonus: float = 1.0
 
     class Net(torch.nn.Module):
         def __init__(self, shape: tuple[int, ...]) -> None:
@@ -89,20 +90,18 @@ def test_objects_that_no_file_has_train_and_are_needed_again_by_another_program(
             return torch.relu(self.layer(observation))
 
     given: dict[str, Any] = {"env": lambda: gymnasium.make("CartPole-v1", max_episode_steps=5), "algorithm": Mine, "network": Net}
-    run = zpala.train(**given, workers=2, total_env_steps=400, run_dir=tmp_path / "run")
+    settings = {"algorithm.bonus": 2.0, "run.eval_episodes": 1}
+    run = zpala.train(**given, settings=settings, workers=2, eval_every=400, total_env_steps=400, run_dir=tmp_path / "run")
+    assert 5.0 in run.metrics()["eval/return"]
     assert run.evaluate(episodes=2).scores[0].mean == 5.0
     assert isinstance(run.policy().module, torch.nn.Module)
-    assert any(isinstance(part, Net) for part in run.policy().module.modules())
-
-    for name in [name for name in vars(objects) if name.startswith(("function_", "Mine_", "Net_"))]:
-        monkeypatch.delattr(objects, name)
-    with pytest.raises(zpala.ConfigError, match=r"algorithm\.name.*Define it again"):
-        zpala.evaluate(run)
-    assert zpala.evaluate(run, **given, episodes=2).scores[0].mean == 5.0
-    zpala.train(run, resume=True, **given, total_env_steps=800)
+    assert "Net" in [type(part).__name__ for part in run.policy().module.modules()]
+    zpala.train(run, resume=True, algorithm=Mine, eval_every=None, workers=0, total_env_steps=800)
+    assert "bonus = 2.0" in (run / "config.toml").read_text()
     assert run.metrics()["cluster_env_steps"][-1] >= 800
 
 
+@pytest.mark.slow
 def test_callbacks_may_be_objects(tmp_path: Path) -> None:
     class Stop(zpala.Callback):
         def __init__(self, after: int) -> None:

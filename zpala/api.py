@@ -5,25 +5,24 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Callable, Mapping, Sequence
+from operator import index
 from pathlib import Path
 from typing import Any
 
-from zpala.callback import Callback
 from zpala.cluster.launch import launch, nodes_before, run_to_resume
-from zpala.config.options_and_variables import OPTION_FIELDS, OTHER_NAMES, TABLES
+from zpala.config.options_and_variables import OPTION_FIELDS, OTHER_NAMES
 from zpala.config.precedence import load_config
+from zpala.config.python_values import as_settings, plain
 from zpala.errors import ConfigError, Error, ExitCode, describe_status
 from zpala.results.evaluate import Evaluation, evaluate_runs
 from zpala.results.plot import plot_runs
 from zpala.results.policy import Policy
 from zpala.results.video import film
-from zpala.rl.registry import ALGORITHMS
 from zpala.runs.checkpoints import result_path
 from zpala.runs.directory import default_run_directory, node_directories
 from zpala.runs.metrics_log import read_rows
 from zpala.runs.trained_models import trained
-from zpala.system.user_code.files import stop_import
-from zpala.system.user_code.objects import name_of
+from zpala.system.user_code.files import forget_edited_files, stop_import
 
 __all__ = ["Policy", "Run", "TrainingFailed", "evaluate", "load_policy", "plot", "train", "video"]
 
@@ -138,8 +137,8 @@ def train(
         options: the options of ``zpala launch``, such as ``env="CartPole-v1"``, ``target_return=475``,
             ``target={"env/is_success": 0.9}`` and ``env_args={"gravity": 5.0}``. Environment, algorithm, network and wrappers can also be
             functions and classes;
-            ``callbacks=[...]`` takes objects, too, and every node gets a copy. Those that no file has, such as a lambda or a class of a
-            notebook's cell, are needed again when another program evaluates or resumes the run.
+            ``callbacks=[...]`` takes objects, too, and every node gets a copy. Those that no file has, such as a lambda or a class of
+            the calling script or notebook, are stored in the run with the present values of the variables that they use.
 
     Raises:
         ConfigError: a setting is unknown or has an invalid value.
@@ -148,10 +147,12 @@ def train(
         KeyboardInterrupt: Ctrl-C, after the checkpoint. A loop over several runs ends, too.
     """
     stop_import()
+    forget_edited_files()
     fields = {**OPTION_FIELDS, **MORE_OPTIONS, **{alias: OPTION_FIELDS[name] for alias, name in OTHER_NAMES.items()}}
     if unknown := options.keys() - fields.keys():
         raise ConfigError(f"train(): unknown option {min(unknown)!r}. The options are {', '.join(fields)}.")
-    overrides = _with_names({**(settings or {}), **{fields[name]: value for name, value in options.items()}})
+    overrides = as_settings({**(settings or {}), **{fields[name]: value for name, value in options.items()}})
+    nodes = plain("nodes", nodes)
     file = None if run_file is None else Path(run_file)
     if resume:
         run = run_to_resume(file, overrides)
@@ -185,7 +186,7 @@ def evaluate(
     Args:
         checkpoint: "best", the model with the best evaluation during training; or the name of a checkpoint's folder. Default: the newest.
         env_args: arguments of the environment that differ from those of the run.
-        env, algorithm, network: replace those of the run. Needed if no file has them, see ``train``.
+        env, algorithm, network: replace those of the run.
 
     Raises:
         ConfigError: ``run`` has no such checkpoint, or this machine can't create its environment.
@@ -193,7 +194,9 @@ def evaluate(
         EnvironmentFailed: the environment raised an exception.
     """
     overrides = _replaced(env, algorithm, network, env_args)
-    return evaluate_runs([Path(run)], episodes=episodes, checkpoint=checkpoint, stochastic=stochastic, seed=seed, overrides=overrides)
+    return evaluate_runs(
+        [Path(run)], episodes=index(episodes), checkpoint=checkpoint, stochastic=stochastic, seed=index(seed), overrides=overrides
+    )
 
 
 def load_policy(
@@ -219,7 +222,7 @@ def load_policy(
         ConfigError: ``run`` has no such node or checkpoint.
         RunDirectoryError: ``run`` has no checkpoint.
     """
-    return Policy(*trained(Path(run), node, checkpoint, _replaced(env, algorithm, network)), stochastic=stochastic, seed=seed)
+    return Policy(*trained(Path(run), node, checkpoint, _replaced(env, algorithm, network)), stochastic=stochastic, seed=index(seed))
 
 
 def plot(runs: AnyPath | Sequence[AnyPath], out: AnyPath, *, over: str = "env_steps", metric: str | None = None) -> None:
@@ -258,33 +261,12 @@ def video(
         EnvironmentFailed: the environment raised an exception.
     """
     overrides = _replaced(env, algorithm, network, env_args)
-    film(Path(run), Path(out), episodes=episodes, checkpoint=checkpoint, seed=seed, overrides=overrides)
+    film(Path(run), Path(out), episodes=index(episodes), checkpoint=checkpoint, seed=index(seed), overrides=overrides)
 
 
 def _replaced(env: Named, algorithm: Named, network: Named, env_args: Mapping[str, object] | None = None) -> dict[str, object]:
     given = {"environment.id": env, "algorithm.name": algorithm, "network.name": network}
-    names = _with_names({field: value for field, value in given.items() if value is not None})
-    return {**names, **{f"environment.args.{name}": value for name, value in (env_args or {}).items()}}
-
-
-def _with_names(overrides: Mapping[str, object]) -> dict[str, object]:
-    """``overrides`` with the names of functions and classes in their place. Raises ConfigError for other objects."""
-    return {field: _with_name(field, value) for field, value in overrides.items()}
-
-
-def _with_name(field: str, value: object) -> object:
-    if field in ("environment.wrappers", "run.callbacks") and isinstance(value, list | tuple):
-        return [_with_name(field, each) for each in value]
-    if isinstance(value, os.PathLike):
-        return os.fspath(value)
-    if value is None or isinstance(value, str | int | float | list | tuple | Mapping):
-        return value
-    if isinstance(value, Callback) and field == "run.callbacks":
-        return name_of(value)
-    if not callable(value) or field.startswith(tuple(TABLES)):
-        kind = type(value).__name__
-        if field == "environment.id":
-            raise ConfigError(f"env: can't be an object of the type {kind}. Give a function that creates it: env=lambda: {kind}(...).")
-        raise ConfigError(f"{field}: can't be a {kind}. Write a function or class that needs no such argument.")
-    shipped: dict[object, str] = {kind: name for name, kind in ALGORITHMS.items()}
-    return next((name for kind, name in shipped.items() if kind is value), None) or name_of(value)
+    replaced = {field: value for field, value in given.items() if value is not None}
+    arguments = {f"environment.args.{name}": value for name, value in (env_args or {}).items()}
+    forget_edited_files()
+    return as_settings({**replaced, **arguments})

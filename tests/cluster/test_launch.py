@@ -11,18 +11,15 @@ import socket
 from pathlib import Path
 
 import pytest
-import torch
 
 from tests.cluster import fake_node
 from zpala.cluster import launch as launching
-from zpala.cluster.launch import launch, needs_copy, run_to_resume
+from zpala.cluster.launch import launch, run_to_resume
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.errors import ConfigError, ExitCode, RunDirectoryError
 from zpala.network.binding import PORTS, free_ports
 from zpala.runs.directory import lock
-from zpala.system.user_code import objects
-from zpala.system.user_code.objects import name_of
 
 
 def configure(tmp_path: Path, **plan: int | str) -> Config:
@@ -208,18 +205,3 @@ def test_ports_are_free_different_and_not_those_of_outgoing_connections() -> Non
         assert port in PORTS
         with socket.socket() as probe:
             probe.bind(("127.0.0.1", port))
-
-
-def test_a_program_that_has_used_cuda_is_not_copied(monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse() -> None:
-        raise RuntimeError("Cannot re-initialize CUDA in forked subprocess")
-
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
-    monkeypatch.setattr(torch.cuda, "init", lambda: None)
-    config = load_config(None, {"environment.id": name_of(lambda: None)}, {})
-    assert needs_copy(config)
-    monkeypatch.setattr(torch.cuda, "init", refuse)
-    with pytest.raises(ConfigError, match="has used CUDA"):
-        needs_copy(config)
-    monkeypatch.setattr(objects, "script_file", lambda: "/a/train.py")
-    assert not needs_copy(load_config(None, {"environment.id": "/a/train.py:make"}, {})), "another process can import it"

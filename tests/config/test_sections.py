@@ -55,7 +55,7 @@ def test_a_function_that_is_no_schedule_is_rejected_when_training_starts(code: s
     (tmp_path / "mine.py").write_text(f"def f(p):\n    return {code}\n")
     with pytest.raises(ValueError, match=r"^algorithm\.lr: " + re.escape(words)):
         check_functions(A2CSettings(lr=f"{tmp_path}/mine.py:f"))
-    with pytest.raises(ValueError, match=r"^algorithm\.entropy_coefficient: .*has no function 'g'"):
+    with pytest.raises(ValueError, match=r"^algorithm\.entropy_coefficient: .*has no 'g'"):
         check_functions(A2CSettings(entropy_coefficient=f"{tmp_path}/mine.py:g"))
 
 

@@ -6,15 +6,17 @@ from fnmatch import fnmatch
 from pathlib import Path
 
 import gymnasium
+import msgpack
 import numpy as np
 import pytest
 import torch
 
 from tests.rl.rollouts import act_everywhere, fill_with_noise
-from zpala.callback import Callback
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, Error, ExitCode
+from zpala.gossip.codec import UP_MAX
 from zpala.gossip.hosts import parse_hosts
+from zpala.gossip.messages import ENTRIES_SENT_MAX, WORD_MAX
 from zpala.network.topology_files import load_topology
 from zpala.node.actor import stop_actors
 from zpala.node.build import (
@@ -272,10 +274,35 @@ def test_arguments_of_evaluations_keep_the_spaces(tmp_path: Path) -> None:
         check(wind=1)
 
 
-def test_evaluations_need_functions_that_another_process_can_import() -> None:
-    config = load_config(None, {"run.eval_every": 1, "environment.id": name_of(lambda: gymnasium.make("CartPole-v1"))}, {})
-    with pytest.raises(ConfigError, match=r"run.eval_every: .*notebook"):
-        check_evaluation(config, specification(config.environment))
+def test_nodes_compare_the_files_that_an_environment_imports_but_not_those_of_callbacks(tmp_path: Path) -> None:
+    agreements = []
+    for folder, goal in (("here", 1), ("there", 2)):
+        (tmp_path / folder).mkdir()
+        (tmp_path / folder / "line.py").write_text(f"{LINE}\ndef late():\n    import goal")
+        (tmp_path / folder / "goal.py").write_text(f"GOAL = {goal}")
+        (tmp_path / folder / "watch.py").write_text(f"from zpala import Callback  # {folder}")
+        callbacks = [f"{tmp_path / folder}/watch.py:Callback"]
+        agreements.append(agreed(environment={"id": f"{tmp_path / folder}/line.py:make"}, run={"callbacks": callbacks}))
+    here, there = agreements
+    assert {field for field in here if here[field] != there[field]} == {"goal.py"}
 
-    config = load_config(None, {"run.eval_every": 1, "run.callbacks": [name_of(Callback())]}, {})
-    check_evaluation(config, specification(config.environment))  # callbacks only run in training
+
+def test_the_agreement_on_many_files_fits_into_a_message_and_covers_the_last_one(tmp_path: Path) -> None:
+    modules = [f"a_module_with_a_very_long_name_{number}" for number in range(200)]
+    for module in modules:
+        (tmp_path / f"{module}.py").touch()
+    (tmp_path / "line.py").write_text(f"{LINE}\ndef late():\n    import {', '.join(modules)}")
+    before = agreed(environment={"id": f"{tmp_path}/line.py:make"})
+    (tmp_path / f"{modules[-1]}.py").write_text("GOAL = 2")
+    assert agreed(environment={"id": f"{tmp_path}/line.py:make"}) != before
+    assert len(before) <= ENTRIES_SENT_MAX
+    assert max(map(len, before)) <= WORD_MAX
+    assert len(msgpack.packb(before)) < UP_MAX / 2
+
+
+def test_nodes_agree_on_the_labels_of_stored_objects() -> None:
+    def stored(note: str) -> dict[str, object]:
+        return {"id": name_of(lambda: note and gymnasium.make("CartPole-v1")), "wrappers": [name_of(lambda env: note and env)]}
+
+    assert stored("here") != stored("there")
+    assert agreed(environment=stored("here")) == agreed(environment=stored("there"))

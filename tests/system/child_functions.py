@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import ctypes
 import multiprocessing
 import os
@@ -14,7 +13,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 
 from zpala.system.child_process import ChildProcess, StartMethod, start_fork_server
-from zpala.system.stdio import end_process
+from zpala.system.user_code.objects import stored_object
 
 
 def describe_process(parent: Connection) -> None:
@@ -50,9 +49,8 @@ def start_two_children(parent: Connection, start_method: StartMethod, file: Path
     signal.pause()
 
 
-def end_with_exit_function(parent: Connection, file: Path) -> None:
-    atexit.register(file.touch)
-    end_process(3)
+def call_stored_function(parent: Connection, name: str) -> None:
+    parent.send(stored_object(name)())
 
 
 def status_of_a_child() -> int | None:

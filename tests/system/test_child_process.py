@@ -2,26 +2,23 @@
 
 from __future__ import annotations
 
-import atexit
 import multiprocessing
 import os
 import select
 import signal
 import subprocess
 import sys
-import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, get_args
 
 import pytest
-import torch
 
 from tests.system import child_functions
 from zpala.cluster.launch import preload_nodes
 from zpala.system.child_process import ChildProcess, StartMethod
+from zpala.system.user_code.objects import name_of
 
 LIMIT_S = 30.0
 ROOT = Path(__file__).resolve().parents[2]
@@ -77,33 +74,10 @@ def test_all_processes_end_when_the_parent_is_killed(start_method: StartMethod, 
     assert (tmp_path / "checkpoint").read_text() == "saved"
 
 
-def multiply(parent: Connection) -> None:
-    matrix = torch.ones(400, 400, dtype=torch.float32)
-    parent.send(float((matrix @ matrix).exp().clamp(max=2).sum()))
-
-
-def test_a_copy_computes_in_parallel_after_the_program_has() -> None:
-    torch.set_num_threads(2)
-    try:
-        torch.ones(400, 400) @ torch.ones(400, 400)  # starts threads, which the copy doesn't have
-        with ChildProcess(multiply, start_method="fork") as child:
-            assert receive(child) == 320_000.0
-    finally:
-        torch.set_num_threads(1)
-
-
-def test_a_copy_runs_its_own_exit_functions_and_not_those_of_the_program(tmp_path: Path) -> None:
-    """This fails if ``atexit._clear`` or ``atexit._run_exitfuncs`` disappears."""
-    exit_function = atexit.register((tmp_path / "program").touch)
-    try:
-        with (
-            tempfile.TemporaryDirectory(dir=tmp_path) as folder,
-            ChildProcess(child_functions.end_with_exit_function, tmp_path / "child", start_method="fork") as child,
-        ):
-            assert child.wait(LIMIT_S) == 3
-            assert set(tmp_path.iterdir()) == {tmp_path / "child", Path(folder)}
-    finally:
-        atexit.unregister(exit_function)
+def test_a_child_can_load_the_objects_that_its_parent_has_stored() -> None:
+    factor = 6
+    with ChildProcess(child_functions.call_stored_function, name_of(lambda: 7 * factor)) as child:
+        assert receive(child) == 42
 
 
 def test_a_worker_of_a_pool_starts_children() -> None:

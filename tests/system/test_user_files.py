@@ -15,7 +15,7 @@ from zpala.network.discovery import read_hosts
 from zpala.network.hosts_watcher import HostsFile
 from zpala.network.keys import new_key, read_key
 from zpala.network.topology_files import load_topology
-from zpala.system.user_code.files import file_digests, import_file
+from zpala.system.user_code.files import forget_edited_files, import_file
 
 
 @pytest.fixture(autouse=True)
@@ -106,12 +106,12 @@ def test_the_import_of_a_script_ends_where_it_trains(tmp_path: Path) -> None:
     assert sys.argv != module.SEEN
 
 
-def test_the_digest_of_files_depends_on_their_text_alone(tmp_path: Path) -> None:
-    one, other = write(tmp_path / "mine.py", "a = 1\n"), tmp_path / "copy" / "mine.py"
-    other.parent.mkdir()
-    other.write_bytes(b"a = 1\r\n")
-    digests = [file_digests([f"{file}:make", f"{file}:Net(1)", "CartPole-v1", "package:env"]) for file in (one, other)]
-    assert digests[0] == digests[1]
-    assert digests[0].startswith("mine.py ")
-    other.write_text("a = 2\n")
-    assert file_digests([f"{other}:make"]) != digests[0]
+def test_an_edited_file_is_imported_again_only_on_request(tmp_path: Path) -> None:
+    path = write(tmp_path / "mine.py", "GOAL = 1")
+    first = import_file(path)
+    forget_edited_files()
+    assert import_file(path) is first
+    write(path, "GOAL = 2")
+    assert import_file(path).GOAL == 1
+    forget_edited_files()
+    assert import_file(path).GOAL == 2

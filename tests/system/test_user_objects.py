@@ -1,38 +1,117 @@
-"""Names of functions and classes: of files, of installed modules, and of this program alone."""
+"""Names of functions and classes: those of files and installed modules, and those that are stored by value."""
 
 from __future__ import annotations
 
 import functools
+import sys
+import threading
 from pathlib import Path
+from typing import Any
 
 import gymnasium
 import pytest
 from gymnasium.envs.classic_control import CartPoleEnv
 
 from zpala.errors import ConfigError
+from zpala.system.user_code import objects
 from zpala.system.user_code.files import file_label
-from zpala.system.user_code.imports import import_attribute
-from zpala.system.user_code.objects import has_file, is_of_program, name_of
+from zpala.system.user_code.imports import load
+from zpala.system.user_code.objects import add_pickles, is_stored_object, name_of, names_of, pickle_of
+
+NOTEBOOK = """
+LEVEL = 1
+class Game:
+    def level(self):
+        return LEVEL
+def advance(game):
+    global LEVEL
+    LEVEL += 1
+    return isinstance(game, Game)
+"""
 
 
 def make() -> None:
     """Has a name in this file."""
 
 
-short = functools.partial(gymnasium.make, "CartPole-v1", max_episode_steps=5)
+def notebook(cell: str = NOTEBOOK) -> dict[str, Any]:
+    """Runs ``cell`` as the main program, and returns its variables."""
+    variables: dict[str, Any] = {"__name__": "__main__"}
+    exec(cell, variables)  # noqa: S102
+    return variables
 
 
 def test_an_object_of_a_module_gets_the_name_that_other_processes_import() -> None:
     assert name_of(make) == f"{Path(__file__).resolve()}:make"
     assert name_of(CartPoleEnv) == "gymnasium.envs.classic_control.cartpole:CartPoleEnv"
-    assert not is_of_program(name_of(make))
+    assert not is_stored_object(name_of(make))
 
 
-@pytest.mark.parametrize(("value", "label"), [(lambda: None, "function"), (short, "function"), (type("Mine", (), {}), "Mine")])
-def test_other_objects_are_found_in_this_program_only(value: object, label: str) -> None:
+@pytest.mark.parametrize(
+    ("value", "label"), [(lambda: None, "function"), (functools.partial(make), "make"), (type("Mine", (), {}), "Mine")]
+)
+def test_other_objects_are_stored_under_a_name_that_depends_on_their_content(value: object, label: str) -> None:
     name = name_of(value)
+    assert is_stored_object(name)
+    assert file_label(name) == label
     assert name_of(value) == name
-    assert import_attribute(name)[1] is value
-    assert (file_label(name), has_file(name), is_of_program(name)) == (label, False, True)
-    with pytest.raises(ConfigError, match=f"{label} was defined in a notebook"):
-        import_attribute(name[:-1])
+    assert load(name) is load(name)
+
+
+def test_a_name_keeps_its_meaning_when_the_program_changes_a_variable() -> None:
+    variables = notebook()
+    first = name_of(variables["Game"])
+    assert load(first)().level() == 1
+    variables["LEVEL"] = 2
+    second = name_of(variables["Game"])
+    variables["LEVEL"] = 3
+    assert [game().level() for game in (load(first), load(second), variables["Game"])] == [1, 2, 3]
+
+
+def test_the_objects_of_one_call_share_their_classes_and_variables() -> None:
+    variables = notebook()
+    names = names_of({"env": variables["Game"], "callback": variables["advance"]})
+    game = load(names["env"])()
+    assert load(names["callback"])(game)
+    assert (game.level(), variables["LEVEL"]) == (2, 1)
+
+
+def test_an_object_brings_the_environments_that_the_program_has_registered() -> None:
+    gymnasium.register("Brief-7-v0", entry_point=CartPoleEnv, max_episode_steps=7)
+    steps = 7
+    name = name_of(lambda: gymnasium.make(f"Brief-{steps}-v0"))
+    del gymnasium.registry["Brief-7-v0"]
+    assert load(name)().spec.max_episode_steps == 7
+    del gymnasium.registry["Brief-7-v0"]
+
+
+def test_an_object_finds_the_modules_beside_its_script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "beside_the_script.py").write_text("GOAL = 4")
+    with monkeypatch.context() as script:
+        script.syspath_prepend(tmp_path)
+        name = name_of(notebook("import beside_the_script\ndef goal():\n    return beside_the_script.GOAL")["goal"])
+    del sys.modules["beside_the_script"]
+    assert load(name)() == 4
+
+
+def test_an_object_that_cannot_be_pickled_is_named() -> None:
+    lock = threading.Lock()
+    with pytest.raises(ConfigError, match=r"^algorithm\.lr: .*lock"):
+        names_of({"environment.id": lambda: None, "algorithm.lr": lambda progress: lock})
+
+
+def test_a_pickle_of_another_python_is_not_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as other:
+        other.setattr(objects, "_PYTHON", "cpython 3.2")
+        name = name_of(lambda: None)
+    with pytest.raises(ConfigError, match=r"cpython 3\.2"):
+        load(name)
+
+
+def test_a_name_needs_its_own_pickle() -> None:
+    name = "object:function_00000000"
+    with pytest.raises(ConfigError, match=name):
+        load(name)
+    add_pickles({name: pickle_of(name_of(lambda: None))})
+    with pytest.raises(ConfigError, match=f"{name} is damaged"):
+        load(name)

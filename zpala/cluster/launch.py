@@ -7,7 +7,6 @@ process. If it is killed, they end with a checkpoint (see ``ChildProcess``).
 
 from __future__ import annotations
 
-import importlib
 import logging
 import os
 import selectors
@@ -37,13 +36,11 @@ from zpala.runs.directory import default_run_directory, lock, node_path, write_a
 from zpala.runs.follower import NodeFollower
 from zpala.runs.log_file import parse_log_line
 from zpala.runs.metrics_log import read_rows
-from zpala.system.child_process import CAN_FORK, START_LIMIT_S, ChildProcess, StartMethod, run_command, start_fork_server
+from zpala.system.child_process import ChildProcess, StartMethod, run_command, start_fork_server
 from zpala.system.line_buffer import PIPE_BYTES, ProcessOutput
 from zpala.system.signals import SAME_SIGNAL_S, ending_signals, signal_name, status_after
 from zpala.system.stdio import own_stdout
 from zpala.system.tables_and_progress import progress
-from zpala.system.user_code.files import file_label
-from zpala.system.user_code.objects import has_file, is_of_program
 
 STOP_LIMIT_S = 25.0  # time for the children to save a checkpoint after a signal, before they are killed
 REPLAY_LIMIT_S = 600.0  # the same with a replay buffer
@@ -108,7 +105,7 @@ def launch(
     """
     check_wandb(config)
     load_topology(config.gossip.topology, nodes)
-    start_method = "fork" if needs_copy(config) else preload_nodes()  # the fork server prepares while the settings are checked
+    start_method = preload_nodes()  # the fork server prepares while the settings are checked
     with progress("loading PyTorch"):
         spaces = _check_parts(config, nodes, resume)
     shared = [config.run.directory / name for name in ("config.toml", "hosts.txt")] if resume and config.run.directory else []
@@ -194,45 +191,6 @@ def _check_parts(config: Config, nodes: int, resume: bool) -> str:
     for line in range(nodes):
         check_memory(with_own_environments(config, line, nodes), spec, nodes, free_bytes())
     return f"observations {'images ' if spec.images else ''}{spec.observation()}, actions {spec.actions.describe()}"
-
-
-def needs_copy(config: Config) -> bool:
-    """Whether the nodes must be copies of this process, because ``config`` names functions or classes of its program.
-
-    Raises ConfigError where they would have to be, but can't.
-    """
-    used = [name for name in config.own_names() if is_of_program(name)]
-    if not used:
-        return False
-    importlib.import_module("zpala.node.node")  # a copy would wait forever for an import that another thread has begun
-    if _copies_can_train():
-        return True
-    if missing := [file_label(name) for name in used if not has_file(name)]:
-        reason = "has used CUDA, so its copies can't train" if CAN_FORK else "can't be copied on this system"
-        raise ConfigError(
-            f"{', '.join(missing)}: only this program has it, and the program {reason}. Write it in a file and import it"
-            + (", or train before the program uses CUDA." if CAN_FORK else ".")
-        )
-    return False
-
-
-def _copies_can_train() -> bool:
-    """Whether a copy of this process can use PyTorch. It can't if this process has used CUDA, and only a trial tells that."""
-    import torch
-
-    if not CAN_FORK:
-        return False
-    if not torch.cuda.device_count():
-        return True
-    with ChildProcess(_try_torch, start_method="fork", stderr=subprocess.DEVNULL) as copy:
-        return copy.wait(START_LIMIT_S) == 0
-
-
-def _try_torch(connection: Connection) -> None:
-    import torch
-
-    torch.cuda.init()  # type: ignore[no-untyped-call]
-    torch.ones(1, dtype=torch.float32, requires_grad=True).sum().backward()  # type: ignore[no-untyped-call]
 
 
 def preload_nodes() -> StartMethod:

@@ -34,8 +34,6 @@ from zpala.runs.metrics_log import format_number, format_percent, format_return
 from zpala.runs.node_state import NodeRecord, State
 from zpala.system.stdio import discard_output
 from zpala.system.tables_and_progress import console_for, in_notebook
-from zpala.system.user_code.files import file_label
-from zpala.system.user_code.objects import has_file
 
 COLUMNS = ("node", "env_steps", "SPS", "averaged with", "phase")
 ALL_COLUMNS = ("node", "env_steps", "SPS", "return", "peers", "exchanges", "time waiting", "distance to peers", "phase")
@@ -232,10 +230,7 @@ class Display:
         elif not over:
             saved = any(checkpoint_paths(path / "checkpoints") for path in (self._run / "nodes").glob("*"))
             again = f"{zpala} launch {run} --resume"
-            if own := [file_label(name) for name in self._config.own_names() if not has_file(name)]:
-                self._line(f"continue in Python, with the same {', '.join(own)}: zpala.train({str(self._run)!r}, resume=True, ...)")
-            else:
-                self._line(f"continue: {again}" if saved else f"no checkpoint yet, start again: {again} -n {len(self.states)}")
+            self._line(f"continue: {again}" if saved else f"no checkpoint yet, start again: {again} -n {len(self.states)}")
 
     def _result(self, status: int, stopped_by: str | None) -> str:
         if stopped_by is not None:

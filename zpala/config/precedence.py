@@ -20,7 +20,7 @@ from zpala.config.validation import check_algorithm_keys, check_keys, check_valu
 from zpala.errors import ConfigError
 from zpala.rl.learning.hyperparameters import Schedule
 from zpala.system.user_code.files import absolute_file, file_label
-from zpala.system.user_code.objects import has_file
+from zpala.system.user_code.objects import is_stored_object
 
 if TYPE_CHECKING:
     from zpala.rl.learning.algorithm import Algorithm
@@ -111,10 +111,12 @@ def _is_a(kind: type[Algorithm], name: str) -> bool:
     """Whether ``kind`` is the algorithm ``name`` or a subclass of it."""
     from zpala.rl.registry import find_algorithm
 
+    if is_stored_object(name):  # each stored copy is a class of its own
+        return file_label(name) in [base.__name__ for base in kind.__mro__]
     try:
         return issubclass(kind, find_algorithm(name))
     except ConfigError:
-        return not has_file(name)  # of an earlier program, which gave ``kind``, too
+        return False
 
 
 def _on_schedule(key: str, value: object, below: Mapping[str, object], kind: type[Algorithm]) -> object:

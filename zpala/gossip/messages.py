@@ -40,6 +40,7 @@ ENTRIES_SENT_MAX = 64  # entries in one message
 RETURNS = 100  # episodes that the cluster's mean return is taken over
 METRICS_MAX = 16  # metrics of the environment that targets use
 TEXT_MAX_BYTES = 256
+WORD_MAX = 32  # characters
 ARGUMENTS_MAX_BYTES = 1024
 
 
@@ -79,7 +80,7 @@ Part = Annotated[int, Field(ge=0, lt=16)]  # of a node's state
 Finite = Annotated[float, Field(allow_inf_nan=False)]
 Nonce = Annotated[bytes, Field(max_length=8)]
 Text = Annotated[str, Field(max_length=TEXT_MAX_BYTES), AfterValidator(_printable)]
-Word = Annotated[str, Field(max_length=32), AfterValidator(_printable)]
+Word = Annotated[str, Field(max_length=WORD_MAX), AfterValidator(_printable)]
 
 
 def _json_object(text: str) -> str:

@@ -353,7 +353,8 @@ class Sessions:
 
     def _disagree(self, member: Member, field: str, mine: str, theirs: str) -> None:
         peer = f"{self._host(member.rank)}, line {self._node.hosts[member.rank].source_line} of hosts.txt,"
-        text = f'{peer} and this node do not agree on "{field}": here it is {mine}, there {theirs}; start both with the same settings'
+        advice = "copy the same version of the file to both" if field.endswith(".py") else "start both with the same settings"
+        text = f'{peer} and this node do not agree on "{field}": here it is {mine}, there {theirs}; {advice}'
         self._object(member, f"agreement {field}", text, ExitCode.USAGE)
 
     def _not_known(self, member: Member, reject: Reject, now: float) -> None:

@@ -14,7 +14,7 @@ from pathlib import Path
 from zpala.errors import ConfigError
 from zpala.gossip.topology import Topology
 from zpala.system.paths import decode_text, user_path
-from zpala.system.user_code.files import searched_first
+from zpala.system.user_code.files import import_file
 
 NAMED_MAX = 8  # nodes that an error lists
 
@@ -76,14 +76,12 @@ def _find(name_or_path: str) -> Path:
 
 
 def _load_function(path: Path) -> Callable[[int, int], Iterable[int]]:
-    namespace: dict[str, object] = {"__name__": "topology", "__file__": str(path)}
     try:
-        with searched_first(str(path.resolve().parent)):
-            exec(compile(path.read_bytes(), str(path), "exec"), namespace)  # noqa: S102 - the user's own file, named by the user
+        module = import_file(path)
     except (Exception, SystemExit) as error:  # whatever it raises is the file's error
         where = f":{error.lineno}" if isinstance(error, SyntaxError) and error.lineno else ""
         raise ConfigError(f"{path}{where}: cannot be loaded: {type(error).__name__}: {error}") from error
-    function = namespace.get("neighbours")
+    function = getattr(module, "neighbours", None)
     if not callable(function):
         raise ConfigError(f"{path}: no function 'neighbours'; define neighbours(index: int, size: int) -> set[int]")
     loaded: Callable[[int, int], Iterable[int]] = function

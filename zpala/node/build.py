@@ -6,7 +6,6 @@ Also lists the settings that must be equal on all nodes.
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -20,6 +19,7 @@ from zpala.config.sections import NETWORK_NAMES, Config, EnvironmentConfig, Node
 from zpala.errors import ConfigError, Error, ExitCode
 from zpala.gossip.codec import shortened
 from zpala.gossip.hosts import HostList
+from zpala.gossip.messages import WORD_MAX
 from zpala.gossip.schema import Schema
 from zpala.gossip.topology import Topology
 from zpala.node.actor import Actor, shards
@@ -40,11 +40,13 @@ from zpala.rl.seeding import environment_seeds, seed_process, torch_seed
 from zpala.system.locks import ForkSafeLock
 from zpala.system.memory import STOP_SHARE
 from zpala.system.threads import Supervisor, call_in_thread
-from zpala.system.user_code.files import OBJECTS, file_digests, file_label
-from zpala.system.user_code.imports import raised_at
+from zpala.system.user_code.files import file_label
+from zpala.system.user_code.imports import install_advice, raised_at
+from zpala.system.user_code.sources import checksum, source_files
 
 network_lock = ForkSafeLock()  # held while a network is built: PyTorch draws its weights from the generator of the process
 NODE_BYTES = 500_000_000  # memory of a node without its replay buffer: PyTorch, a network for images and a rollout
+NAMED_SOURCES_MAX = 24  # source files with a field of their own in the agreement, which has to fit into one message
 
 
 def specification(config: EnvironmentConfig, call: Callable[..., EnvironmentSpec] = call_in_thread) -> EnvironmentSpec:
@@ -65,11 +67,7 @@ def specification(config: EnvironmentConfig, call: Callable[..., EnvironmentSpec
             with suppress(Exception, SystemExit):  # some need the main thread, which they have in a worker
                 return environment_spec(config.id, **config.options())
         given = ", ".join(f"{name}={value!r}" for name, value in config.args.items())
-        advice = "If it needs other arguments, set them with --env-arg, or write a function that creates it"
-        if isinstance(error, ImportError) and error.name:
-            package, part, _ = error.name.partition(".")  # a part, or a name in it, is missing in the version that is installed
-            wanted = f"another version of {package}" if part or type(error) is ImportError else "the package that has it"
-            advice = "Install " + ('"setuptools<81"' if package in ("pkg_resources", "distutils") else wanted)
+        advice = install_advice(error) or "If it needs other arguments, set them with --env-arg, or write a function that creates it"
         raise ConfigError(
             f"environment.id: {config.id!r} can't be created with {given or 'no arguments'}: {type(error).__name__}: {error}"
             f"{raised_at(error)}. {advice}."
@@ -77,13 +75,7 @@ def specification(config: EnvironmentConfig, call: Callable[..., EnvironmentSpec
 
 
 def check_evaluation(config: Config, spec: EnvironmentSpec) -> None:
-    """Raises ConfigError if the model for ``spec`` can't be evaluated in another process, or with ``run.eval_args``."""
-    needed = config.model_copy(update={"run": config.run.model_copy(update={"callbacks": ()})})  # callbacks only run in training
-    if config.run.eval_every and (names := re.findall(rf"{re.escape(OBJECTS)}:\w+", needed.to_toml())):
-        raise ConfigError(
-            f"run.eval_every: an evaluation is a process of its own, which can't import {' and '.join(map(file_label, names))} "
-            "from a notebook or a function. Define it in a .py file, or leave out eval_every."
-        )
+    """Raises ConfigError if the model for ``spec`` can't be evaluated with ``run.eval_args``."""
     if not config.run.eval_args:
         return
     try:
@@ -263,6 +255,26 @@ def _without_folder(value: object) -> object:
     return file_label(value) if isinstance(value, str) else value
 
 
+def _source_fields(config: Config) -> dict[str, str]:
+    """Returns the checksums of the user's files by name, so that an error names the file that differs.
+
+    Callbacks and schedules may differ between nodes, so their files are left out.
+    """
+    files = source_files([config.environment.id, *config.environment.wrappers, config.network.name, config.algorithm.name])
+    fields: dict[str, str] = {}
+    others = []
+    for name, path in files.items():
+        field = name.encode()[-WORD_MAX:].decode(errors="ignore")
+        digest = checksum(path)[:8]
+        if len(fields) < NAMED_SOURCES_MAX and field not in fields:
+            fields[field] = digest
+        else:
+            others.append(f"{name} {digest}")
+    if others:
+        fields["other source files"] = ", ".join(others)
+    return fields
+
+
 def agreement(config: Config, spec: EnvironmentSpec, parts: Parts, hosts: HostList, topology: Topology) -> Mapping[str, str]:
     """The settings that must be equal on all nodes, because averaging different models is meaningless.
 
@@ -280,7 +292,7 @@ def agreement(config: Config, spec: EnvironmentSpec, parts: Parts, hosts: HostLi
         "frozen parameters": " ".join(sorted(config.network.freeze)),
         "layout": parts.schema.fingerprint,
         "algorithm": " ".join([a.label, *(f"{name}={_without_folder(getattr(a, name))!r}" for name in own)]),
-        "code": file_digests([config.environment.id, *config.environment.wrappers, config.network.name, a.name]),
+        **_source_fields(config),
         "gamma": repr(a.gamma),
         "clip_rewards": repr(a.clip_rewards),
         "optimizer": a.optimizer,

@@ -20,7 +20,7 @@ from zpala.node.actor import Actor
 from zpala.rl.environments.wrapper_state import decoded, encoded
 from zpala.system.global_state import own_settings_kept
 from zpala.system.user_code.files import file_label
-from zpala.system.user_code.imports import import_attribute, parse_call, raised_at
+from zpala.system.user_code.imports import load, parse_call, raised_at
 
 _ADVICE = "Write a subclass of zpala.Callback"
 _METHODS = [name for name in vars(Callback) if name.startswith("on_")]
@@ -48,9 +48,7 @@ def find_callback(text: str) -> Callable[[], Any]:
     """
     name, args, kwargs = parse_call(text)
     try:
-        module, kind = import_attribute(name)
-        if kind is None:
-            raise ConfigError(f"{module.__file__ or module.__name__} has no {name.rpartition(':')[2]!r}")
+        kind = load(name)
         if isinstance(kind, Callback):
             return lambda: kind
         if not callable(kind) or (isinstance(kind, type) and not issubclass(kind, Callback)):

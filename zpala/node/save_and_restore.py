@@ -31,7 +31,7 @@ from zpala.rl.environments.wrapper_state import Learned
 from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, Content, checkpoint_paths, load_checkpoint
 from zpala.runs.directory import Resume, node_path
 from zpala.system.user_code.files import file_label
-from zpala.system.user_code.objects import has_file
+from zpala.system.user_code.objects import is_stored_object
 
 WRITE_LIMIT_S = 12.0  # timeout of the last checkpoint
 _LOCAL_SETTINGS = (
@@ -240,13 +240,15 @@ def restore(checkpoint: Checkpoint, config: Config, parts: Parts, report: Report
 def changed_settings(before: str, config: Config) -> dict[str, tuple[object, object]]:
     """Settings of the run that differ between the checkpoint's configuration (TOML) and the present one: name -> (before, now)."""
     old, new = (toml_source(text, "").values for text in (before, config.to_toml()))
-    names = sorted(name for name in old.keys() | new.keys() if _without_program(old.get(name)) != _without_program(new.get(name)))
+    names = sorted(name for name in old.keys() | new.keys() if _without_digest(old.get(name)) != _without_digest(new.get(name)))
     return {name: (old.get(name), new.get(name)) for name in names if not name.startswith(_LOCAL_SETTINGS)}
 
 
-def _without_program(value: object) -> object:
-    """Equal for the same class of a notebook in two programs."""
-    return value if not isinstance(value, str) or has_file(value) else file_label(value)
+def _without_digest(value: object) -> object:
+    """Returns ``value`` with labels in place of the names of stored objects, because the same code can pickle to other bytes."""
+    if isinstance(value, list):
+        return [_without_digest(entry) for entry in value]
+    return file_label(value) if isinstance(value, str) and is_stored_object(value) else value
 
 
 def _list(changed: Mapping[str, tuple[object, object]]) -> str:

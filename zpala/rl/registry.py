@@ -22,7 +22,7 @@ from zpala.rl.learning.hyperparameters import AlgorithmSettings
 from zpala.rl.learning.optimizers import Optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import Network
-from zpala.system.user_code.imports import import_attribute, raised_at
+from zpala.system.user_code.imports import NotDefined, load, raised_at
 
 ALGORITHMS: Mapping[str, type[Algorithm]] = {"a2c": A2C, "ppo": PPO, "nstep_q": NStepQ, "dqn": DQN, "sac": SAC}
 
@@ -43,13 +43,14 @@ def find_algorithm(name: str) -> type[Algorithm]:
             f"unknown algorithm {name!r}.{hint} Known: {', '.join(ALGORITHMS)}; your own: path/to/mine.py:Class or module:Class"
         )
     try:
-        module, found = import_attribute(name)
-    except ConfigError as error:
-        raise ConfigError(f"{name}: {error}") from error
-    if found is None:
+        found = load(name)
+    except NotDefined as error:
+        module = error.module
         classes = [each for each, value in vars(module).items() if _is_algorithm(value) and value.__module__ == module.__name__]
         have = f"its algorithms are {', '.join(classes)}" if classes else "it has no subclass of zpala.Algorithm"
-        raise ConfigError(f"{name}: {module_name} has no class {attribute!r}; {have}")
+        raise ConfigError(f"{name}: {module_name} has no class {attribute!r}; {have}") from None
+    except ConfigError as error:
+        raise ConfigError(f"{name}: {error}") from error
     if not _is_algorithm(found):
         what = f"not a subclass of Algorithm: write class {attribute}(Algorithm), and import it with from zpala import Algorithm"
         raise ConfigError(f"{name}: {attribute} is {what if inspect.isclass(found) else f'a {type(found).__name__}, not a class'}")

@@ -1,10 +1,11 @@
 """Starts and ends all child processes of zpala: nodes, workers, evaluations and checks of environments.
 
-``multiprocessing`` creates the process with one of its three start methods:
+``multiprocessing`` creates the process with one of two start methods:
 
 * ``"spawn"`` starts a new interpreter, which needs some seconds to import PyTorch.
 * ``"forkserver"`` copies a server that has imported PyTorch already, so many children start at once. See ``start_fork_server``.
-* ``"fork"`` copies this process. Only such a child has the functions and classes of a notebook.
+
+A child inherits the pickles of stored objects, so the names in its settings mean what they mean in its parent.
 
 Every child runs in a process group of its own, together with everything that it starts. The leader of the group is ``watchdog.py``, which
 ends the group when this process is killed. So the terminal's Ctrl-C doesn't reach a child: its parent decides when it ends.
@@ -14,7 +15,6 @@ from __future__ import annotations
 
 import atexit
 import functools
-import gc
 import multiprocessing
 import os
 import runpy
@@ -36,10 +36,11 @@ from typing import Any, BinaryIO, Literal
 
 from zpala.system.locks import ForkSafeLock
 from zpala.system.signals import end_on_signals, ending_signals
-from zpala.system.stdio import STDERR, STDOUT, flush_all, reopen_standard_streams
+from zpala.system.stdio import STDERR, STDOUT, reopen_standard_streams
 from zpala.system.torch_variables import torch_variables
+from zpala.system.user_code.objects import add_pickles, known_pickles
 
-StartMethod = Literal["spawn", "forkserver", "fork"]
+StartMethod = Literal["spawn", "forkserver"]
 
 CAN_FORK = sys.platform == "linux"  # elsewhere, a copy of a process that has imported PyTorch can crash
 START_LIMIT_S = 300.0  # importing PyTorch from a network drive takes minutes
@@ -100,8 +101,7 @@ class ChildProcess:
                     self.stdout, streams[STDOUT] = self._open_stream(stdout, child_ends)
                 if stderr is not None:
                     self.stderr, streams[STDERR] = self._open_stream(stderr, child_ends)
-                is_copy = start_method == "fork"
-                setup = _Setup(self._watchdog.pid, streams, _environment(variables or {}, is_copy), cwd or Path.cwd(), is_copy)
+                setup = _Setup(self._watchdog.pid, streams, _environment(variables or {}), cwd or Path.cwd())
                 self._process = _start(start_method, setup, connection)
                 self.pid: int = self._process.pid
                 lifeline.write(f"{self.pid}\n".encode())
@@ -172,7 +172,7 @@ class ChildProcess:
             raise TimeoutError(f"a child process did not start within {START_LIMIT_S:g} s")
         with suppress(EOFError, ConnectionError):  # the child was killed, and ``poll`` tells so
             self.connection.recv_bytes()
-            self.connection.send((function, arguments))
+            self.connection.send((function, arguments, known_pickles()))
 
 
 def run_command(connection: Connection, arguments: Sequence[str]) -> None:
@@ -214,13 +214,11 @@ class _Setup:
     streams: Mapping[int, Connection]
     environment: Mapping[str, str]
     cwd: Path
-    is_copy: bool
 
 
-def _environment(variables: Mapping[str, str], is_copy: bool) -> dict[str, str]:
+def _environment(variables: Mapping[str, str]) -> dict[str, str]:
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("ZPALA_")}
-    defaults = {} if is_copy else torch_variables()  # a copy has imported PyTorch already
-    return {**defaults, **inherited, **variables}
+    return {**torch_variables(), **inherited, **variables}
 
 
 def _start_watchdog(grace_s: float) -> subprocess.Popen[bytes]:
@@ -236,10 +234,7 @@ def _start(start_method: StartMethod, setup: _Setup, connection: Connection) -> 
         parent = multiprocessing.current_process()
         stack.callback(setattr, parent, "daemon", parent.daemon)
         parent.daemon = False  # a worker of a ``multiprocessing.Pool`` may train, too; the watchdog ends its children
-        if setup.is_copy:
-            flush_all()  # otherwise the copy would print the same text again
-        else:
-            stack.enter_context(_program_hidden())
+        stack.enter_context(_program_hidden())
         _in_new_thread(process.start)
     return process
 
@@ -247,8 +242,7 @@ def _start(start_method: StartMethod, setup: _Setup, connection: Connection) -> 
 def _in_new_thread(start: Callable[[], Any]) -> Any:
     """Calls ``start``, which starts a process, in a new thread, and returns its result.
 
-    The process inherits the thread's blocked signals, so Ctrl-C doesn't end it before it has handlers. A copy of an older thread would
-    also wait forever for the OpenMP threads that worked for it.
+    The process inherits the thread's blocked signals, so Ctrl-C doesn't end it before it has handlers.
     """
     result: Future[Any] = Future()
 
@@ -316,8 +310,6 @@ os.register_at_fork(after_in_child=_close_parent_ends)
 
 def _run(setup: _Setup, connection: Connection) -> None:
     os.setpgid(0, setup.process_group)
-    if setup.is_copy:
-        _leave_program()
     end_on_signals()
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     for descriptor, stream in setup.streams.items():
@@ -330,15 +322,6 @@ def _run(setup: _Setup, connection: Connection) -> None:
     multiprocessing.set_start_method(None, force=True)  # the user's code chooses its own, as in a new program
     os.set_inheritable(connection.fileno(), False)
     connection.send_bytes(b"ready")
-    function, arguments = connection.recv()
+    function, arguments, pickles = connection.recv()
+    add_pickles(pickles)
     function(connection, *arguments)
-
-
-def _leave_program() -> None:
-    """Drops the signal handlers, exit functions and garbage of the copied program: they would close files that the program still uses."""
-    signal.set_wakeup_fd(-1)
-    for number in signal.valid_signals():
-        if callable(signal.getsignal(number)):
-            signal.signal(number, signal.SIG_DFL)
-    atexit._clear()  # noqa: SLF001  # there is no public way; multiprocessing calls it itself since Python 3.13
-    gc.freeze()

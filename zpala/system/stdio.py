@@ -106,7 +106,7 @@ def flush_all() -> None:
 
 
 def reopen_standard_streams() -> None:
-    """Gives a child process new objects for ``sys.stdout`` and ``sys.stderr``. The inherited ones may belong to a notebook."""
+    """Gives a child process new objects for ``sys.stdout`` and ``sys.stderr``. The inherited ones were set up for other files."""
     sys.stdout = sys.__stdout__ = _open(STDOUT, sys.stdout)  # type: ignore[misc, assignment]
     sys.stderr = sys.__stderr__ = _open(STDERR, sys.stderr)  # type: ignore[misc, assignment]
 

@@ -90,7 +90,7 @@ def test_an_unknown_name_gets_similar_names(name: str, hint: str) -> None:
 def test_an_error_inside_the_module_is_not_hidden(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "broken_environment.py").write_text("import a_package_that_is_missing\n")
     monkeypatch.syspath_prepend(tmp_path)
-    with pytest.raises(ModuleNotFoundError, match="a_package_that_is_missing"):
+    with pytest.raises(ConfigError, match=r"ModuleNotFoundError.*a_package_that_is_missing.*broken_environment\.py:1"):
         resolve("broken_environment:make")
 
 

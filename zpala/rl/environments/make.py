@@ -28,7 +28,6 @@ from zpala.rl.environments.stepping import (
 from zpala.rl.environments.workers import WorkerEnvironments
 from zpala.rl.environments.wrappers import wrapper_label
 from zpala.system.global_state import own_settings_kept
-from zpala.system.user_code.objects import is_of_program
 
 
 def make_environments(
@@ -94,8 +93,7 @@ def make_environments(
     vector = vector_environment(env_id, num_envs, num_threads=num_threads, atari=atari, single=single, **making)
     if vector is None and workers and stepped:
         make = partial(make_environments, env_id, wrappers=wrappers, atari=atari, action_masks=action_masks, **making)
-        as_copies = any(is_of_program(name.partition("(")[0]) for name in (env_id, *wrappers))
-        return WorkerEnvironments(make, seeds, workers, alive, as_copies=as_copies)
+        return WorkerEnvironments(make, seeds, workers, alive)
     if vector is None:
         envs: list[gymnasium.Env[Any, Any]] = []
         try:

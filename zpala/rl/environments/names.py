@@ -16,7 +16,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from importlib import metadata
-from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import ale_py  # registers the Atari ids
@@ -24,7 +24,9 @@ import gymnasium
 from ale_py import roms
 
 from zpala.errors import ConfigError, UnsupportedEnvironment
-from zpala.system.user_code.imports import import_named
+from zpala.system.user_code.files import file_label
+from zpala.system.user_code.imports import NotDefined, load
+from zpala.system.user_code.objects import is_stored_object
 
 PACKAGE_EXAMPLE = "minigrid:MiniGrid-Empty-8x8-v0"
 OLD_GYM = "use --env examples/old_gym.py:make --env-arg id=PACKAGE:NAME"
@@ -64,14 +66,24 @@ def resolve(env_id: str) -> AtariGame | Factory | str:
 
 
 def _resolve_in_module(env_id: str) -> Factory | str:
-    module_name, _, attribute = env_id.rpartition(":")
+    attribute = env_id.rpartition(":")[2]
     try:
-        module = import_named(module_name, attribute)
+        loaded = load(env_id)
+    except NotDefined as error:
+        return _registered_by(error.module, env_id)
     except ConfigError as error:
-        raise ConfigError(f"environment {env_id!r}: {error}") from None
-    made = getattr(module, attribute, None)
-    if callable(made):
-        return Factory(f"{Path(module_name).name if module_name.endswith('.py') else module_name}:{attribute}", made)
+        raise ConfigError(f"environment {env_id!r}: {error}") from error
+    if callable(loaded):
+        return Factory(file_label(env_id), loaded)
+    registered = loaded if is_stored_object(env_id) else attribute  # a program can store an id with its registration
+    if registered not in gymnasium.registry:
+        raise ConfigError(f"environment {env_id!r}: {attribute} is a {type(loaded).__name__}. Name a function or class that creates one.")
+    return str(registered)
+
+
+def _registered_by(module: ModuleType, env_id: str) -> str:
+    """Returns the id at the end of ``env_id``, after ``module`` has registered it."""
+    module_name, _, attribute = env_id.rpartition(":")
     _register_plugin(attribute)
     if attribute not in gymnasium.registry and hasattr(module, "register_envs"):  # not called by the import
         module.register_envs()

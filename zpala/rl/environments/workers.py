@@ -133,21 +133,18 @@ class WorkerEnvironments(Environments):
     Args:
         make: Creates the environments of one worker when it is called as ``make(num_envs, seeds=..., alive=...)``. It is pickled.
         alive: Is called whenever a worker has sent a message.
-        as_copies: Whether the workers are copies of this process. Only these have the classes of a notebook.
     """
 
-    def __init__(
-        self, make: Callable[..., Environments], seeds: Sequence[int], workers: int, alive: Callable[[], None], *, as_copies: bool = False
-    ) -> None:
+    def __init__(self, make: Callable[..., Environments], seeds: Sequence[int], workers: int, alive: Callable[[], None]) -> None:
         self.num_envs = len(seeds)
         self._workers: list[_Worker] = []
         self._state_requests = 0
-        start_method = "fork" if as_copies else start_fork_server(__name__)
+        start_method = start_fork_server(__name__)
         count = min(workers, len(seeds))
         edges = [len(seeds) * k // count for k in range(count + 1)]
         try:
             for start, stop in pairwise(edges):
-                process = ChildProcess(_serve, make, list(seeds[start:stop]), start, len(seeds), as_copies, start_method=start_method)
+                process = ChildProcess(_serve, make, list(seeds[start:stop]), start, len(seeds), start_method=start_method)
                 self._workers.append(_Worker(process, slice(start, stop), alive))
             specs = [worker.receive(Created).spec for worker in self._workers]
         except BaseException:
@@ -247,12 +244,10 @@ def _raise_first_error(replies: Sequence[Done | WrapperState]) -> None:
 # ---- in a worker ----------------------------------------------------------------------------------------------------------------------
 
 
-def _serve(node: Connection, make: Callable[..., Environments], seeds: list[int], first: int, total: int, is_copy: bool) -> None:
+def _serve(node: Connection, make: Callable[..., Environments], seeds: list[int], first: int, total: int) -> None:
     """Creates the environments ``first`` and following of ``total``, and answers requests until the node closes the connection."""
     for number in ending_signals():  # schedulers signal all processes, but the node needs its environments for its last checkpoint
         signal.signal(number, lambda *_: None)
-    if is_copy:
-        torch.set_num_threads(1)  # all workers together would otherwise start more threads than there are cores
     torch.set_flush_denormal(True)  # as in a node
     seed_process(seeds[0])
     told_at = time.monotonic()

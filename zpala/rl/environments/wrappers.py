@@ -5,17 +5,17 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable
 from typing import Any
 
 import gymnasium
 import gymnasium.wrappers
 
-from zpala.errors import ConfigError, UnsupportedEnvironment, closest
+from zpala.errors import UnsupportedEnvironment, closest
 from zpala.rl.environments.stepping import InnerRewards
 from zpala.system.global_state import own_settings_kept
-from zpala.system.user_code.imports import import_named, parse_call, raised_at
+from zpala.system.user_code.files import file_label
+from zpala.system.user_code.imports import load, parse_call, raised_at
 
 
 def parse_wrapper(text: str) -> tuple[str, list[Any], dict[str, Any]]:
@@ -34,7 +34,7 @@ def wrapper_label(text: str) -> str:
     """The wrapper in a normalised spelling without folders, so that it is equal on all machines."""
     name, args, kwargs = parse_wrapper(text)
     given = ", ".join([*map(repr, args), *(f"{key}={kwargs[key]!r}" for key in sorted(kwargs))])
-    return f"{os.path.basename(name)}({given})" if given else os.path.basename(name)
+    return f"{file_label(name)}({given})" if given else file_label(name)
 
 
 def wrap(env: gymnasium.Env[Any, Any], wrappers: Iterable[str]) -> gymnasium.Env[Any, Any]:
@@ -42,12 +42,9 @@ def wrap(env: gymnasium.Env[Any, Any], wrappers: Iterable[str]) -> gymnasium.Env
     for number, text in enumerate(wrappers):
         try:
             name, args, kwargs = parse_wrapper(text)
-            module, _, attribute = name.rpartition(":")
-            found = getattr(import_named(module, attribute) if module else gymnasium.wrappers, attribute, None)
-            if found is None:
-                raise ConfigError(f"{module} has no {attribute!r}")
+            wrapper = load(name) if ":" in name else getattr(gymnasium.wrappers, name)
             with own_settings_kept():
-                env = found(env if number else InnerRewards(env), *args, **kwargs)
+                env = wrapper(env if number else InnerRewards(env), *args, **kwargs)
         except Exception as error:  # of any type: it may be the user's own
             kind = "" if isinstance(error, ValueError) else f"{type(error).__name__}: "
             raise UnsupportedEnvironment(f"wrapper {text}: {kind}{error}{raised_at(error)}") from error

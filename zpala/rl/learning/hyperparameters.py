@@ -5,15 +5,15 @@ An algorithm declares its settings with their defaults in its own file, as a sub
 
 from __future__ import annotations
 
+import functools
 import math
-from typing import Annotated, Literal, get_args
+from typing import Annotated, Any, Literal, get_args
 
 from pydantic import AfterValidator, Field
 
 from zpala.errors import ConfigError
 from zpala.settings_base import Section
 from zpala.system.user_code.files import absolute_file, file_label
-from zpala.system.user_code.objects import function_named
 
 
 def _check_schedule(schedule: float | tuple[float, ...] | str, least: str = "exceed 0") -> float | tuple[float, ...] | str:
@@ -46,8 +46,9 @@ def value_at(schedule: Schedule, progress: float) -> float:
     Raises ValueError if a function raises, or returns anything but a finite number of 0 or more.
     """
     if isinstance(schedule, str):
+        function = _function(schedule)
         try:
-            found = function_named(schedule)(min(max(progress, 0.0), 1.0))
+            found = function(min(max(progress, 0.0), 1.0))
             value = float(found)
         except (Exception, SystemExit) as error:  # of the user's code
             raise ValueError(f"{file_label(schedule)} raised {type(error).__name__} for the progress {progress:g}: {error}") from error
@@ -58,8 +59,17 @@ def value_at(schedule: Schedule, progress: float) -> float:
     return end + (start - end) * (1.0 - min(max(progress, 0.0) / fraction, 1.0))
 
 
+@functools.cache
+def _function(name: str) -> Any:
+    """Loads a schedule once, because every update calls it."""
+    from zpala.system.user_code.imports import load
+
+    return load(name)
+
+
 def check_functions(settings: AlgorithmSettings) -> None:
     """Calls the functions in ``settings`` for 101 points of the run. Raises ConfigError, which names the setting, if one fails."""
+    _function.cache_clear()  # a notebook may have corrected the file
     for name, field in type(settings).model_fields.items():
         schedule = getattr(settings, name)
         if field.annotation == get_args(Schedule)[0] and isinstance(schedule, str):

@@ -11,7 +11,6 @@ an observation must not depend on the rest of the batch.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any, NoReturn
 
 import torch
@@ -21,7 +20,8 @@ from torch.func import functional_call
 from zpala.errors import ConfigError
 from zpala.rl.environments.stepping import EnvironmentSpec
 from zpala.rl.models.trunks import Trunk, as_numbers, part_of
-from zpala.system.user_code.imports import import_attribute, raised_at
+from zpala.system.user_code.files import file_label
+from zpala.system.user_code.imports import load, raised_at
 
 _BATCH = 3
 
@@ -40,11 +40,11 @@ class OwnTrunk(Trunk):
         super().__init__()
         module, _, kind = name.rpartition(":")
         given = ", ".join(f"{key}={args[key]!r}" for key in sorted(args))
-        self.name = f"{Path(module).name if module.endswith('.py') else module}:{kind}({given})"  # no path of this machine
+        self.name = f"{file_label(name)}({given})"  # no path of this machine
         self._parts = spec.parts
         shape: Any = {part.name: part.shape for part in spec.parts} or spec.observation_shape
         try:
-            _, make = import_attribute(name)
+            make = load(name)
         except ConfigError as error:
             raise ConfigError(f"{name}: {error}") from error
         if not isinstance(make, type) or not issubclass(make, nn.Module):

@@ -1,1 +1,1 @@
-"""Finds and imports the user's own functions and classes."""
+"""Names the user's own functions and classes, loads them by name, and finds their source files."""

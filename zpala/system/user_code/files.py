@@ -13,20 +13,24 @@ import logging
 import os
 import re
 import sys
+import sysconfig
 import threading
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path
-from types import ModuleType
+from types import CodeType, ModuleType
 
 from zpala.errors import ConfigError
 from zpala.system.paths import user_path
 
-OBJECTS = "zpala.system.user_code.objects"  # the module with objects that no file has
+STORED_NAME = re.compile(r"object:(\w+)_[0-9a-f]{8}")  # see ``objects``
 SCRIPT = sys.modules["__main__"]  # of the program that imports zpala
+PACKAGE = Path(__file__).resolve().parents[2]
 
+_NOT_THE_USERS = [PACKAGE, *(Path(sysconfig.get_path(kind)).resolve() for kind in ("stdlib", "purelib", "platlib"))]
+_imported_texts: dict[str, tuple[Path, bytes]] = {}  # by module: its file, and the file's content at the import
 _importing = threading.local()
 _log = logging.getLogger(__name__)
 
@@ -38,9 +42,9 @@ class ImportStopped(BaseException):
 
 
 def file_label(name: str) -> str:
-    """``path/to/file.py:attribute`` without the folders; only the attribute of an object that no file has; other names unchanged."""
-    if name.startswith(f"{OBJECTS}:"):
-        return name.partition(":")[2].rpartition("_")[0]
+    """``path/to/file.py:attribute`` without the folders; the name of a stored object without prefix and digest; other names unchanged."""
+    if stored := STORED_NAME.match(name):
+        return stored[1] + name[stored.end() :]
     return os.path.basename(name) if _names_file(name) else name
 
 
@@ -60,21 +64,29 @@ def absolute_file(name: str) -> str:
     return f"{os.path.abspath(file)}:{attribute}"
 
 
-def file_digests(names: Iterable[str]) -> str:
-    """Name and digest of each file in ``names`` (``path/to/file.py:attribute``), such as "mine.py 1f0c2b3a", without a file's copies."""
-    files = {match[1] for name in names if (match := re.match(r"(.*\.py):", name))}
-    contents = {Path(file).name: Path(file).read_bytes().replace(b"\r\n", b"\n") for file in sorted(files) if Path(file).is_file()}
-    return " ".join(f"{name} {hashlib.sha256(content).hexdigest()[:8]}" for name, content in contents.items())
+def is_users(path: Path) -> bool:
+    """Returns whether the file or folder ``path`` belongs to the user, and not to Python, an installed package or zpala."""
+    if {"site-packages", "dist-packages"} & set(path.parts):
+        return False
+    resolved = path.resolve()
+    return not any(resolved.is_relative_to(folder) for folder in _NOT_THE_USERS)
 
 
 def _names_file(name: str) -> bool:
     return name.rpartition(":")[0].endswith(".py")
 
 
-def script_file() -> str | None:
-    """The file of the program that imports zpala; None in a notebook."""
-    file = getattr(SCRIPT, "__file__", None)
-    return None if file is None else os.path.realpath(file)
+def script_attribute(name: str) -> object | None:
+    """Returns the object that ``path/to/file.py:attribute`` names if the file is the calling script, else None."""
+    file, _, attribute = name.rpartition(":")
+    if file == "__main__" or (_names_file(name) and _is_script(user_path(file))):
+        return getattr(SCRIPT, attribute, None)
+    return None
+
+
+def _is_script(path: Path) -> bool:
+    file = getattr(SCRIPT, "__file__", None)  # a notebook has none
+    return file is not None and os.path.realpath(file) == os.path.realpath(path)
 
 
 def stop_import() -> None:
@@ -92,17 +104,31 @@ def import_file(path: Path) -> ModuleType:
         ConfigError: the file's name can't be a module name.
     """
     path = path.resolve(strict=True)
-    if str(path) == script_file():
+    if _is_script(path):
         return SCRIPT
     if "." in path.stem:
         raise ConfigError(f"can't import {path.name}: a module name can't contain dots. Rename the file")
-    root = path.parent
-    while (root / "__init__.py").is_file() and "." not in root.name:
-        root = root.parent
+    root = import_root(path)
     if str(root) not in sys.path:
         sys.path.append(str(root))
     importlib.invalidate_caches()  # the file may be newer than the cached listing of its folder
     return importlib.import_module(".".join([__name__, _digest(str(root)), *path.relative_to(root).with_suffix("").parts]))
+
+
+def import_root(path: Path) -> Path:
+    """Returns the folder that holds the Python file ``path``, or the outermost package around it."""
+    root = path.parent
+    while (root / "__init__.py").is_file() and "." not in root.name:
+        root = root.parent
+    return root
+
+
+def forget_edited_files() -> None:
+    """Lets ``import_file`` import files again that have changed. A notebook outlives many edits, and can't reload these modules itself."""
+    for module, (path, text) in list(_imported_texts.items()):
+        with suppress(OSError):
+            if path.read_bytes() != text:
+                sys.modules.pop(module, None)
 
 
 @contextmanager
@@ -121,6 +147,12 @@ def searched_first(*folders: str) -> Iterator[None]:
 
 class _Loader(SourceFileLoader):
     """Runs a file that can import modules from its folder."""
+
+    def get_code(self, fullname: str) -> CodeType:
+        """Compiles the file itself. Python's cache of bytecode misses an edit that keeps the size and the second of the last one."""
+        text = self.get_data(self.path)
+        _imported_texts[fullname] = Path(self.path), text
+        return self.source_to_code(text, self.path)
 
     def exec_module(self, module: ModuleType) -> None:
         _importing.depth = getattr(_importing, "depth", 0) + 1

@@ -1,15 +1,13 @@
-"""Imports the user's Python code by name: ``package.module`` or ``path/to/file.py``.
+"""Loads the user's code by name: ``package.module:attribute``, ``path/to/file.py:attribute``, or the name of a stored object.
 
-Exceptions of the code are not changed; ``raised_at`` gives their file and line.
+``raised_at`` gives the file and line of the code's exceptions.
 """
 
 from __future__ import annotations
 
 import ast
 import importlib
-import sysconfig
 import traceback
-from collections.abc import Iterable
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -17,51 +15,52 @@ from typing import Any
 from zpala.errors import ConfigError, Error
 from zpala.system.global_state import own_settings_kept
 from zpala.system.paths import user_path
-from zpala.system.user_code.files import OBJECTS, import_file, searched_first
-from zpala.system.user_code.objects import missing
+from zpala.system.user_code.files import PACKAGE, file_label, import_file, is_users, searched_first
+from zpala.system.user_code.objects import is_stored_object, stored_object
 
-PACKAGE = Path(__file__).resolve().parents[2]
-_INSTALLED = [Path(sysconfig.get_path(kind)) for kind in ("stdlib", "purelib", "platlib")]
+
+class NotDefined(ConfigError):
+    """A file or module has been imported, and lacks the attribute. ``module`` lets the caller suggest another one."""
+
+    module: ModuleType
 
 
 @own_settings_kept(importing=True)
-def import_named(name: str, attribute: str) -> ModuleType:
-    """The module or the file ``name``, imported once.
-
-    Args:
-        attribute: name that the caller needs from it, for error texts.
-    Raises:
-        ConfigError: there is none.
-    """
-    if name.endswith(".py"):
-        return _import_file(name)
-    if name == OBJECTS and not hasattr(importlib.import_module(name), attribute):
-        raise ConfigError(missing(f"{name}:{attribute}"))
-    try:
-        with searched_first():
-            return importlib.import_module(name)
-    except ModuleNotFoundError as error:
-        if error.name is None or not (name == error.name or name.startswith(f"{error.name}.")):
-            raise
-        raise ConfigError(
-            f"module {name!r} not found. Install it, add its folder to PYTHONPATH, or name the file: path/to/{name}.py:{attribute}"
-        ) from None
-
-
-def import_attribute(name: str) -> tuple[ModuleType, Any]:
-    """Module and attribute of ``module:attribute`` or ``path/to/file.py:attribute``; the attribute is None if it is missing.
+def load(name: str) -> Any:
+    """Returns the function, class or object called ``name``. A file, a module or a pickle is loaded only once.
 
     Raises:
-        ConfigError: there is none, or it raised.
+        NotDefined: The file or module has no such attribute.
+        ConfigError: There is no such file, module or stored object, or its code raised an exception.
     """
-    module_name, _, attribute = name.rpartition(":")
+    place, _, attribute = name.rpartition(":")
     try:
-        module = import_named(module_name, attribute)
+        if is_stored_object(name):
+            return stored_object(name)
+        module = _import_file(place) if place.endswith(".py") else _import_module(place, attribute)
     except (Exception, SystemExit) as error:  # of the user's code
-        if isinstance(error, ConfigError) and not raised_at(error):  # the module was not found, so none of its code ran
+        if isinstance(error, ConfigError) and not raised_at(error):  # nothing was found, so no code of the user ran
             raise
-        raise ConfigError(f"can't import {module_name}: {type(error).__name__}: {error}{raised_at(error)}") from error
-    return module, getattr(module, attribute, None)
+        action = f"load {file_label(name)}" if is_stored_object(name) else f"import {place}"
+        advice = f". {install_advice(error)}" if install_advice(error) else ""
+        raise ConfigError(f"can't {action}: {type(error).__name__}: {error}{raised_at(error)}{advice}") from error
+    if not hasattr(module, attribute):
+        missing = NotDefined(f"{place} has no {attribute!r}")
+        missing.module = module
+        raise missing
+    return getattr(module, attribute)
+
+
+def install_advice(error: BaseException) -> str:
+    """Returns what to install if ``error`` comes from an import that failed, else an empty string."""
+    if not isinstance(error, ImportError) or not error.name:
+        return ""
+    package, dot, _ = error.name.partition(".")
+    if package in ("pkg_resources", "distutils"):
+        return 'Install "setuptools<81"'
+    if dot or type(error) is ImportError:  # the installed version lacks a module or a name
+        return f"Install another version of {package}"
+    return "Install the package that has it"
 
 
 def parse_call(text: str) -> tuple[str, list[Any], dict[str, Any]]:
@@ -87,15 +86,23 @@ def raised_at(error: BaseException) -> str:
     if isinstance(error, SyntaxError) and error.filename:
         return f" ({error.filename}:{error.lineno})"
     frames = [frame for frame in traceback.extract_tb(error.__traceback__) if not frame.filename.startswith("<")]
-    own = [frame for frame in frames if not _is_within(frame.filename, [PACKAGE, *_INSTALLED])]
-    if not own and (not frames or _is_within(frames[-1].filename, [PACKAGE])):
+    own = [frame for frame in frames if is_users(Path(frame.filename))]
+    if not own and (not frames or PACKAGE in Path(frames[-1].filename).parents):
         return ""
     frame = (own or frames)[-1]
     return f" ({frame.filename}:{frame.lineno})"
 
 
-def _is_within(file: str, folders: Iterable[Path]) -> bool:
-    return any(folder in Path(file).parents for folder in folders)
+def _import_module(name: str, attribute: str) -> ModuleType:
+    try:
+        with searched_first():
+            return importlib.import_module(name)
+    except ModuleNotFoundError as error:
+        if error.name is None or not (name == error.name or name.startswith(f"{error.name}.")):
+            raise
+        raise ConfigError(
+            f"module {name!r} not found. Install it, add its folder to PYTHONPATH, or name the file: path/to/{name}.py:{attribute}"
+        ) from None
 
 
 def _import_file(name: str) -> ModuleType:

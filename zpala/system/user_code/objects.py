@@ -1,95 +1,284 @@
-"""Names for functions and classes that a Python program gives in place of names, because settings can only store names.
+"""Names for the functions, classes and objects that a Python program passes as settings, because settings hold only names.
 
-An object that a file or module has becomes ``path/to/file.py:attribute`` or ``module:attribute``, which any process can import. Others,
-such as a lambda or a class of a notebook's cell, become attributes of this module: only this process and its copies
-have them. Their names end with random digits, so that another program never takes its own object for them.
+A function or class of an importable file becomes ``path/to/file.py:attribute`` or ``module:attribute``. All other objects are stored by
+value with cloudpickle: lambdas, closures, instances, and everything of the calling script or notebook, whose variables can be rebound and
+which must not run again. Their names, such as ``object:schedule_1f0c2b3a``, end with a digest of the pickle, so a name has one meaning.
+
+The objects of one call share one pickle, so that they still share their classes and global variables when another process loads them.
+A pickle begins with a line of JSON, the ``Header``, which can be read without running any code.
 """
 
 from __future__ import annotations
 
+import dataclasses
+import dis
 import functools
-import importlib
+import hashlib
+import inspect
+import io
+import json
 import os
-import secrets
+import re
 import sys
-import sysconfig
 import threading
-from collections.abc import Callable
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
-from types import ModuleType
-from typing import Any
+from types import CodeType, FunctionType, ModuleType
+from typing import TYPE_CHECKING, Any
 
-from zpala.system.paths import user_path
-from zpala.system.user_code.files import OBJECTS, SCRIPT, file_label, import_file, script_file, searched_first
+import cloudpickle
 
-_lock = threading.Lock()
-_STANDARD_LIBRARY = Path(sysconfig.get_path("stdlib"))
+from zpala.errors import ConfigError
+from zpala.system.user_code.files import SCRIPT, STORED_NAME, file_label, is_users, searched_first
+
+if TYPE_CHECKING:
+    from gymnasium.envs.registration import EnvSpec
+
+_PYTHON = f"{sys.implementation.name} {sys.version_info.major}.{sys.version_info.minor}"  # these determine the bytecode
+_CLASS_ID = re.compile("[0-9a-f]{32}")  # cloudpickle's random id of a class
+
+_pickles: dict[str, bytes] = {}  # by name
+_lock = threading.Lock()  # held while cloudpickle's settings are changed
+
+
+@dataclasses.dataclass(frozen=True)
+class Header:
+    """Describes a pickle.
+
+    Attributes:
+        python: The version of Python that wrote it.
+        labels: The readable part of each object's name.
+        modules: The modules that the objects import.
+        folders: The user's folders in which the program looked for modules.
+    """
+
+    python: str
+    labels: list[str]
+    modules: list[str]
+    folders: list[str]
 
 
 def name_of(value: Any) -> str:
-    """The name that settings store for the function or class ``value``."""
-    for module in (sys.modules.get(getattr(value, "__module__", None) or ""), SCRIPT):
-        place = None if module is None else _place(module)
-        if module is None or place is None:
-            continue
-        found = [name for name, other in list(vars(module).items()) if other is value]
-        own = getattr(value, "__name__", None)
-        if found:
-            return f"{place}:{own if own in found else found[0]}"
-    with _lock:
-        kept = vars(sys.modules[__name__])
-        name = next((name for name, other in kept.items() if other is value), None)
-        if name is None:
-            given = getattr(value, "__name__", "" if callable(value) else type(value).__name__)
-            label = given if given.isidentifier() else "function"  # a lambda
-            name = f"{label}_{secrets.token_hex(4)}"
-            kept[name] = value
-        return f"{OBJECTS}:{name}"
+    """Returns the name that settings store for ``value``. Raises ConfigError if it has to be pickled, and can't be."""
+    label = _label(value)
+    return names_of({label: value})[label]
+
+
+def names_of(values: Mapping[str, Any]) -> dict[str, str]:
+    """Returns the name for each of ``values``, whose keys are settings. Raises ConfigError with the key of one that can't be pickled."""
+    names = {setting: name for setting, value in values.items() if (name := _importable_name(value))}
+    stored = {setting: value for setting, value in values.items() if setting not in names}
+    if stored:
+        pickled = _pickle(stored)
+        for setting, name in zip(stored, _names_in(pickled), strict=True):
+            names[setting] = name
+            _pickles[name] = pickled
+    return names
+
+
+def is_stored_object(name: str) -> bool:
+    """Returns whether ``name`` stands for an object that is stored by value."""
+    return STORED_NAME.fullmatch(name) is not None
+
+
+def pickle_of(name: str) -> bytes:
+    """Returns the pickle of the stored object ``name``. Raises ConfigError unless this process has named it or was given it."""
+    if name not in _pickles:
+        raise ConfigError(f"{name} is an object that a Python program stored in its run directory. Use that run, or pass the object itself")
+    return _pickles[name]
+
+
+def known_pickles() -> dict[str, bytes]:
+    """Returns all pickles of this process by name, for ``add_pickles`` in a child process."""
+    return dict(_pickles)
+
+
+def add_pickles(pickles: Mapping[str, bytes]) -> None:
+    """Makes the names in ``pickles`` loadable. Nothing is unpickled until a name is used, and a known name keeps its meaning."""
+    for name, pickled in pickles.items():
+        _pickles.setdefault(name, pickled)
+
+
+def header_of(name: str) -> Header:
+    """Returns the header of the stored object ``name``. Raises ConfigError if its pickle is missing or damaged."""
+    pickled = pickle_of(name)
+    try:
+        intact = name in _names_in(pickled)
+    except (ValueError, TypeError):
+        intact = False
+    if not intact:
+        raise ConfigError(f"the pickle of {name} is damaged. Copy the run directory again, or pass the object itself")
+    return _header(pickled)
+
+
+def stored_object(name: str) -> Any:
+    """Returns this process's copy of the stored object ``name``. Doesn't catch the exceptions of the modules that it imports.
+
+    Raises:
+        ConfigError: The pickle is missing or damaged, or another version of Python wrote it.
+    """
+    python = header_of(name).python
+    if python != _PYTHON:  # the bytecode of another version can crash the interpreter
+        raise ConfigError(
+            f"{file_label(name)} was stored by {python}, and {_PYTHON} can't load it. Use {python}, or pass the object itself"
+        )
+    return _unpickle(_pickles[name])[name]
+
+
+# ---- names ----------------------------------------------------------------------------------------------------------------------------
+
+
+def _importable_name(value: Any) -> str | None:
+    """Returns the name by which other processes can import ``value``, or None if there is none."""
+    module = sys.modules.get(getattr(value, "__module__", None) or "")
+    attribute = getattr(value, "__qualname__", "")
+    if module is None or module is SCRIPT or module.__name__ == "__main__" or getattr(module, attribute, None) is not value:
+        return None
+    file = Path(getattr(module, "__file__", None) or "")
+    if not file.is_file():
+        return None
+    if file.suffix == ".py" and is_users(file):
+        return f"{file.resolve()}:{attribute}"
+    return f"{module.__name__}:{attribute}"
+
+
+def _label(value: Any) -> str:
+    if isinstance(value, str):
+        return re.sub(r"\W", "_", value)
+    if isinstance(value, functools.partial):
+        return _label(value.func)
+    label = getattr(value, "__name__", type(value).__name__)
+    return label if label.isidentifier() else "function"  # a lambda
+
+
+def _names_in(pickled: bytes) -> list[str]:
+    digest = hashlib.sha256(pickled).hexdigest()
+    names = []
+    for index, label in enumerate(_header(pickled).labels):
+        suffix = hashlib.sha256(f"{digest} {index}".encode()).hexdigest()[:8]
+        names.append(f"object:{label}_{suffix}")
+    return names
+
+
+def _header(pickled: bytes) -> Header:
+    return Header(**json.loads(io.BytesIO(pickled).readline()))
+
+
+# ---- pickles --------------------------------------------------------------------------------------------------------------------------
+
+
+def _pickle(values: Mapping[str, Any]) -> bytes:
+    """Returns the header and the pickle of ``values``, with the registered environments that they mention."""
+    registrations: dict[str, EnvSpec] = {}
+    for setting, value in values.items():
+        try:
+            mentioned = _registrations(_dump(value)[0])
+            _dump(mentioned)
+        except Exception as error:  # of any type: an object can define how it is pickled
+            raise ConfigError(
+                f"{setting}: {_label(value)} can't be pickled for the nodes: {type(error).__name__}: {error}. It includes its attributes "
+                "and the global variables that it uses. Create files, locks and connections when it runs, or import it from a file."
+            ) from error
+        registrations.update(mentioned)
+    body, modules = _dump((list(values.values()), registrations))
+    entry_points = [registration.entry_point for registration in registrations.values()]
+    modules.update(entry_point.partition(":")[0] for entry_point in entry_points if isinstance(entry_point, str))
+    searched = dict.fromkeys(os.path.abspath(folder) for folder in [*sys.path, os.curdir])
+    folders = [folder for folder in searched if is_users(Path(folder)) and os.path.isdir(folder)]
+    header = Header(_PYTHON, [_label(value) for value in values.values()], sorted(modules), folders)
+    return json.dumps(dataclasses.asdict(header)).encode() + b"\n" + body
 
 
 @functools.cache
-def function_named(name: str) -> Callable[..., Any]:
-    """The function ``path/to/file.py:function`` or ``module:function``. Raises what its import raises, or ValueError if there is none."""
-    place, _, attribute = name.rpartition(":")
-    if place.endswith(".py"):
-        module = import_file(user_path(place))
-    else:
-        with searched_first():
-            module = importlib.import_module(place)
-    found = getattr(module, attribute, None)
-    if not callable(found):
-        raise ValueError(f"{place} has no function {attribute!r}" if has_file(name) else f"{_missing(name)} in its place")
-    return found  # type: ignore[no-any-return]
+def _unpickle(pickled: bytes) -> dict[str, Any]:
+    """Returns the objects in ``pickled`` by name, and registers the environments that they need."""
+    import gymnasium
+
+    with searched_first(*_header(pickled).folders):
+        values, registrations = cloudpickle.loads(pickled.partition(b"\n")[2])
+    for env_id, registration in registrations.items():
+        gymnasium.registry.setdefault(env_id, registration)
+    return dict(zip(_names_in(pickled), values, strict=True))
 
 
-def missing(name: str) -> str:
-    """Why this program has no environment, algorithm or network called ``name``, and what to do."""
-    return f"{_missing(name)} as before: zpala.train(RUN, resume=True, env=..., callbacks=[...]), or zpala.evaluate(RUN, env=...)"
+def _registrations(body: bytes) -> dict[str, EnvSpec]:
+    """Returns the entries of Gymnasium's registry that the pickle ``body`` may use, because another process hasn't registered them.
+
+    Only the first word of an id has to occur in it, because code often composes the rest: ``f"MiniGrid-Empty-{size}-v0"``.
+    """
+    import gymnasium  # child processes import this module before they set the variables that NumPy reads
+
+    registrations = {}
+    for env_id, registration in dict(gymnasium.registry).items():
+        if re.split("[-/]", env_id)[0].encode() not in body:
+            continue
+        entry_point = registration.entry_point
+        if isinstance(entry_point, str) and entry_point.startswith("__main__:"):
+            entry_point = getattr(SCRIPT, entry_point.partition(":")[2], entry_point)
+        registrations[env_id] = dataclasses.replace(registration, entry_point=entry_point)
+    return registrations
 
 
-def _missing(name: str) -> str:
-    where = "was defined in a notebook or within a function, so only the program that trained has it"
-    return f"{file_label(name)} {where}. Define it again in Python, and pass it"
+def _dump(value: Any) -> tuple[bytes, set[str]]:
+    """Returns the pickle of ``value``, and the modules that it imports."""
+    file = io.BytesIO()
+    pickler = _Pickler(file)
+    with _script_by_value():
+        pickler.dump(value)
+    return file.getvalue(), pickler.modules
 
 
-def has_file(name: str) -> bool:
-    """Whether other processes can import ``name``."""
-    return not name.startswith(f"{OBJECTS}:")
+@contextmanager
+def _script_by_value() -> Iterator[None]:
+    """In a worker of ``multiprocessing`` the script is called ``__mp_main__``, which cloudpickle takes for an importable module."""
+    if SCRIPT.__name__ == "__main__":
+        yield
+        return
+    with _lock:
+        cloudpickle.register_pickle_by_value(SCRIPT)
+        try:
+            yield
+        finally:
+            cloudpickle.unregister_pickle_by_value(SCRIPT)
 
 
-def is_of_program(name: str) -> bool:
-    """Whether ``name`` is an object of this program itself: of its script or notebook, or one that no file has."""
-    file = script_file()
-    return not has_file(name) or (file is not None and os.path.realpath(name.rpartition(":")[0]) == file)
+class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+    """Collects the ``modules`` that a pickle imports, and leaves out the ids of classes.
+
+    With its id, loading a class in the program that defined it would overwrite the original's methods with copies, which no longer see
+    the program's variables.
+    """
+
+    def __init__(self, file: io.BytesIO) -> None:
+        super().__init__(file)
+        self.modules: set[str] = set()
+
+    def reducer_override(self, value: Any) -> Any:
+        reduced = super().reducer_override(value)
+        by_reference = reduced is NotImplemented
+        if isinstance(value, ModuleType):
+            self.modules.add(value.__name__)
+        elif isinstance(value, CodeType):
+            self.modules.update(_late_imports(value))
+        elif by_reference and isinstance(value, type | FunctionType):
+            self.modules.add(str(value.__module__))
+        elif inspect.isclass(value):
+            create, arguments, *state = reduced
+            return create, _without_id(arguments), *state
+        return reduced
 
 
-def _place(module: ModuleType) -> str | None:
-    """How other processes can import ``module``: its file, or its name if it is installed. None if they can't."""
-    file = getattr(module, "__file__", None)
-    if file is None or not file.endswith(".py"):
-        return None if module is SCRIPT or module.__spec__ is None else module.__name__
-    if not os.path.isfile(file):
-        return None
-    path = Path(file).resolve()
-    installed = {"site-packages", "dist-packages"} & set(path.parts) or _STANDARD_LIBRARY in path.parents
-    return module.__name__ if installed and module is not SCRIPT else str(path)
+def _without_id(arguments: Sequence[Any]) -> tuple[Any, ...]:
+    return tuple(None if isinstance(argument, str) and _CLASS_ID.fullmatch(argument) else argument for argument in arguments)
+
+
+def _late_imports(code: CodeType) -> Iterator[str]:
+    """Yields the modules that the import statements of a function name. In ``from a import b``, ``a.b`` may be a module, too."""
+    module = ""
+    for instruction in dis.get_instructions(code):
+        if instruction.opname == "IMPORT_NAME":
+            module = instruction.argval
+            yield module
+        elif instruction.opname == "IMPORT_FROM":
+            yield f"{module}.{instruction.argval}"

@@ -1,0 +1,171 @@
+"""Finds the user's own source files behind names of code, and computes their checksums.
+
+The files are found by reading import statements, not by watching imports. So the result includes imports within functions that haven't
+run yet, and doesn't depend on what else the process has imported. Modules whose names are computed at run time are not found.
+"""
+
+from __future__ import annotations
+
+import ast
+import hashlib
+import importlib.util
+import os
+import re
+import sys
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from importlib.machinery import ModuleSpec, PathFinder
+from pathlib import Path, PurePosixPath
+from typing import NamedTuple
+
+from zpala.system.paths import user_path
+from zpala.system.user_code.files import import_root, is_users
+from zpala.system.user_code.objects import header_of, is_stored_object
+
+_ENTRY_POINT = re.compile(r"[\w.]+:[\w./-]+")  # as in gymnasium.register(entry_point="package.module:Class")
+_NEVER_TRUE_IN_A_RUN = ("__name__ == '__main__'", "TYPE_CHECKING", "typing.TYPE_CHECKING")
+
+
+class _Source(NamedTuple):
+    """A file with its portable name. Its imports are searched in ``folders`` first."""
+
+    name: PurePosixPath
+    path: Path
+    folders: Sequence[str]
+
+
+def source_files(names: Iterable[str]) -> dict[str, Path]:
+    """Returns the user's files that ``names`` import, directly or not, by names that are equal on all machines, such as "pkg/sim.py".
+
+    The standard library, installed packages and zpala are left out; a package that is installed as editable is the user's. Named files
+    come before the files that they import. The second of two files with one name is called "2/name.py". No code of the user runs.
+
+    Args:
+        names: Values of settings, such as ``path/to/file.py:Class(1)``, ``module:attribute`` or the name of a stored object. Load them
+            before, because their code may extend ``sys.path``.
+    """
+    files: dict[str, Path] = {}
+    waiting = deque(source for name in names for source in _named(name.partition("(")[0].strip()))
+    while waiting:
+        source = waiting.popleft()
+        path = source.path.resolve()
+        if path in files.values() or path.suffix != ".py" or not path.is_file() or not is_users(source.path):
+            continue
+        name = str(source.name)
+        number = 1
+        while name in files:
+            number += 1
+            name = f"{number}/{source.name}"
+        files[name] = path
+        waiting.extend(_imported_by(source))
+    return files
+
+
+def checksum(path: Path) -> str:
+    """Returns the SHA-256 of a source file in hex digits. The line endings of Windows don't change it."""
+    return hashlib.sha256(path.read_bytes().replace(b"\r\n", b"\n")).hexdigest()
+
+
+def _named(name: str) -> Iterator[_Source]:
+    """Yields the files that loading ``name`` runs first."""
+    import gymnasium
+
+    if is_stored_object(name):
+        header = header_of(name)
+        for module in header.modules:
+            yield from _module_files(module, header.folders)
+        return
+    place, _, attribute = name.rpartition(":")
+    folders = [os.getcwd()]
+    if place.endswith(".py"):
+        path = user_path(place).resolve()
+        root = import_root(path)
+        folders = [str(path.parent), *folders, str(root)]
+        yield from _files_along(path.relative_to(root).with_suffix("").parts, [str(root)], PurePosixPath(), folders)
+    elif place:
+        yield from _module_files(place, folders)
+    registration = gymnasium.registry.get(attribute)
+    if registration is not None and isinstance(registration.entry_point, str):
+        yield from _module_files(registration.entry_point.partition(":")[0], folders)
+
+
+def _imported_by(source: _Source) -> Iterator[_Source]:
+    """Yields the files that the code of ``source`` imports."""
+    try:
+        tree = ast.parse(source.path.read_bytes())
+    except (SyntaxError, ValueError):  # it can't be imported either
+        return
+    for module in _imports(tree):
+        relative = module.lstrip(".")
+        level = len(module) - len(relative)
+        if level == 0:
+            yield from _module_files(module, source.folders)
+        elif level <= len(source.name.parents):
+            folder = str(source.path.parents[level - 1])
+            yield from _files_along(relative.split("."), [folder], source.name.parents[level - 1], source.folders)
+
+
+def _imports(tree: ast.AST) -> Iterator[str]:
+    """Yields the modules that ``tree`` may import in a run. Relative names begin with dots."""
+    waiting = deque([tree])
+    while waiting:
+        node = waiting.popleft()
+        match node:
+            case ast.If(test=test, orelse=otherwise) if ast.unparse(test) in _NEVER_TRUE_IN_A_RUN:
+                waiting.extend(otherwise)
+                continue
+            case ast.Import(names=aliases):
+                yield from (alias.name for alias in aliases)
+            case ast.ImportFrom(module=module, names=aliases, level=level):
+                package = f"{module}." if module else ""
+                yield from ("." * level + package + alias.name for alias in aliases)
+            case ast.Call(func=ast.Name(id="import_module") | ast.Attribute(attr="import_module"), args=[ast.Constant(str(name)), *_]):
+                yield name
+            case ast.Constant(str(text)) if _ENTRY_POINT.fullmatch(text):
+                yield text.partition(":")[0]
+        waiting.extend(ast.iter_child_nodes(node))
+
+
+def _module_files(module: str, folders: Sequence[str]) -> Iterator[_Source]:
+    """Yields the files of ``module`` and of the packages around it, without importing them."""
+    top, *parts = module.split(".")
+    spec = _top_level_spec(top, folders)
+    if spec is None:
+        return
+    yield from _file_of(spec, PurePosixPath(top), folders)
+    yield from _files_along(parts, list(spec.submodule_search_locations or ()), PurePosixPath(top), folders)
+
+
+def _top_level_spec(name: str, folders: Sequence[str]) -> ModuleSpec | None:
+    if not name or name == "__main__":
+        return None
+    imported = getattr(sys.modules.get(name), "__file__", None)
+    if imported is not None and not is_users(Path(imported)):  # a random.py in ``folders`` would not run
+        return None
+    local = PathFinder.find_spec(name, list(folders))
+    if local is not None and local.has_location:  # a folder without __init__.py hides no installed package
+        return local
+    try:
+        return importlib.util.find_spec(name) or local
+    except ValueError:  # a module that code has created has no spec
+        return None
+
+
+def _files_along(parts: Sequence[str], locations: list[str], package: PurePosixPath, folders: Sequence[str]) -> Iterator[_Source]:
+    """Yields the file of each of the nested modules ``parts`` of ``package``, whose folders are ``locations``, as far as they exist."""
+    for part in parts:
+        spec = PathFinder.find_spec(part, locations)
+        if spec is None:
+            return
+        package /= part
+        locations = list(spec.submodule_search_locations or ())
+        yield from _file_of(spec, package, folders)
+
+
+def _file_of(spec: ModuleSpec, module: PurePosixPath, folders: Sequence[str]) -> Iterator[_Source]:
+    """Yields the file of a module or package. A namespace package has none."""
+    if spec.origin is None or not spec.has_location:
+        return
+    path = Path(spec.origin)
+    folder = module.parent if spec.submodule_search_locations is None else module
+    yield _Source(folder / path.name, path, folders)
