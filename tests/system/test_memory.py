@@ -74,7 +74,7 @@ def test_a_process_that_grows_is_warned_of_once_and_then_is_too_big(
                 "proc/self/cgroup": "4:memory:/x\n",
                 "sys/fs/cgroup/memory/memory.limit_in_bytes": "5000\n",
                 "sys/fs/cgroup/memory/memory.usage_in_bytes": "4500\n",
-                "sys/fs/cgroup/memory/memory.stat": "inactive_file 0\ntotal_inactive_file 1000\n",
+                "sys/fs/cgroup/memory/memory.stat": "inactive_file 600\nactive_file 200\ntotal_inactive_file 700\ntotal_active_file 300\n",
             },
             1500,
         ),

@@ -17,7 +17,10 @@ LOOK_S: Final = 1.0
 STOP_SHARE: Final = 0.9  # of the available memory, unless there is a limit in MB
 RESERVE_MAX: Final = 2 * 10**9  # bytes; on a large machine, less than 10 % is enough for the last checkpoints
 WARN_SHARE: Final = 0.8  # of the limit
-FILE_PAGES: Final = {"inactive_file", "active_file", "total_inactive_file", "total_active_file"}  # v2 and v1; the system can free them
+GROUP_FILES: Final = (  # of cgroup v2 and v1: the limit, the usage, and the lines of memory.stat with pages of files, subgroups included
+    ("memory.max", "memory.current", ("inactive_file", "active_file")),
+    ("memory.limit_in_bytes", "memory.usage_in_bytes", ("total_inactive_file", "total_active_file")),
+)
 
 _log = logging.getLogger(__name__)
 
@@ -38,13 +41,13 @@ def free_bytes(root: Path = Path("/")) -> int:
 def _control_groups(root: Path) -> Iterator[tuple[int, int]]:
     """(limit, used), in bytes, of every control group of this process that has a limit. Pages of files are not counted as used."""
     for folder in group_folders("memory", root):
-        for limit, usage in (("memory.max", "memory.current"), ("memory.limit_in_bytes", "memory.usage_in_bytes")):
+        for limit, usage, file_pages in GROUP_FILES:
             with suppress(OSError, ValueError):  # no such file, or no limit: "max"
                 most, used, files = int((folder / limit).read_text()), 0, 0
                 with suppress(OSError, ValueError):
                     used = int((folder / usage).read_text())
                     numbers = _numbers(folder / "memory.stat")
-                    files = sum(int(numbers[name]) for name in FILE_PAGES & numbers.keys())
+                    files = sum(int(numbers.get(name, 0)) for name in file_pages)
                 yield most, max(0, used - files)
 
 
