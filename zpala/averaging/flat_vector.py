@@ -39,7 +39,7 @@ class FlatVector:
     A subclass copies the values into it, and makes the tensors of its model views of it.
 
     Args:
-        statistics: The names of the tensors that are running statistics.
+        statistics: The names of the tensors that are running statistics. They must precede the others.
     Attributes:
         parameters: The vector, f32[numel]. Its padding stays 0.
         entries: The place of every tensor, in order.

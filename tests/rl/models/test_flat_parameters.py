@@ -9,11 +9,11 @@ from torch import nn
 
 from tests.rl.rollouts import assert_views
 from zpala.averaging.flat_vector import ALIGNMENT
-from zpala.rl.environments.action_spaces import Discrete
+from zpala.rl.environments.action_spaces import Box, Discrete
 from zpala.rl.environments.stepping import EnvironmentSpec
 from zpala.rl.learning.optimizers import RMSprop
 from zpala.rl.models.flat_parameters import FlatParameters, matching
-from zpala.rl.models.networks import ActorCritic, build_network
+from zpala.rl.models.networks import ActorCritic, Heads, build_network
 
 
 def small() -> nn.Sequential:
@@ -87,6 +87,17 @@ def test_parts_follow_what_is_frozen_and_statistics_are_only_averaged() -> None:
         network.trunk.get_submodule("hidden.1").requires_grad_(not frozen)
         assert flat.learning() == learning
         assert flat.averaged() == [slice(0, learning[0].stop), *learning[1:]]
+
+
+@pytest.mark.parametrize("heads", ["actor_critic", "twin_critics"])
+def test_with_continuous_actions_statistics_do_not_count_as_learnt(heads: Heads) -> None:
+    spec = EnvironmentSpec("test", (3,), np.dtype("float32"), Box((-1.0,), (1.0,)), 1, False, "test")
+    network = build_network(spec, "mlp", (4,), "tanh", False, 1, heads=heads, normalize_observations=True)
+    flat = FlatParameters(network)
+    for name, parameter in network.named_parameters():
+        parameter.data.fill_(7.0 if "normalizer" in name else 1.0)
+    assert set(flat.parameters[: flat.learnt_from].tolist()) == {0.0, 7.0}
+    assert set(flat.parameters[flat.learnt_from :].tolist()) == {0.0, 1.0}
 
 
 @pytest.mark.parametrize("channels_last", [False, True])

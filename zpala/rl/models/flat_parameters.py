@@ -1,7 +1,7 @@
 """All parameters of a network as views of one flat vector, all gradients as views of another.
 
 An optimiser step, a snapshot and averaging are then one operation each. The layout is the same on every node: that of ``FlatVector``, in
-the order of ``named_parameters``. Writing ``parameters`` in place changes the network.
+the order of ``named_parameters``, but with running statistics first. Writing ``parameters`` in place changes the network.
 
 ``requires_grad_(False)`` freezes a parameter, at any time: neither the optimiser nor averaging changes it until it learns again. Only a
 copy of another node's whole state does.
@@ -58,6 +58,7 @@ class FlatParameters(FlatVector):
             if parameter.dtype is not torch.float32:
                 raise TypeError(f"parameter {name} is {parameter.dtype}, only float32 can be flattened")
         statistics = {name for name, _ in named if name.startswith(STATISTICS)}
+        named.sort(key=lambda item: item[0] not in statistics)
         super().__init__(dict(named), statistics, device)
         self.gradients = torch.zeros_like(self.parameters)
         self._parameter_views = self.views(self.parameters)
