@@ -233,6 +233,18 @@ def test_the_table_says_whether_speed_lasted(tmp_path: Path) -> None:
     assert "first and the last 100,000 env_steps" in text
 
 
+@pytest.mark.parametrize("label", ["_baseline", "cost $5 to $6", r"$\frac{a$", "[/b] {lr} [red] :smile:", "größer \u1d81"])
+def test_names_are_shown_as_they_were_written(label: str, tmp_path: Path) -> None:
+    """The last letter is missing in matplotlib's default font, which would be a warning."""
+    metric = "env/$a_b^$"
+    run = make_run(tmp_path / "run", {"n0": [row | {metric: 1.0} for row in rows_of([100] * 3)]})
+    assert label in plot_runs([run], out=tmp_path / "a.svg", labels=[label], metric=metric)
+    picture = (tmp_path / "a.svg").read_text(encoding="utf-8")
+    assert f"<!-- {label} -->" in picture
+    assert "Oblique" not in picture, "formulas have this font"
+    assert read_runs([tmp_path / "a.csv"])[0].label == label
+
+
 def test_a_title_says_what_the_runs_share(tmp_path: Path) -> None:
     runs = [make_run(tmp_path / str(seed), {"n0": rows_of([1] * 3)}, run__seed=seed, algorithm__num_steps=5) for seed in (1, 2)]
     assert title(read_runs(runs[:1])) == "CartPole-v1, A2C, 5 steps per update, seed 1"

@@ -32,9 +32,9 @@ def terminal(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_progress_is_shown_on_a_terminal_only(is_terminal: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     stream = Stream(is_terminal)
     monkeypatch.setattr(sys, "stderr", stream)
-    with progress("filming") as advance:
+    with progress("filming [/b]") as advance:
         advance(0.5)
-    assert ("filming" in stream.getvalue()) is is_terminal
+    assert ("filming [/b]" in stream.getvalue()) is is_terminal
     assert bool(stream.getvalue()) is is_terminal
 
 
@@ -59,6 +59,6 @@ def test_a_notebook_gets_plain_text(monkeypatch: pytest.MonkeyPatch) -> None:
     table.add_row("n0")
     assert "n0" in text_of(table)
     console = console_for(stream)
-    console.print("[bold]n1")
-    assert stream.getvalue() == "n1\n"
+    console.print("[red]n1", style="bold")
+    assert stream.getvalue() == "[red]n1\n"
     assert not console.is_terminal

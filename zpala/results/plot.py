@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 # Okabe and Ito's colours, which colour-blind people can distinguish. One per line, repeated after the last.
 COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
 GREY = "#777777"  # explains a kind of line in the legend
+GUARD = " "  # precedes a label until the legend exists: matplotlib leaves out labels that begin with "_"
+FONT = "DejaVu Sans"  # comes with matplotlib
 DOTS_PER_INCH = 110
 INCHES = (6.2, 4.4)  # of one panel
 FORMATS: Mapping[str, Mapping[str, None]] = {".png": {"Software": None}, ".svg": {"Date": None}}  # with the metadata that would vary
@@ -103,7 +105,8 @@ def draw(
     except ImportError as error:
         raise ConfigError(f"zpala plot --out needs matplotlib ({error}). Install it: pip install 'zpala[plot]'.") from None
     defaults = {key: value for key, value in rcParamsDefault.items() if not key.startswith(("backend", "toolbar"))}
-    with _drawing, rc_context({**defaults, "svg.hashsalt": "zpala"}):
+    names = "".join([title(runs), metric or "", *(run.label for run in runs)])
+    with _drawing, rc_context({**defaults, "svg.hashsalt": "zpala", "text.parse_math": False, "font.family": _fonts_for(names)}):
         figure = Figure(figsize=(INCHES[0] * (1 + sps), INCHES[1]), dpi=DOTS_PER_INCH, layout="constrained")
         FigureCanvasAgg(figure)
         axes = np.ravel(figure.subplots(1, 1 + sps))
@@ -120,7 +123,8 @@ def draw(
             panel.set_xlabel(name)
             if over != "minutes":
                 panel.xaxis.set_major_formatter(EngFormatter(sep=""))
-        axes[0].legend(loc="best", fontsize="small")
+        for entry in axes[0].legend(loc="best", fontsize="small").get_texts():
+            entry.set_text(entry.get_text().removeprefix(GUARD))
         figure.suptitle(title(runs))
         file = io.BytesIO()
         figure.savefig(file, format=suffix[1:], metadata=dict(FORMATS[suffix]))
@@ -168,6 +172,25 @@ def table(runs: Sequence[RunCurves], metric: str | None = None) -> str:
     return f"{text}\nSPS first and last: over the first and the last {spans} env_steps of a node; return: mean of its last episodes"
 
 
+def _fonts_for(text: str) -> list[str]:
+    """``FONT``, followed by installed font families that have the characters of ``text`` that it lacks, such as Chinese ones."""
+    from matplotlib.font_manager import FontProperties, findfont, fontManager, get_font
+
+    regular = {font.name for font in fontManager.ttflist if (font.style, font.weight) == ("normal", 400)}
+    others = sorted(name for name in regular if not name.startswith("Last Resort"))  # it has a box for every character
+    missing = set(text)
+    families = []
+    for family in (FONT, *others):
+        font = get_font(findfont(FontProperties(family=[family])))
+        covered = {character for character in missing if font.get_char_index(ord(character))}
+        if covered or family == FONT:
+            families.append(family)
+        missing -= covered
+        if not missing:
+            break
+    return families
+
+
 def _lines(runs: Sequence[RunCurves]) -> dict[str, list[RunCurves]]:
     """The runs of every label."""
     found: dict[str, list[RunCurves]] = {}
@@ -189,10 +212,10 @@ def _panel(axes: Axes, runs: Sequence[RunCurves], x: Axis, y: Axis, shared: Axis
             thin = curves
             reached, mean, low, high = iqm_curve(curves)
             axes.fill_between(reached, low, high, color=colour, alpha=0.2, linewidth=0)
-            axes.plot(reached, mean, color=colour, linewidth=2.2, label=f"{label} (mean of {len(seeds)} runs)")
+            axes.plot(reached, mean, color=colour, linewidth=2.2, label=f"{GUARD}{label} (mean of {len(seeds)} runs)")
         else:
             thin = [(x(curve)[known], y(curve)[known]) for curve in seeds[0].curves for known in [~np.isnan(y(curve))]]
-            axes.plot(*curves[0], color=colour, linewidth=2.2, label=label)
+            axes.plot(*curves[0], color=colour, linewidth=2.2, label=GUARD + label)
         for line in thin if len(thin) > 1 else []:
             axes.plot(*line, color=colour, linewidth=0.8, alpha=0.5)
             others["each run" if len(seeds) > 1 else "each node"] = None
