@@ -101,8 +101,8 @@ def test_models_that_cannot_be_averaged_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(TypeError, match=r"Combine several: nn.ModuleList\(\[actor, critic\]\)"):
         zpala.Gossip([nn.Linear(2, 1), nn.Linear(2, 1)], peers=hosts)  # type: ignore[arg-type]
     model = nn.Linear(2, 1)
-    model.register_buffer("mask", torch.zeros(1, device="meta"))
-    with pytest.raises(TypeError, match="mask is on meta, other parameters are on cpu"):
+    model.register_parameter("scale", nn.Parameter(torch.zeros(1, device="meta")))
+    with pytest.raises(TypeError, match="scale is on meta, other parameters are on cpu"):
         zpala.Gossip(model, peers=hosts)
 
 
@@ -187,6 +187,43 @@ def test_variances_stay_positive(tmp_path: Path) -> None:
     with zpala.Gossip(norm, peers=hosts) as gossip:
         gossip._connection.add(torch.full_like(gossip._model.parameters, -3.0))
     assert (norm.running_mean.tolist(), norm.running_var.tolist()) == ([-3.0, -3.0], [0.5, 0.5])  # type: ignore[union-attr]
+
+
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32, torch.float64], ids=str)
+def test_buffers_of_any_dtype_are_averaged_where_they_are_finite(
+    dtype: torch.dtype, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    hosts = tmp_path / "hosts.txt"
+    hosts.write_text("".join(f"n{i} 127.0.0.1:{port}\n" for i, port in enumerate(free_ports(2))), encoding="utf-8")
+    models = [nn.Linear(2, 2), nn.Linear(2, 2)]
+    both = threading.Barrier(2, timeout=40)
+    deadline = time.monotonic() + 20.0
+
+    def tensor(*values: float) -> torch.Tensor:
+        return torch.tensor(values, dtype=dtype)
+
+    def averaged() -> bool:
+        return all(model.get_buffer("running_mean")[0] == 2.0 for model in models)
+
+    def train(rank: int) -> None:
+        model = models[rank]
+        model.register_buffer("running_mean", tensor(0.0, 5.0))
+        model.register_buffer("table", tensor(0.1, 1.0))
+        with zpala.Gossip(model, peers=hosts, name=f"n{rank}") as gossip:
+            if rank == 1:
+                model.running_mean = tensor(4.0, torch.nan)
+                model.get_buffer("table")[1] = -torch.inf
+            both.wait()
+            while not averaged() and time.monotonic() < deadline:
+                gossip.step()
+                time.sleep(0.01)
+
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(train, range(2)))
+    for model, last in zip(models, (1.0, -torch.inf), strict=True):
+        torch.testing.assert_close(model.get_buffer("running_mean"), tensor(2.0, 5.0))
+        torch.testing.assert_close(model.get_buffer("table"), tensor(0.1, last), rtol=0.0, atol=0.0)
+    assert sum("running_mean" in message for message in caplog.messages) == 1
 
 
 def test_fused_optimizers_continue_with_a_channels_last_model(tmp_path: Path) -> None:

@@ -239,6 +239,10 @@ class Connection:
         for name, vector in self._vectors.items():
             state[name].copy_(vector)
 
+    def copy_parameters(self, out: torch.Tensor) -> None:
+        """Copies the live parameters into ``out``, f32[numel], which peers will get."""
+        out.copy_(self._parameters)
+
     def updated(self, optimizer_steps: int = 0) -> None:
         """Call after every update. ``optimizer_steps``: of the optimiser in all, if there is one."""
         self._updates_since_leave += 1
@@ -351,7 +355,7 @@ class Connection:
         if not (self._changed and due and self._lent):
             return
         buffer = self._lent.popleft()
-        self._buffers[buffer].copy_(self._parameters)
+        self.copy_parameters(self._buffers[buffer])
         published = events.Published(version=self.version, applied_through=self._applied_through, waiting=urgent, **asdict(progress))
         self.proxy.call(self.protocol.on_published, published, buffer)
         self._changed = False

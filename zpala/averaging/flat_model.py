@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import math
 import time
+from collections.abc import Iterator
 
 import torch
 import xxhash
@@ -14,13 +16,17 @@ from zpala.averaging.flat_vector import FlatVector
 
 SEARCH_S = 1.0  # between two searches for new layers
 SAMPLED = 1024  # elements of each frozen parameter that are compared
+HALF_DTYPES = (torch.float16, torch.bfloat16)
+BUFFER_DTYPES = (*HALF_DTYPES, torch.float32, torch.float64)
+
+_log = logging.getLogger(__name__)
 
 
 class FlatModel(FlatVector):
-    """Makes the parameters of ``model`` that train, and its floating-point buffers, views of one vector.
+    """Makes the parameters of ``model`` that train views of one vector, which also has copies of its floating-point buffers.
 
-    Buffers come first: as running statistics they count neither for norms nor for distances. Those with infinite elements are masks, and
-    stay local. So do buffers of another dtype or device in a model with frozen parameters: they belong to these.
+    Buffers come first: as running statistics they count neither for norms nor for distances. They keep their own memory, dtype and
+    device. ``read_buffers`` and ``write_buffers`` copy their finite elements to the vector and back.
 
     Attributes:
         frozen: parameters that stay local, by name.
@@ -35,13 +41,7 @@ class FlatModel(FlatVector):
             reason = " (requires_grad is False for all)" if self.frozen else ""
             raise TypeError(f"the model has no parameters that train{reason}")
         device = next(iter(parameters.values())).device
-        buffers = {}
-        for name, buffer in model.named_buffers():
-            local = self.frozen and (buffer.device, buffer.dtype) != (device, torch.float32)
-            if buffer.is_floating_point() and not local:
-                _check(name, buffer, device)
-                if buffer.isfinite().all():
-                    buffers[name] = buffer
+        buffers = {name: buffer for name, buffer in model.named_buffers() if self._averages(name, buffer, device)}
         for name, parameter in parameters.items():
             _check(name, parameter, device)
             if not parameter.isfinite().all():
@@ -54,7 +54,18 @@ class FlatModel(FlatVector):
         self._trained = set(parameters)
         self._views = self.views(self.parameters)
         self._search_at = -math.inf
+        self._restored: set[str] = set()  # the buffers that a warning has named
         self.follow()
+        self.read_buffers()
+
+    def _averages(self, name: str, buffer: Tensor, device: torch.device) -> bool:
+        """Whether ``buffer`` belongs into the vector. ``device`` is that of the parameters that train."""
+        if buffer.dtype not in BUFFER_DTYPES or buffer.is_meta or buffer.layout != torch.strided:
+            return False
+        if self.frozen and (buffer.device != device or buffer.dtype in HALF_DTYPES):  # it belongs to the frozen part of the model
+            return False
+        is_mask = bool(buffer.isinf().any()) and not _is_running_statistic(name)
+        return not is_mask
 
     def describe(self) -> str:
         """Number of elements, and the shape of every tensor."""
@@ -73,11 +84,9 @@ class FlatModel(FlatVector):
 
     @torch.no_grad()
     def follow(self) -> None:
-        """Takes the values of tensors that have got other memory, and makes them views again.
+        """Takes the values of parameters that have got other memory, and makes them views again.
 
         On a GPU, ``flatten_parameters()`` of an LSTM does this in every forward pass.
-
-        A buffer that has another shape now, such as a table for longer inputs, stays local.
 
         Raises RuntimeError when a parameter has changed its shape, dtype or device, and within a second after one was added, removed or
         unfrozen.
@@ -86,15 +95,46 @@ class FlatModel(FlatVector):
             self._search_at = now + SEARCH_S
             self._search()
         for (name, view), tensor in zip(self._views.items(), self.tensors(), strict=True):
-            if tensor is None or tensor.data_ptr() != view.data_ptr():
+            if name in self._trained and (tensor is None or tensor.data_ptr() != view.data_ptr()):
                 if tensor is None or (tensor.shape, tensor.dtype, tensor.device) != (view.shape, view.dtype, view.device):
-                    if name not in self._trained:
-                        continue
                     raise RuntimeError(f"{name} was removed or has another shape, dtype or device than in Gossip(model). Change it before.")
-                if name in self._trained and not isinstance(tensor, nn.Parameter):  # pruning computes it from a new parameter
+                if not isinstance(tensor, nn.Parameter):  # pruning computes it from a new parameter
                     raise RuntimeError(f"{name} was removed after Gossip(model). Change it before.")
                 view.copy_(tensor)
                 tensor.data = view if self._shared else _with_own_storage(view)  # the same Parameter, so the optimiser keeps it
+
+    @torch.inference_mode()  # the model may have created a buffer in this mode
+    def read_buffers(self) -> None:
+        """Copies the buffers into the vector, which keeps its value where a buffer is not finite.
+
+        A running statistic would never recover from such a value, so it gets the vector's values back.
+        """
+        for name, view, buffer in self._buffers():
+            values = buffer.to(view)
+            view.copy_(torch.where(values.isfinite(), values, view))
+            if _is_running_statistic(name) and not buffer.isfinite().all():
+                buffer.copy_(view)
+                if name not in self._restored:
+                    self._restored.add(name)
+                    _log.warning("the buffer %s is not finite, as after an overflow in float16: it gets its last finite values back", name)
+
+    @torch.inference_mode()
+    def write_buffers(self) -> None:
+        """Copies the elements that have changed in the vector into the buffers. The others keep their precision, or stay not finite."""
+        for _, view, buffer in self._buffers():
+            values = buffer.to(view)
+            changed = values.isfinite() & (values != view)
+            if changed.any():
+                buffer.copy_(torch.where(changed.to(buffer.device), view.to(buffer), buffer))
+
+    def _buffers(self) -> Iterator[tuple[str, Tensor, Tensor]]:
+        """The name of each buffer, its part of the vector, and its data.
+
+        A buffer that has another shape now, such as a table for longer inputs, is left out.
+        """
+        for (name, view), tensor in zip(self._views.items(), self.tensors(), strict=True):
+            if name not in self._trained and tensor is not None and tensor.shape == view.shape:
+                yield name, view, tensor.data
 
     def _search(self) -> None:
         parameters = dict(self._model.named_parameters())
@@ -117,6 +157,11 @@ class FlatModel(FlatVector):
         """The module that has the tensor, and the tensor's name there. Asking it is much faster than ``named_parameters``."""
         path, _, leaf = name.rpartition(".")
         return self._model.get_submodule(path), leaf
+
+
+def _is_running_statistic(name: str) -> bool:
+    """Whether the buffer ``name`` is called like ``running_mean`` and ``running_var`` of batch norm."""
+    return name.rpartition(".")[2].startswith("running_")
 
 
 def _check(name: str, tensor: Tensor, device: torch.device) -> None:

@@ -87,7 +87,7 @@ class Gossip:
     examples/README.md lists which models and optimisers are supported.
 
     Args:
-        model: what is averaged becomes views of one vector, so move the model to its device before. To average only a part of a model,
+        model: its parameters become views of one vector, so move the model to its device before. To average only a part of a model,
             pass this part. Frozen parameters stay local, and must be equal in all processes.
         optimizer: one or several; a new process copies their state with the model.
         peers: file with a line ``host:port`` for every process, ``slurm:``, or ``dns:NAME:PORT``, which needs the number of processes as
@@ -294,21 +294,28 @@ class TrainingLoopConnection(Connection):
 
     def add(self, delta: Tensor) -> None:
         """Variances keep half of their value at least: ``delta`` belongs to an older one, which may have been much larger."""
+        self._model.read_buffers()
         limits = [0.5 * variance for variance in self._variances]
         super().add(delta)
         for variance, limit in zip(self._variances, limits, strict=True):
             torch.maximum(variance, limit, out=variance)
+        self._model.write_buffers()
+
+    def copy_parameters(self, out: Tensor) -> None:
+        self._model.read_buffers()
+        super().copy_parameters(out)
 
     def capture(self, state: Mapping[str, Tensor]) -> None:
         for vector in state.values():
             vector.zero_()
-        state["parameters"].copy_(self._model.parameters)
+        self.copy_parameters(state["parameters"])
         self._optimizers.capture(state)
         if FROZEN in state:
             state[FROZEN].copy_(self._model.frozen_checksum())
 
     def adopt(self, state: Mapping[str, Tensor]) -> None:
         self._model.parameters.copy_(state["parameters"])
+        self._model.write_buffers()
         self._optimizers.adopt(state)
         if FROZEN in state and not torch.equal(state[FROZEN], self._model.frozen_checksum()):
             _log.warning(
