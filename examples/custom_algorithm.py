@@ -23,7 +23,6 @@ from zpala import (
     Rollout,
     Schedule,
     Statistics,
-    clip_gradient_norm,
 )
 
 
@@ -46,8 +45,6 @@ class Reinforce(Algorithm):
         super().__init__(network, flat, optimizer, settings, seed=seed)
         self.settings = settings
         self.policy = self.network.distribution
-        if self.network.state_size or self.policy.latent:
-            raise ValueError("leave network.lstm_size and network.squash_actions as they are")
         self.generator = self._streams["generator"] = torch.Generator(self.device).manual_seed(seed)  # checkpoints have its state
 
     @torch.no_grad()
@@ -66,12 +63,11 @@ class Reinforce(Algorithm):
 
     def update(self, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
         weight = rollout.valid / rollout.valid.sum().clamp(min=1)  # steps that only reset an environment count 0
-        rewards = rollout.rewards.clamp(-1.0, 1.0) if self.settings.clip_rewards else rollout.rewards
-        returns = torch.zeros_like(rewards)
+        returns = torch.zeros_like(rollout.rewards)
         next_return = torch.zeros(rollout.num_envs)
         for t in reversed(range(rollout.num_steps)):
             continues = ~(rollout.terminated[t] | rollout.truncated[t])
-            next_return = returns[t] = rewards[t] + self.settings.gamma * continues * next_return
+            next_return = returns[t] = rollout.rewards[t] + self.settings.gamma * continues * next_return
         if self.settings.baseline and rollout.num_envs > 1:
             returns -= (returns * weight).sum(1, keepdim=True) / weight.sum(1, keepdim=True).clamp(min=1e-9)
 
@@ -80,7 +76,7 @@ class Reinforce(Algorithm):
         loss = -torch.dot(log_probabilities, (returns * weight).flatten().to(self.device))
         self.flat.zero_gradients()
         loss.backward()  # type: ignore[no-untyped-call]
-        norm = clip_gradient_norm(self.flat.gradients, self.settings.max_grad_norm)
+        norm = torch.linalg.vector_norm(self.flat.gradients)  # the optimiser clips it to max_grad_norm
         finite = bool(loss.isfinite() and norm.isfinite())
         if finite:
             self.optimizer.step(self.flat.parameters, self.flat.gradients, learning_rate)

@@ -13,6 +13,7 @@ from zpala.cluster.launch import launch, nodes_before, run_to_resume
 from zpala.config.options_and_variables import OPTION_FIELDS, OTHER_NAMES
 from zpala.config.precedence import load_config
 from zpala.config.python_values import as_settings, plain
+from zpala.config.validation import hint_for_option
 from zpala.errors import ConfigError, Error, ExitCode, describe_status
 from zpala.results.evaluate import Evaluation, evaluate_runs
 from zpala.results.plot import plot_runs
@@ -150,7 +151,10 @@ def train(
     forget_edited_files()
     fields = {**OPTION_FIELDS, **MORE_OPTIONS, **{alias: OPTION_FIELDS[name] for alias, name in OTHER_NAMES.items()}}
     if unknown := options.keys() - fields.keys():
-        raise ConfigError(f"train(): unknown option {min(unknown)!r}. The options are {', '.join(fields)}.")
+        name = min(unknown)
+        if hint := hint_for_option(name):
+            raise ConfigError(f"train(): unknown option {name!r}. {hint} Any setting can be given as settings={{'section.field': value}}.")
+        raise ConfigError(f"train(): unknown option {name!r}. The options are {', '.join(fields)}.")
     overrides = as_settings({**(settings or {}), **{fields[name]: value for name, value in options.items()}})
     nodes = plain("nodes", nodes)
     file = None if run_file is None else Path(run_file)

@@ -89,11 +89,12 @@ class Callback:
     def set_env_args(self, **args: Any) -> None:
         """Sets attributes of the environments of all nodes, each at its next reset: ``self.set_env_args(gravity=5.0)``.
 
-        An attribute may be that of the environment or of a wrapper; the outermost one counts. Earlier arguments stay. With several nodes,
-        only the live one with the lowest rank decides; on the others, this call does nothing, and ``env_args`` changes within seconds.
+        An attribute may be that of the environment or of a wrapper; the outermost one counts. A call sets the attributes that it names,
+        also to the same value as before, and leaves the others as they are. With several nodes, only the live one with the lowest rank
+        decides; on the others, this call does nothing, and ``env_args`` changes within seconds.
 
         Args:
-            args: numbers, strings, lists and dicts; together at most 1,024 bytes as JSON.
+            args: numbers, strings, lists and dicts; together about 1,000 bytes as JSON at most.
         Raises:
             ValueError: the environment has no such attribute, or a value isn't allowed.
         """

@@ -10,6 +10,7 @@ from zpala.config.sections import Config
 from zpala.node.build import build_parts, choose_device, specification, with_own_environments
 from zpala.node.metrics import Report
 from zpala.rl.environments.make import make_environments
+from zpala.rl.learning.algorithm import learn_from, start_run
 from zpala.rl.learning.hyperparameters import value_at
 from zpala.rl.rollout import Rollout
 from zpala.rl.seeding import environment_seeds
@@ -54,13 +55,13 @@ class Learner:
             **e.options(),
         )
         self._environments.reset(self.rollout.observation(0, 0, e.num_envs))
-        self.parts.algorithm.start(self.rollout)
+        start_run(self.parts.algorithm, self.rollout)
 
     def update(self) -> None:
         """Collects a rollout and learns from it. Raises FloatingPointError when the loss or its gradient is not finite."""
         self.collect()
         with self.report.timed("learn"):
-            statistics = self.parts.algorithm.update(self.rollout, self._learning_rate, 0.0)
+            statistics = learn_from(self.parts.algorithm, self.rollout, self._learning_rate, 0.0)
         if not statistics.finite:
             raise FloatingPointError(f"the loss of update {self.updates} or its gradient is not finite. Lower --lr.")
         self._env_steps += self.rollout.valid_steps()

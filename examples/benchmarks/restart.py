@@ -43,7 +43,7 @@ def run(seed: int, median: int, disturbed: bool, step_s: float) -> int:
             def start(name: str) -> None:
                 options = ("--seed", seed, "--target-return", 475, "--total-env-steps", 2_000_000, "--resume", "auto")
                 slow = ("--env", f"{SLOW}:slow", "--set", f"environment.args={arguments}")
-                settings = ("--set", "algorithm.lr=[4e-3, 4e-3]", "--set", "run.log_interval_s=0.25", "--set", "gossip.max_staleness=64")
+                settings = ("--set", "algorithm.lr=4e-3", "--set", "run.log_interval_s=0.25", "--set", "gossip.max_staleness=64")
                 directory = Path(folder) / "run/nodes" / name
                 node = processes(
                     "node", "--peers", hosts, "--preset", "cartpole", "--name", name, "--run-dir", "run", *options, *slow, *settings

@@ -63,7 +63,7 @@ def train(arm: Arm, seed: int, run: Path, options: argparse.Namespace) -> None:
         "run.log_interval_s": 1.0,
         "run.seed": seed,
         "environment.num_envs": arm.num_envs,
-        "algorithm.lr": [value_at(config.algorithm.lr, 0.0) * arm.lr_factor] * 2,
+        "algorithm.lr": value_at(config.algorithm.lr, 0.0) * arm.lr_factor,
     }
     if options.step_ms and arm.nodes > 1:
         arguments = {"id": config.environment.id, "step_s": options.step_ms / 1000}

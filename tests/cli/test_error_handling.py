@@ -21,6 +21,7 @@ from zpala.rl.registry import ALGORITHMS
     [
         (["config", "show", "--lr", "fast"], ["--lr", "algorithm.lr", "'fast'", "a number"]),
         (["config", "show", "--set", "gossip.max_stalness=3"], ["--set gossip.max_stalness", "max_staleness"]),
+        (["config", "show", "--set", "network.net_arch=[8]"], ["--set network.net_arch", "network.hidden_sizes"]),
         (["config", "show", "--set", "nonsense"], ["--set 'nonsense'", "section.field=value"]),
         (["config", "show", "absent.toml"], ["absent.toml", "cannot read"]),
         (["config", "show", "--preset", "cartpol"], ["--preset", "cartpole"]),

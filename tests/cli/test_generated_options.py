@@ -25,7 +25,7 @@ def test_every_option_of_the_issue_reaches_its_setting(run: Run, started: list[t
     assert (config.environment.id, config.environment.num_envs, config.environment.args) == ("pong", 8, {"size": 3, "kind": "small"})
     assert (config.run.total_env_steps, config.run.seed, config.run.target_return) == (1000, 9, 475)
     assert config.run.directory == tmp_path / "r"
-    assert (config.algorithm.name, config.algorithm.num_steps, config.algorithm.lr) == ("a2c", 7, (1e-3, 0.0))
+    assert (config.algorithm.name, config.algorithm.num_steps, config.algorithm.lr) == ("a2c", 7, 1e-3)
     assert (config.node.device, config.node.listen, config.node.name, config.node.insecure) == ("cpu", "127.0.0.1:1", "n3", True)
     assert (config.gossip.topology, config.gossip.max_staleness, config.gossip.enabled) == ("ring", 32, False)
     assert (config.gossip.wait_for, config.gossip.start_timeout_s, config.gossip.dead_s) == (2, 5, 11)
@@ -45,9 +45,9 @@ def test_node_and_launch_have_the_same_options(run: Run) -> None:
 
 
 def test_names_that_users_of_other_code_bases_know(run: Run, started: list[tuple[Config, Path]]) -> None:
-    assert run("node", "--peers", "h", "--total-timesteps", "77", "--learning-rate", "0.5", "--env-id", "x")[0] == 0
+    assert run("node", "--peers", "h", "--total-timesteps", "77", "--env-id", "x")[0] == 0
     config, _ = started[0]
-    assert (config.run.total_env_steps, config.algorithm.lr, config.environment.id) == (77, (0.5, 0.0), "x")
+    assert (config.run.total_env_steps, config.environment.id) == (77, "x")
     assert "--total-timesteps" not in run("node", "--help")[1]
 
 
@@ -56,4 +56,14 @@ def test_the_environment_variable_is_read(run: Run, started: list[tuple[Config, 
     monkeypatch.setenv("ZPALA_LR", "0.25")
     assert run("node")[0] == 0
     config, peers = started[0]
-    assert (peers, config.algorithm.lr) == (Path("from-variable.txt"), (0.25, 0.0))
+    assert (peers, config.algorithm.lr) == (Path("from-variable.txt"), 0.25)
+
+
+@pytest.mark.parametrize(
+    ("option", "setting"),
+    [("--num-minibatches", "algorithm.minibatch_size"), ("--learning-rate", "algorithm.lr"), ("--target-kl", "algorithm.target_kl")],
+)
+def test_an_unknown_option_is_shown_its_setting(run: Run, option: str, setting: str) -> None:
+    status, _, error = run("config", "show", option, "4")
+    assert status == 2
+    assert setting in error

@@ -65,12 +65,10 @@ def test_a_run_file_without_an_algorithm_is_for_all(tmp_path: Path) -> None:
     assert load_config(write(tmp_path, "[algorithm]\ngamma = 0.9\n"), {"algorithm.name": "ppo"}, {}).algorithm.gamma == 0.9
 
 
-def test_a_number_changes_only_the_start_of_a_schedule(tmp_path: Path) -> None:
-    assert load_config(None, {"preset": "cartpole", "algorithm.lr": 0.1}, {}).algorithm.lr == (0.1, 0.0)
-    assert load_config(None, {"algorithm.name": "dqn", "algorithm.epsilon": 0.5}, {}).algorithm == DQNSettings(epsilon=(0.5, 0.05, 0.1))
-    assert load_config(None, {"algorithm.name": "ppo", "algorithm.lr": 0.1}, {}).algorithm.lr == 0.1
-    constant = write(tmp_path, "[algorithm]\nlr = [0.2, 0.2]\n")
-    assert load_config(constant, {"algorithm.lr": [0.3, 0.1]}, {}).algorithm.lr == (0.3, 0.1)
+def test_a_number_replaces_the_whole_schedule_of_a_default_a_preset_or_a_run_file(tmp_path: Path) -> None:
+    assert load_config(None, {"algorithm.name": "dqn", "algorithm.epsilon": 0.5}, {}).algorithm == DQNSettings(epsilon=0.5)
+    assert load_config(None, {"preset": "cartpole"}, {"ZPALA_LR": "0.1"}).algorithm.lr == 0.1
+    assert load_config(write(tmp_path, "[algorithm]\nlr = [0.2, 0.0]\n"), {"algorithm.lr": 0.3}, {}).algorithm.lr == 0.3
 
 
 def test_arguments_of_the_environment_are_merged(tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ from zpala.errors import ConfigError
 from zpala.rl.algorithms.a2c import A2CSettings
 from zpala.rl.algorithms.dqn import DQNSettings
 from zpala.rl.algorithms.sac import SACSettings
-from zpala.rl.learning.hyperparameters import Schedule, check_functions, value_at
+from zpala.rl.learning.hyperparameters import Schedule, check_functions, value_at, warn_of_rising_functions
 from zpala.rl.registry import ALGORITHMS
 
 
@@ -40,6 +40,13 @@ def test_a_schedule_may_be_a_function_of_the_progress(tmp_path: Path) -> None:
         settings = load_config(None, {"algorithm.name": name, f"algorithm.{field}": f"{tmp_path}/mine.py:falls"}, {}).algorithm
         assert [value_at(getattr(settings, field), progress) for progress in (0.0, 0.5, 1.0, 1.1)] == [0.5, 0.125, 0.0, 0.0]
     assert dict([parse_assignment("algorithm.lr=mine.py:falls")]) == {"algorithm.lr": "mine.py:falls"}
+
+
+@pytest.mark.parametrize(("code", "warned"), [("1e-3 * p", True), ("1e-3 * (1 - p)", False), ("min(1e-3, p / 100)", False)])
+def test_a_schedule_of_stable_baselines3_is_noticed(code: str, warned: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    (tmp_path / "mine.py").write_text(f"def f(p):\n    return {code}\n")
+    warn_of_rising_functions(A2CSettings(lr=f"{tmp_path}/mine.py:f"))
+    assert ("algorithm.lr" in caplog.text) == warned
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,9 @@ from pathlib import Path
 import pytest
 
 from tests.config.helpers import error_of, write
+from zpala.config.foreign_names import COUNTERPARTS
 from zpala.config.options_and_variables import parse_assignment
+from zpala.config.validation import hint_for_option
 
 
 @pytest.mark.parametrize("schedule", ["fast", "[1]", "[1, 0, 0.5, 1]", "[0, 1]", "[1, -1]", "[1, 0, 0]", "[1, 0, 2]", "true"])
@@ -23,8 +25,8 @@ def test_a_schedule_that_is_none_is_rejected(schedule: str) -> None:
     [
         ("optimizer.lr", "unknown field 'optimizer.lr'. Did you mean algorithm.lr?"),
         ("algorithm.epochs", "unknown field 'epochs' in [algorithm] of a2c. It is a setting of ppo."),
-        ("algorithm.gama", "unknown field 'gama' in [algorithm] of a2c. Did you mean gamma or name?"),
-        ("algorithm.learning_rate", "unknown field 'learning_rate' in [algorithm] of a2c. Did you mean lr?"),
+        ("algorithm.gama", "unknown field 'gama' in [algorithm] of a2c. Did you mean gamma?"),
+        ("algorithm.num_envs", "unknown field 'num_envs' in [algorithm] of a2c. Did you mean environment.num_envs?"),
     ],
 )
 def test_a_setting_in_the_wrong_place_is_shown_its_place(key: str, words: str) -> None:
@@ -92,3 +94,27 @@ def test_errors_name_the_option_or_the_variable() -> None:
 
 def test_a_section_that_is_no_table(tmp_path: Path) -> None:
     assert "Write [gossip]" in error_of(write(tmp_path, "gossip = 3\n"))
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "name", "offered"),
+    [
+        ("sac", "buffer_size", ["algorithm.capacity"]),
+        ("sac", "gradient_steps", ["algorithm.train_frequency"]),
+        ("sac", "n_steps", []),
+        ("sac", "target_entropy", []),
+        ("sac", "target_update_interval", []),
+        ("dqn", "target_update_interval", ["algorithm.target_update_steps"]),
+        ("ppo", "n_steps", ["algorithm.num_steps"]),
+        ("ppo", "batch_size", ["algorithm.minibatch_size"]),
+    ],
+)
+def test_a_name_of_another_library_gets_only_the_setting_with_its_meaning(algorithm: str, name: str, offered: list[str]) -> None:
+    text = error_of(overrides={"algorithm.name": algorithm, f"algorithm.{name}": 2})
+    assert re.findall(r"algorithm\.\w+", text) == [f"algorithm.{name}", *offered]
+    assert "Did you mean" not in text
+
+
+def test_every_counterpart_of_such_a_name_exists() -> None:
+    for name, counterpart in COUNTERPARTS.items():
+        assert counterpart.setting in hint_for_option(name), name

@@ -97,5 +97,5 @@ def test_options_without_effect_are_logged(processes: Processes, tmp_path: Path)
     insecure = processes.node(keyed, *alone, "--insecure", "--run-dir", "a")
     unused = processes.node(processes.hosts(1), *alone, "--run-dir", "b")
     assert (insecure.end(), unused.end()) == (0, 0), insecure.text + unused.text
-    insecure.wait_for("--insecure has no effect")
-    unused.wait_for(r"--key .*k0\.key has no effect: the hosts file has no keys, so connections are not encrypted")
+    insecure.wait_for("node.insecure has no effect")
+    unused.wait_for(r"node.key has no effect because the hosts file has no keys, so connections are not encrypted")

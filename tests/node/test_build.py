@@ -30,6 +30,7 @@ from zpala.node.build import (
     specification,
     with_own_environments,
 )
+from zpala.rl.learning.algorithm import learn_from
 from zpala.rl.learning.cuda_graphs import Graphs
 from zpala.rl.registry import ALGORITHMS
 from zpala.rl.rollout import Rollout
@@ -240,7 +241,7 @@ def test_exactly_the_frozen_parameters_stay(name: str, settings: dict[str, objec
             fill_with_noise(rollout, seed)
         rollout.observations[0] = first
         act_everywhere(parts.algorithm, rollout)
-        assert parts.algorithm.update(rollout, 0.01, 0.0).finite
+        assert learn_from(parts.algorithm, rollout, 0.01, 0.0).finite
     stayed = {name for name, tensor in parts.flat.named_parameters().items() if torch.equal(tensor, before[name])}
     frozen = {name for name in before if any(fnmatch(name, f"{each}{rest}") for each in freeze for rest in ("", ".*"))}
     assert stayed == frozen

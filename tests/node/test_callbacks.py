@@ -6,6 +6,7 @@ import json
 import math
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -125,9 +126,7 @@ def test_arguments_of_environments_add_up_and_are_copies() -> None:
     callbacks.set_env_args({"gravity": np.float32(2.5), "sizes": np.arange(2)})
     callbacks.env_args["sizes"].append(3)
     callbacks.set_env_args({"level": 3})
-    callbacks.set_env_args({"level": 3})
     assert callbacks.env_args == {"gravity": 2.5, "sizes": [0, 1], "level": 3}
-    assert callbacks._connection.decision.number == 2, "the third call changed nothing"
     assert callbacks.row({}) == {"env_args/gravity": 2.5, "env_args/level": 3}
 
 
@@ -146,9 +145,24 @@ def test_only_one_node_decides_and_the_others_follow() -> None:
     callbacks.set_env_args({"level": 3})
     callbacks.stop()
     assert (callbacks.env_args, callbacks.stopped) == ({}, False)
-    callbacks._connection.decide('{"level": 2}')
+    callbacks._connection.decide('{"level": [2, 1]}')
     callbacks.updated([], 0.5)
     assert callbacks.env_args == {"level": 2}
+
+
+def test_every_call_sets_its_attributes_and_no_others_on_all_nodes() -> None:
+    deciding, following = connected(), connected(decides=False)
+    actors = [mock.Mock(), mock.Mock()]
+    for callbacks, actor in zip((deciding, following), actors, strict=True):
+        callbacks.connect(callbacks._connection, [actor])
+    for args in ({"next_task": True}, {"next_task": True}, {"level": 2}):
+        deciding.set_env_args(args)
+        following._connection.decision = deciding._connection.decision
+        following.updated([], 0.5)
+        following.updated([], 0.5)
+    again = mock.call({"next_task": True}, [])
+    for actor in actors:
+        assert actor.set_args.call_args_list == [again, again, mock.call({"level": 2, "next_task": True}, ["next_task"])]
 
 
 @pytest.mark.parametrize(

@@ -36,7 +36,7 @@ SMALL: dict[str, object] = {
     "environment.num_envs": 2,
     "network.hidden_sizes": [8],
     "run.total_env_steps": 10**9,
-    "algorithm.lr": [1e-3, 1e-3],
+    "algorithm.lr": 1e-3,
 }
 
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+from unittest import mock
 
 import pytest
 
-from zpala.node.metrics import Report
+from zpala.gossip.events import View
+from zpala.node.metrics import Report, gossip_row
 from zpala.rl.environments.stepping import Episode
 from zpala.rl.learning.algorithm import Statistics
 
@@ -98,3 +100,11 @@ def test_the_newest_episodes_are_this_nodes_share_of_the_clusters() -> None:
     report.episodes(Episode(0, float(number), 1) for number in range(200))
     assert report.newest(25) == (sum(range(175, 200)) / 25, 25)
     assert report.newest() == (sum(range(100, 200)) / 100, 100)
+
+
+def test_distance_duration_and_speed_are_missing_until_they_are_measured() -> None:
+    measured = {"gossip/consensus_distance": 0.0, "gossip/exchange_ms_p50": 2.0, "charts/cluster_SPS": 50.0}
+    connection = mock.Mock(view=View(), gate=mock.Mock(waited_s=0.0, holders=()))
+    assert not measured.keys() & gossip_row(connection, 1.0, 10).keys()
+    connection.view = View(exchanges=1, exchange_p50_s=0.002, cluster_rate=50.0)
+    assert measured.items() <= gossip_row(connection, 1.0, 10).items()

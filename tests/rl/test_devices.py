@@ -48,9 +48,9 @@ def known_waits(optimizer_steps: int) -> Counter[str]:
     return Counter(
         {
             "Rollout.set_actions": STEPS * len(GROUPS),
-            **dict.fromkeys(("A2C.update", "NStepQ.update", "PPO.update", "Algorithm._update_statistics"), 1),
+            **dict.fromkeys(("A2C.update", "NStepQ.update", "PPO.update", "_observe"), 1),
             "Normalizer.state": 1,  # ``learn`` asks for the local state
-            "": 100,  # functions of the example
+            **dict.fromkeys(("", "learn_from"), 100),  # callers of the example's functions
             **dict.fromkeys(every_step, optimizer_steps + 1),  # ``target_kl`` ends an update after a gradient
         }
     )

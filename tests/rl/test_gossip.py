@@ -15,7 +15,7 @@ from tests.sim.learner import Learner
 from tests.sim.node import SimulatedNode
 from zpala.config.precedence import load_config
 from zpala.rl.environments.make import make_environments
-from zpala.rl.learning.algorithm import Algorithm
+from zpala.rl.learning.algorithm import Algorithm, learn_from
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import build_network
@@ -47,7 +47,7 @@ class Agent:
         for t in range(STEPS):
             rollout.set_actions(t, 0, ENVS, self.algorithm.act(rollout, t, 0, ENVS))
             self.environments.step(rollout.action(t, 0, ENVS), rollout.row(t, 0, ENVS))
-        assert self.algorithm.update(rollout, 3e-3, 0.5).finite
+        assert learn_from(self.algorithm, rollout, 3e-3, 0.5).finite
         rollout.carry()
 
     def digest(self) -> dict[str, int]:

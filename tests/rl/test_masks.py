@@ -22,7 +22,7 @@ from zpala.rl.environments.action_spaces import MultiDiscrete
 from zpala.rl.environments.make import environment_spec, make_environments
 from zpala.rl.environments.observations import unpack
 from zpala.rl.environments.stepping import EnvironmentSpec
-from zpala.rl.learning.algorithm import Algorithm
+from zpala.rl.learning.algorithm import Algorithm, learn_from
 from zpala.rl.learning.exploration import explored
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
@@ -137,7 +137,7 @@ def test_algorithms_take_only_legal_actions(name: str, network: dict[str, Any], 
             rollout.set_actions(t, 0, ENVS, actions)
             environments.step(rollout.action(t, 0, ENVS), rollout.row(t, 0, ENVS))
         if update <= 7:
-            assert agent.update(rollout, 1e-2, 0.05).finite
+            assert learn_from(agent, rollout, 1e-2, 0.05).finite
         rollout.carry()
     environments.close()
 

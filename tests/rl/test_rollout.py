@@ -81,3 +81,20 @@ def test_the_algorithms_own_tensors_are_there() -> None:
     assert (columns.copies()["values"] == 3.0).all()
     with pytest.raises(ValueError, match="the rollout has rewards already"):
         Rollout(spec, 4, 5, extra={"rewards": PerStep()})
+
+
+def test_an_action_that_its_mask_forbids_is_found() -> None:
+    masked = EnvironmentSpec("test", (3,), np.dtype(np.float32), MultiDiscrete((2, 3)), 1, False, "test").with_masks()
+    assert masked.masked is not None
+    rollout = Rollout(masked, 2, 2)
+    masks = rollout.observations[..., masked.masked.mask.offset :][..., :5]
+    masks.fill_(1)
+    masks[1, 0, 3] = 0  # action 1 of the second choice
+    rollout.valid.fill_(True)
+    rollout.actions.fill_(1)
+    assert rollout.has_illegal_actions()
+    rollout.valid[1, 0] = False
+    assert not rollout.has_illegal_actions()
+    rollout.valid[1, 0] = True
+    rollout.actions[1, 0, 1] = 2
+    assert not rollout.has_illegal_actions()

@@ -98,7 +98,7 @@ class Play:
         self.violations: list[str] = []
         hosts = folder / "hosts.txt"
         hosts.write_text("".join(f"{name} {host.address}:{PORT}\n" for name, host in zip("ab", cable.hosts, strict=True)))
-        settings = (f"network.hidden_sizes=[{hidden}, {hidden}]", f"run.log_interval_s={ROW_S}", "algorithm.lr=[4e-3, 4e-3]")
+        settings = (f"network.hidden_sizes=[{hidden}, {hidden}]", f"run.log_interval_s={ROW_S}", "algorithm.lr=4e-3")
         options = ("--preset", "cartpole", "--insecure", "--run-dir", "run", "--total-env-steps", "1000000000")
         words = [word for setting in settings for word in ("--set", setting)]
         self.nodes = [

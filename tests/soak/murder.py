@@ -117,7 +117,7 @@ class Soak:
         arguments = ("--name", name, "--run-dir", run, "--total-env-steps", "1000000000", "--max-staleness", "64")
         node = ("node", "--peers", self.hosts, "--preset", "cartpole", *arguments, "--set", "run.log_interval_s=0.5")
         slow = (*REAL_TIME, "--env-arg", f"step_s={self.step_s}") if self.step_s else ()
-        process = self.processes(*node, "--set", "algorithm.lr=[4e-3, 4e-3]", *slow, *(f"--set={setting}" for setting in self.settings))
+        process = self.processes(*node, "--set", "algorithm.lr=4e-3", *slow, *(f"--set={setting}" for setting in self.settings))
         life = Life(name, number, process, self.processes.folder / run / "nodes" / name, time.monotonic(), first)
         self.present[name] = life
         self.lives.append(life)

@@ -20,7 +20,7 @@ from tests.rl.rollouts import act_everywhere, fill_with_noise, spec
 from zpala.rl.environments.action_spaces import Box
 from zpala.rl.environments.make import make_environments
 from zpala.rl.environments.stepping import EnvironmentSpec
-from zpala.rl.learning.algorithm import Algorithm
+from zpala.rl.learning.algorithm import Algorithm, learn_from
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import build_network
@@ -51,7 +51,7 @@ def learnt(name: str, given: EnvironmentSpec, network: dict[str, Any]) -> torch.
         if update:
             rollout.observations[0] = first
         act_everywhere(agent, rollout)
-        assert agent.update(rollout, 1e-3, 0.5).finite
+        assert learn_from(agent, rollout, 1e-3, 0.5).finite
     return flat.parameters.clone()
 
 

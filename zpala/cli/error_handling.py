@@ -11,6 +11,7 @@ from typing import Any
 import typer
 from typer.core import TyperCommand, TyperGroup
 
+from zpala.config.validation import hint_for_option
 from zpala.errors import Error, ExitCode
 from zpala.system.stdio import print_error, separate_output
 
@@ -33,6 +34,15 @@ class Command(TyperCommand):
 
     Prints other exceptions with their traceback, because typer hides some, such as EOFError and BrokenPipeError.
     """
+
+    def parse_args(self, ctx: Any, args: list[str]) -> Any:
+        """Names the setting that an unknown option stands for. Typer would suggest options that only look similar."""
+        options = {option for parameter in self.get_params(ctx) for option in (*parameter.opts, *parameter.secondary_opts)}
+        if "--set" in options and not ctx.resilient_parsing:
+            for option in (argument.partition("=")[0] for argument in args if argument.startswith("--")):
+                if option not in options and (hint := hint_for_option(option.removeprefix("--").replace("-", "_"))):
+                    ctx.fail(f"No such option: {option}. {hint} Any setting can be given as --set section.field=value")
+        return super().parse_args(ctx, args)
 
     def invoke(self, ctx: typer.Context) -> Any:  # type: ignore[override]
         from zpala.system.torch_variables import prepare_import

@@ -189,10 +189,11 @@ class Display:
         if left := self._time_left():
             parts.append(left)
         if self._verbose and self._gossips:
+            farthest = max(rows, key=lambda row: _value(row, "gossip/consensus_distance"))
             parts += [
                 f"exchanges {sum(int(_value(row, 'gossip/exchanges')) for row in rows):,}",
                 f"time waiting {100 * max(_value(row, 'gossip/gate_wait_fraction') for row in rows):.1f} %",
-                f"distance to peers {max(_value(row, 'gossip/consensus_distance') for row in rows):.1e}",
+                f"distance to peers {format_number(farthest, 'gossip/consensus_distance', '.1e')}",
             ]
         return "  ".join(parts)
 

@@ -62,7 +62,7 @@ TABLES: Mapping[str, str] = {
     "run.target": "target",
 }
 
-OTHER_NAMES = {"total_timesteps": "total_env_steps", "env_id": "env", "learning_rate": "lr"}  # of options, as in other libraries
+OTHER_NAMES = {"total_timesteps": "total_env_steps", "env_id": "env"}  # of options, with the same meaning in other libraries
 
 # Kubernetes sets variables for every service. Those of a service named zpala-node begin with ZPALA_NODE_.
 _KUBERNETES_VARIABLE = re.compile(r"\w*(_SERVICE_|_PORT_\d|_PORT=\w+://)")

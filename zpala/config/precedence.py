@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, get_args
+from typing import TYPE_CHECKING, Any
 
 from pydantic import ValidationError
 
@@ -18,7 +18,6 @@ from zpala.config.source import Source
 from zpala.config.toml_files import file_source, preset_source
 from zpala.config.validation import check_algorithm_keys, check_keys, check_values, explain_invalid_value
 from zpala.errors import ConfigError
-from zpala.rl.learning.hyperparameters import Schedule
 from zpala.system.user_code.files import absolute_file, file_label
 from zpala.system.user_code.objects import is_stored_object
 
@@ -54,7 +53,7 @@ def load_config(run_file: Path | None, overrides: Mapping[str, object], environ:
         check_algorithm_keys(source, file_label(name), kind)
         for key, value in source.values.items():
             origin[key] = source
-            _put(tree, key, _on_schedule(key, value, tree["algorithm"], kind))
+            _put(tree, key, value)
     tree["algorithm"]["name"] = name
     try:
         tree["algorithm"] = kind.Settings.model_validate(tree["algorithm"])
@@ -117,16 +116,6 @@ def _is_a(kind: type[Algorithm], name: str) -> bool:
         return issubclass(kind, find_algorithm(name))
     except ConfigError:
         return False
-
-
-def _on_schedule(key: str, value: object, below: Mapping[str, object], kind: type[Algorithm]) -> object:
-    """``value``; as the start of the schedule that sources of lower precedence have for ``key``, if it is a number."""
-    section, _, name = key.partition(".")
-    field = kind.Settings.model_fields.get(name)
-    if section != "algorithm" or field is None or field.annotation != get_args(Schedule)[0] or not isinstance(value, int | float):
-        return value
-    schedule = below.get(name, field.default)
-    return [value, *schedule[1:]] if isinstance(schedule, list | tuple) else value
 
 
 def _put(tree: dict[str, Any], key: str, value: object) -> None:

@@ -5,14 +5,15 @@ from __future__ import annotations
 import difflib
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal, get_args, get_origin
 
 from pydantic import ValidationError
 
-from zpala.config.options_and_variables import OTHER_NAMES, table_of
+from zpala.config.foreign_names import COUNTERPARTS, translation
+from zpala.config.options_and_variables import table_of
 from zpala.config.sections import SECTIONS, fields
 from zpala.config.source import Source
 from zpala.config.toml_files import toml_value
@@ -30,12 +31,14 @@ def check_keys(source: Source) -> None:
         place = source.place(key)
         if key in _known() or table_of(key) is not None or (section == "algorithm" and field):  # the algorithm's own: see below
             continue
+        if (field or section) in COUNTERPARTS:
+            raise ConfigError(f"{place}: unknown field {key!r}. {hint_for_option(field or section)}")
         if field and section in SECTIONS:
             names = [name.partition(".")[2] for name in _known() if name.startswith(section + ".")]
             raise ConfigError(f"{place}: unknown field {field!r} in [{section}]. {closest(field, names)}")
         if section in SECTIONS:
             raise ConfigError(f"{place}: {section} is a section, not a field. Write [{section}] and its fields below it.")
-        elsewhere = sorted(name for name in _known() if name.endswith(f".{field or section}"))
+        elsewhere = _called(field or section, _shipped_settings())
         if elsewhere:
             raise ConfigError(f"{place}: unknown field {key!r}. Did you mean {' or '.join(elsewhere)}?")
         what = f"section [{section}]" if field else f"field {key!r}"
@@ -44,18 +47,44 @@ def check_keys(source: Source) -> None:
 
 def check_algorithm_keys(source: Source, name: str, kind: type[Algorithm]) -> None:
     """Reject settings that the algorithm ``name`` doesn't have."""
-    from zpala.rl.registry import ALGORITHMS
-
     for key in source.values:
         section, _, field = key.partition(".")
-        if section != "algorithm" or field in kind.Settings.model_fields:
-            continue
-        others = [other for other, each in ALGORITHMS.items() if field in each.Settings.model_fields]
-        alike = difflib.get_close_matches(field, kind.Settings.model_fields, n=1, cutoff=0.7)
-        hint = f"It is a setting of {', '.join(others)}." if others else closest(field, kind.Settings.model_fields)
-        if field in OTHER_NAMES or (others and alike):
-            hint = f"Did you mean {OTHER_NAMES.get(field) or alike[0]}?"
-        raise ConfigError(f"{source.place(key)}: unknown field {field!r} in [algorithm] of {name}. {hint}")
+        if section == "algorithm" and field not in kind.Settings.model_fields:
+            hint = _hint_for_algorithm(field, kind.Settings)
+            raise ConfigError(f"{source.place(key)}: unknown field {field!r} in [algorithm] of {name}. {hint}")
+
+
+def hint_for_option(name: str) -> str:
+    """Sentences about the setting that the unknown option ``name`` stands for, here or in other libraries; empty if there is none."""
+    settings = _shipped_settings()
+    same_name = " or ".join(_called(name, settings))
+    if same_name and name in COUNTERPARTS:
+        return f"Depending on the algorithm, set {same_name} or {COUNTERPARTS[name].setting}. {COUNTERPARTS[name].difference}"
+    return f"Set {same_name}." if same_name else translation(name, settings)
+
+
+def _hint_for_algorithm(field: str, settings: type[AlgorithmSettings]) -> str:
+    """Sentences about the setting that the user may mean by ``field``. A similar name is only offered for a typing error."""
+    from zpala.rl.registry import ALGORITHMS
+
+    if hint := translation(field, dict(fields(settings))):
+        return hint
+    if others := [name for name, kind in ALGORITHMS.items() if field in kind.Settings.model_fields]:
+        return f"It is a setting of {', '.join(others)}."
+    close = _called(field, _known()) or difflib.get_close_matches(field, settings.model_fields, n=1, cutoff=0.75)
+    return f"Did you mean {' or '.join(close)}?" if close else f"Known: {', '.join(sorted(settings.model_fields))}."
+
+
+def _called(name: str, settings: Collection[str]) -> list[str]:
+    """The dotted ``settings`` whose field is ``name``."""
+    return sorted(setting for setting in settings if setting.endswith(f".{name}"))
+
+
+def _shipped_settings() -> set[str]:
+    """The dotted names of all settings, with those of every shipped algorithm."""
+    from zpala.rl.registry import ALGORITHMS
+
+    return {name for kind in ALGORITHMS.values() for name, _ in fields(kind.Settings)}
 
 
 def check_values(source: Source) -> None:

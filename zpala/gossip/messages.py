@@ -122,7 +122,7 @@ class ProcessEntry(NamedTuple):
 class Decision(NamedTuple):
     """Arguments of the environments that a callback has set, for all nodes. The greatest one counts: the newest, then the greater text.
 
-    ``args``: a JSON object.
+    ``args``: a JSON object, which only ``node/callbacks.py`` interprets.
     """
 
     number: Count = 0

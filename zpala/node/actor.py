@@ -149,14 +149,14 @@ class Actor:
                 answer = self._socket.recv()
         return self._learned
 
-    def set_args(self, args: str) -> None:
-        """Sets attributes of the environments, a JSON object, at their next resets. Call it between two rollouts.
+    def set_args(self, args: Mapping[str, Any], kept: Sequence[str]) -> None:
+        """Sets attributes of the environments at their next resets, see ``Environments.set_args``. Call it between two rollouts.
 
         Raises:
             ValueError: there is no such attribute.
             EnvironmentFailed: no answer in time. ``Error``, ``Interrupted``: as ``wait``.
         """
-        self._socket.send(_ARGS + args.encode(), zmq.DONTWAIT)
+        self._socket.send(_ARGS + json.dumps([args, kept]).encode(), zmq.DONTWAIT)
         deadline, answer = time.monotonic() + self._limit_s, b""
         while not answer.startswith(_ARGS):
             with suppress(zmq.Again):
@@ -205,7 +205,8 @@ class Actor:
                     learner.send(_LEARNED, zmq.DONTWAIT)
                     continue
                 if message.startswith(_ARGS):
-                    learner.send(_ARGS + _set_args(environments, json.loads(message.removeprefix(_ARGS))).encode(), zmq.DONTWAIT)
+                    args, kept = json.loads(message.removeprefix(_ARGS))
+                    learner.send(_ARGS + _set_args(environments, args, kept).encode(), zmq.DONTWAIT)
                     continue
                 t = int.from_bytes(message, "little")
                 began = self._called_at = time.monotonic()
@@ -234,10 +235,10 @@ class Actor:
         self._calls += 1
 
 
-def _set_args(environments: Environments, args: Mapping[str, Any]) -> str:
+def _set_args(environments: Environments, args: Mapping[str, Any], kept: Sequence[str] = ()) -> str:
     """The error; empty without one."""
     try:
-        environments.set_args(args)
+        environments.set_args(args, kept)
         return ""
     except UnsupportedEnvironment as error:
         return str(error)

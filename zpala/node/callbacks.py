@@ -10,7 +10,9 @@ import logging
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
+
+from pydantic import TypeAdapter
 
 from zpala.averaging.connection import Connection
 from zpala.callback import Callback, FinishedEpisode
@@ -26,6 +28,16 @@ _ADVICE = "Write a subclass of zpala.Callback"
 _METHODS = [name for name in vars(Callback) if name.startswith("on_")]
 
 _log = logging.getLogger(__name__)
+
+
+class _Argument(NamedTuple):
+    """An attribute of the environments. The number of calls that have set it tells other nodes of a call with the same value."""
+
+    value: Any
+    calls: int
+
+
+_parse_arguments = TypeAdapter(dict[str, _Argument]).validate_json  # of a ``Decision``; raises ValueError
 
 
 class _Metrics(dict[str, Any]):
@@ -78,7 +90,7 @@ class Callbacks:
         self.started = self.stopped = False
         self.logged: dict[str, float] = {}
         self.state: dict[str, list[Any]] = {}
-        self._args = "{}"  # of the environments, as JSON
+        self._args = "{}"  # of the environments, as in a ``Decision``
         self._connection: Connection
         self._actors: Sequence[Actor] = ()
         self._callbacks: list[tuple[Callback, str]] = []  # with their names
@@ -141,8 +153,8 @@ class Callbacks:
 
     def row(self, row: Mapping[str, Any]) -> Mapping[str, Any]:
         """Takes a new ``row`` of metrics; returns it with those of the callbacks."""
-        decided = json.loads(self._connection.decision.args)  # newer than ``env_args`` at the end of the run
-        args = {f"env_args/{name}": value for name, value in decided.items() if isinstance(value, int | float)}
+        decided = _parse_arguments(self._connection.decision.args)  # newer than ``env_args`` at the end of the run
+        args = {f"env_args/{name}": value for name, (value, _) in decided.items() if isinstance(value, int | float)}
         self.metrics = _Metrics({**row, **args, **self.logged})
         return self.metrics
 
@@ -156,8 +168,11 @@ class Callbacks:
 
     def _set(self, args: str) -> None:
         """Raises ValueError: an environment has no such attribute."""
+        before, after = _parse_arguments(self._args), _parse_arguments(args)
+        values = {name: argument.value for name, argument in after.items()}
+        kept = [name for name, argument in after.items() if argument == before.get(name)]
         for actor in self._actors:
-            actor.set_args(args)
+            actor.set_args(values, kept)
         self._args = args
 
     # ---- for the callbacks ------------------------------------------------------------------------------------------------------------
@@ -165,12 +180,16 @@ class Callbacks:
     @property
     def env_args(self) -> dict[str, Any]:
         """Attributes of the environments that callbacks have set: a copy."""
-        return dict(json.loads(self._args))
+        return {name: argument.value for name, argument in _parse_arguments(self._args).items()}
 
     def set_env_args(self, args: Mapping[str, Any]) -> None:
         """Sets attributes of the environments of all nodes, if this node decides. Raises ValueError."""
+        arguments = _parse_arguments(self._args)
+        for name, value in args.items():
+            calls = arguments[name].calls if name in arguments else 0
+            arguments[name] = _Argument(value, calls + 1)
         try:
-            text = json.dumps({**self.env_args, **args}, default=_plain, allow_nan=False, sort_keys=True)
+            text = json.dumps(arguments, default=_plain, allow_nan=False, sort_keys=True, separators=(",", ":"))
         except (TypeError, ValueError) as error:
             raise ValueError(f"set_env_args: {error}. Use finite numbers, strings, lists and dicts") from None
         if len(text) > ARGUMENTS_MAX_BYTES:

@@ -14,12 +14,12 @@ from safetensors.numpy import save_file
 
 from zpala.averaging.connection import Connection, Progress
 from zpala.config.sections import Config
-from zpala.errors import Error, ExitCode
+from zpala.errors import ConfigError, Error, ExitCode
 from zpala.gossip.messages import EndReason
 from zpala.gossip.step_factor import StepFactor
 from zpala.node.actor import Actor
 from zpala.node.metrics import Report, Row
-from zpala.rl.learning.algorithm import Algorithm
+from zpala.rl.learning.algorithm import Algorithm, learn_from
 from zpala.rl.learning.hyperparameters import value_at
 from zpala.rl.learning.optimizers import optimizer_settings
 from zpala.rl.rollout import Rollout
@@ -50,6 +50,7 @@ def train(
             it continues.
     Returns: why training ended (one of ``FINISH_REASONS``), and the progress.
     Raises:
+        ConfigError: the algorithm ignores action masks.
         Interrupted: a signal, or the memory limit, ended training.
         Error: the loss or its gradient is not finite, the peers have rejected this node, or another thread of the node failed.
     """
@@ -117,9 +118,14 @@ def train(
 
         # Learn: one synchronous update from the whole rollout.
         with report.timed("learn"):
-            statistics = algorithm.update(rollout, learning_rate, run_progress)
+            statistics = learn_from(algorithm, rollout, learning_rate, run_progress)
             scaling.end()
         check(statistics.finite)
+        if rollout.has_illegal_actions():
+            raise ConfigError(
+                f"algorithm.name: {config.algorithm.label} has chosen an action that the environment's action mask forbids. Choose only "
+                "actions whose output of the network exceeds -1e30, also when exploring."
+            )
         env_steps += rollout.valid_steps()
         updates += 1
         rollout.carry()

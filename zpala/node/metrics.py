@@ -169,19 +169,15 @@ class Report:
 
 
 def gossip_row(connection: Connection, elapsed_s: float, env_steps: int) -> Row:
-    """The cluster's part of a row of metrics. ``env_steps``: of this process."""
+    """The cluster's part of a row of metrics, without numbers that are not known yet. ``env_steps``: of this process."""
     view, gate = connection.view, connection.gate
-    return {
-        **({"charts/cluster_return": round(view.return_mean, 3)} if view.return_count else {}),
+    row: Row = {
         "cluster_env_steps": view.other_env_steps + env_steps,
-        "charts/cluster_SPS": round(view.cluster_rate, 1),
         "gossip/exchanges": view.exchanges,
         "gossip/unconfirmed": view.unconfirmed,
         "gossip/rejected": view.rejected,
         "gossip/averaged": view.averaged,
         "gossip/live": view.neighbours_live,
-        "gossip/consensus_distance": view.distance,
-        "gossip/exchange_ms_p50": round(1000 * view.exchange_p50_s, 3) if view.exchanges else 0.0,
         "gossip/gate_wait_s": round(gate.waited_s, 3),
         "gossip/gate_wait_fraction": round(gate.waited_s / max(elapsed_s, 1e-9), 5),
         "gossip/gate_forced": gate.forced,
@@ -191,3 +187,11 @@ def gossip_row(connection: Connection, elapsed_s: float, env_steps: int) -> Row:
         "gossip/handshakes_failed": connection.proxy.rejections.handshakes_failed,
         "phase": view.phase,
     }
+    if view.return_count:
+        row["charts/cluster_return"] = round(view.return_mean, 3)
+    if view.cluster_rate:
+        row["charts/cluster_SPS"] = round(view.cluster_rate, 1)
+    if view.exchanges:
+        row["gossip/consensus_distance"] = view.distance
+        row["gossip/exchange_ms_p50"] = round(1000 * view.exchange_p50_s, 3)
+    return row

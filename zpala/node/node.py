@@ -46,6 +46,7 @@ from zpala.node.build import (
 from zpala.node.callbacks import Callbacks
 from zpala.node.console import FOLLOWED_VARIABLE, Console
 from zpala.node.evaluation import Evaluations
+from zpala.node.ignored_settings import warn_of_ignored_settings
 from zpala.node.init_from import Weights, are_others
 from zpala.node.learner import train
 from zpala.node.metrics import Report, Row, gossip_row
@@ -55,6 +56,8 @@ from zpala.node.save_and_restore import Saver, content_of, find_checkpoint, rest
 from zpala.node.shutdown import Ending, exit_code_of, log_error
 from zpala.rl.environments.stepping import EnvironmentSpec
 from zpala.rl.environments.wrapper_state import Learned
+from zpala.rl.learning.algorithm import start_run
+from zpala.rl.learning.hyperparameters import warn_of_rising_functions
 from zpala.rl.rollout import Rollout
 from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, Content, checkpoint_paths
 from zpala.runs.directory import NodeDirectory, Resume, create_node_directory, default_run_directory, node_path
@@ -95,6 +98,7 @@ def run_node(
     with Console(followed=FOLLOWED_VARIABLE in os.environ) as console, Ending() as ending, ExitStack() as stack:
         ending.preparing = True
         built = _build(config, hosts, hosts_source, name, resume, read_weights, stack)
+        requested = config
         config, host, run = built.config, built.host, built.run
         directory = create_node_directory(run, host.name, config_toml=config.to_toml(), hosts_text=hosts_text, resume=built.resumes)
         ending.preparing = False
@@ -107,7 +111,10 @@ def run_node(
         _log.info("%s: %s, %s, %s, %d thread(s), in %s", host.name, where, built.spec.id, built.device, built.threads, run)
         kind = "images" if built.spec.images else "vectors"
         _log.info("%s: observations: %s, %s; network: %s", host.name, kind, built.spec.observation(), built.parts.network)
-        _log_security(config, built.claim)
+        if built.claim.key is not None:
+            _log.info("connections are encrypted and authenticated with the secret key %s", built.claim.key.path)
+        warn_of_ignored_settings(requested, built.spec, built.parts.algorithm.network, hosts)
+        warn_of_rising_functions(config.algorithm)
         node = _Node(built, hosts, topology, hosts_file, directory, metrics, console, ending, stack)
         node.finish(node.train())
     return ending.exit_code
@@ -253,7 +260,7 @@ class _Node:
             self._callbacks.load_state(earlier.state.get("callbacks", {}), history.resumed.decision.args)
         self._start_environments(0)
         if earlier is None:
-            parts.algorithm.start(built.rollout)
+            start_run(parts.algorithm, built.rollout)
         if weights is not None:
             parts.flat.load({**parts.flat.named_parameters(), **built.initial})
             parts.algorithm.adopted()
@@ -466,13 +473,3 @@ def _claim(config: Config, hosts: HostList, source: Path, name: str | None, mach
         return claim_line(hosts, name=name, listen=node.listen, insecure=node.insecure, keys=keys, machine=machine, resumed=resumed)
     except Error as error:
         raise type(error)(f"{source}: {error}", error.exit_code) from None
-
-
-def _log_security(config: Config, claim: Claim) -> None:
-    """Logs whether connections are encrypted, and options that have no effect."""
-    if claim.key is not None:
-        _log.info("connections are encrypted and authenticated with the secret key %s", claim.key.path)
-        if config.node.insecure:
-            _log.warning("--insecure has no effect, because the hosts file has keys")
-    elif config.node.key is not None:
-        _log.warning("--key %s has no effect: the hosts file has no keys, so connections are not encrypted", config.node.key)

@@ -23,6 +23,7 @@ PATIENCE = 10.0
 REQUEST_S = 5.0  # timeout of a connection that sends nothing
 CONNECTIONS_MAX = 32  # at once; each takes a thread and a file descriptor of the node
 COUNTERS = re.compile("gossip/(exchanges|unconfirmed|rejected|deltas_applied|gate_forced|gate_wait_s|keys_denied|handshakes_failed)")
+_SPELLINGS = {"True": "1", "False": "0", "nan": "NaN", "inf": "+Inf", "-inf": "-Inf"}  # Python's, and those of Prometheus
 
 
 class Monitor:
@@ -73,12 +74,16 @@ def exposition(row: Row) -> str:
 
     env_steps are a gauge: they fall when a killed node resumes, and Prometheus would take a falling counter for one that began at 0 again.
     """
-    samples = {}
+    samples: dict[str, str] = {}
     for key, value in row.items():
-        if not isinstance(value, str):
-            name = "zpala_" + re.sub(r"[^a-z0-9_]", "_", key.removeprefix("charts/").lower())
-            name, kind = (f"{name}_total", "counter") if COUNTERS.fullmatch(key) else (name, "gauge")
-            samples[name] = f"# TYPE {name} {kind}\n{name} {value}\n"
+        if not isinstance(value, int | float):
+            continue
+        name = "zpala_" + re.sub(r"[^a-z0-9_]", "_", key.removeprefix("charts/").lower())
+        name, kind = (f"{name}_total", "counter") if COUNTERS.fullmatch(key) else (name, "gauge")
+        while name in samples:  # such as env/Cost and env/cost
+            name += "_"
+        number = _SPELLINGS.get(str(value), value)
+        samples[name] = f"# TYPE {name} {kind}\n{name} {number}\n"
     return "".join(samples.values()) + f'# TYPE zpala_phase gauge\nzpala_phase{{phase="{row.get("phase", "waiting")}"}} 1\n'
 
 

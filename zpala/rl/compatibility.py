@@ -38,6 +38,11 @@ def refuse_combinations(name: str, kind: type[Algorithm], spec: EnvironmentSpec,
             f"network.lstm_size: {name} learns from single steps and can't use an LSTM. Set it to 0, or use {policies}.",
         ),
         (
+            not kind.SUPPORTS_LSTM and network["core"] != "none",
+            f"network.lstm_size: {name} doesn't use an LSTM. Set it to 0. If the algorithm passes the LSTM's state to network.step and "
+            "network.unroll, write SUPPORTS_LSTM = True in its class.",
+        ),
+        (
             learns_values and network["separate_critic"] is True,
             f"network.separate_critic: {name} has no critic. Set it to auto.",
         ),
@@ -52,6 +57,11 @@ def refuse_combinations(name: str, kind: type[Algorithm], spec: EnvironmentSpec,
         (
             network["squash_actions"] and not isinstance(spec.actions, Box),
             f"network.squash_actions: it needs Box actions, but those of {spec.id} are {actions}. Set it to false.",
+        ),
+        (
+            network["squash_actions"] and not kind.SUPPORTS_SQUASHING,
+            f"network.squash_actions: {name} doesn't squash its actions. Set it to false. If the algorithm acts with "
+            "distribution.actions(draws) and learns from the draws, write SUPPORTS_SQUASHING = True in its class.",
         ),
     )
     for broken, text in rules:

@@ -73,11 +73,14 @@ def build_algorithm(settings: AlgorithmSettings, network: Network, flat: FlatPar
     if flat.parameters.is_cuda:
         torch.backends.cudnn.allow_tf32 = False  # convolutions and LSTMs would round their inputs to 10 bits
     try:
-        return kind(network, flat, optimizer, settings, seed=seed)
+        algorithm = kind(network, flat, optimizer, settings, seed=seed)
     except Exception as error:
         if settings.name in ALGORITHMS:
             raise
         raise ConfigError(f"can't create {settings.name}: {type(error).__name__}: {error}{raised_at(error)}") from error
+    if settings.name not in ALGORITHMS:  # the shipped ones clip in their CUDA graphs
+        optimizer.max_grad_norm = algorithm.max_grad_norm
+    return algorithm
 
 
 def _is_algorithm(value: object) -> bool:

@@ -5,7 +5,7 @@ Messages between their threads determine which thread may access which rows (see
 ==================  =============================  =======================================================================
 observations        dtype[T + 1, N, ...]           action t was chosen from observation t; row T is copied to row 0
 actions             dtype[T, N, ...]               depending on the action space: i64[T, N], i64[T, N, K] or f32[T, N, D]
-rewards             f32[T, N]                      raw
+rewards             f32[T, N]                      raw; with ``clip_rewards``, they are clipped before the update
 terminated          bool[T, N]                     the episode ended
 truncated           bool[T, N]                     a time limit ended the episode: use the value of its final observation
 valid               bool[T, N]                     False: a reset step that the algorithm must not learn from
@@ -26,6 +26,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from zpala.rl.environments.action_spaces import Box
 from zpala.rl.environments.stepping import EnvironmentSpec, StepRow
 
 
@@ -117,6 +118,17 @@ class Rollout:
     def valid_steps(self) -> int:
         """env_steps in the rollout: every cell but the masked reset steps."""
         return int(np.count_nonzero(self._arrays["valid"]))
+
+    def has_illegal_actions(self) -> bool:
+        """Whether a valid step has an action that the mask of its observation forbids."""
+        if self.spec.masked is None or isinstance(self.spec.actions, Box):
+            return False
+        valid = self._arrays["valid"]
+        sizes = self.spec.actions.sizes
+        offsets = self.spec.masked.mask.offset + np.cumsum((0, *sizes[:-1]))  # of the mask of each choice in a row of bytes
+        positions = offsets + self._arrays["actions"][valid].reshape(-1, len(sizes))
+        steps, columns = valid.nonzero()
+        return not self._arrays["observations"][steps[:, None], columns[:, None], positions].all()
 
     def restarted(self) -> None:
         """All environments have restarted: their first observations are in row 0, and all earlier episodes have ended."""

@@ -12,6 +12,7 @@ from tests.rl.rollouts import categorical
 from zpala.rl.algorithms.a2c import A2C, DRAWS, A2CLoss, A2CSettings, a2c_loss
 from zpala.rl.environments.action_spaces import Discrete
 from zpala.rl.environments.stepping import EnvironmentSpec
+from zpala.rl.learning.algorithm import learn_from
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import build_network
@@ -197,7 +198,7 @@ def test_masked_steps_teach_nothing() -> None:
 
 
 @pytest.mark.parametrize(("clip", "expected"), [(True, 1.0), (False, 49.0)])
-def test_rewards_are_clipped_here_and_nowhere_else(clip: bool, expected: float) -> None:
+def test_rewards_are_clipped_for_learning(clip: bool, expected: float) -> None:
     agent = algorithm(spec(), A2CSettings(clip_rewards=clip))
     Constant(agent, 0.0)
     rollout = random_rollout(spec(), 1, 2)
@@ -205,8 +206,7 @@ def test_rewards_are_clipped_here_and_nowhere_else(clip: bool, expected: float) 
     rollout.terminated.fill_(True)
     rollout.valid.fill_(True)
     act_everywhere(agent, rollout)
-    assert agent.update(rollout, 1e-3, 0.0).named["value_loss"] == pytest.approx(expected)
-    assert rollout.rewards.tolist() == [[7.0, -7.0]]
+    assert learn_from(agent, rollout, 1e-3, 0.0).named["value_loss"] == pytest.approx(expected)
 
 
 def test_actions_are_samples_of_the_softmax() -> None:

@@ -11,7 +11,7 @@ from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.rl.environments.make import make_environments
 from zpala.rl.environments.stepping import Environments
-from zpala.rl.learning.algorithm import Algorithm
+from zpala.rl.learning.algorithm import Algorithm, learn_from
 from zpala.rl.learning.hyperparameters import AlgorithmSettings
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
@@ -72,7 +72,7 @@ def learn(agent: Algorithm, environments: Environments, updates: int, steps: int
             for start, stop in ((0, count // 2), (count // 2, count)):
                 rollout.set_actions(t, start, stop, agent.act(rollout, t, start, stop))
             returns += [game.return_ for game in environments.step(rollout.action(t, 0, count), rollout.row(t, 0, count))]
-        assert agent.update(rollout, lr, update / updates).finite
+        assert learn_from(agent, rollout, lr, update / updates).finite
         assert_views(agent.network, agent.flat)
         rollout.carry()
     return returns
@@ -145,7 +145,10 @@ def test_a_rollout_of_reset_steps_alone_changes_nothing(name: str) -> None:
         assert torch.equal(agent.flat.parameters, before) is not valid
         found.append((agent.optimizer.steps, list(statistics.named)))
         rollout.carry()
-    assert found[0] == found[1]
+    (steps, names), (steps_after, names_after) = found
+    assert steps_after == steps
+    assert "grad_norm" in names
+    assert set(names_after) <= {"epsilon"}, "there are no losses to report"
     environments.close()
 
 

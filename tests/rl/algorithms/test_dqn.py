@@ -16,6 +16,7 @@ from zpala.errors import ConfigError
 from zpala.rl.algorithms.dqn import DQN, DQNSettings
 from zpala.rl.environments.action_spaces import Discrete
 from zpala.rl.environments.stepping import EnvironmentSpec
+from zpala.rl.learning.algorithm import learn_from
 from zpala.rl.learning.replay_buffer import bytes_needed
 from zpala.rl.rollout import Rollout
 
@@ -34,7 +35,7 @@ def played(agent: DQN, rollouts: int = 3) -> list[Rollout]:
     found: list[Rollout] = []
     for seed in range(rollouts):
         found.append(going_on(agent, found[-1] if found else None, seed))
-        assert agent.update(found[-1], 3e-2, 0.0).finite
+        assert learn_from(agent, found[-1], 3e-2, 0.0).finite
     return found
 
 
@@ -158,7 +159,7 @@ def test_steps_begin_late_and_come_as_often_as_asked() -> None:
         taken.append(agent.optimizer.steps)
         assert agent.optimizer.steps == counted // 10
         assert torch.equal(before, agent.flat.parameters) == (counted == 0)
-        assert (statistics.named["td_loss"] > 0.0) == (counted > 0)
+        assert statistics.named["td_loss"] > 0.0 if counted else "td_loss" not in statistics.named
         assert statistics.named["replay_fill"] == pytest.approx(stored / 1000)
     assert taken[1] == 0
     assert taken[-1] > 8

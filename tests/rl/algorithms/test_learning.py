@@ -15,6 +15,7 @@ from zpala.rl.algorithms.a2c import A2C, A2CSettings, PolicyGradient
 from zpala.rl.algorithms.nstep_q import NStepQ, NStepQSettings
 from zpala.rl.algorithms.ppo import PPO, PPOSettings
 from zpala.rl.environments.make import make_environments
+from zpala.rl.learning.algorithm import learn_from
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import build_network
@@ -38,7 +39,7 @@ def learn(agent: PolicyGradient, environments: Any, updates: int, lr: float = 5e
             for start, stop in ((0, 8), (8, 16)):
                 rollout.set_actions(t, start, stop, agent.act(rollout, t, start, stop))
             returns += [game.return_ for game in environments.step(rollout.action(t, 0, 16), rollout.row(t, 0, 16))]
-        assert agent.update(rollout, lr, update / updates).finite
+        assert learn_from(agent, rollout, lr, update / updates).finite
         assert_views(agent.network, agent.flat)
         rollout.carry()
     environments.close()

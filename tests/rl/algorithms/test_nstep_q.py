@@ -9,6 +9,7 @@ import torch
 from tests.rl.q_agents import FOUR, q_agent, small_network
 from tests.rl.rollouts import act_everywhere, fill_with_noise, noisy_rollout
 from zpala.rl.algorithms.nstep_q import NStepQ, NStepQSettings
+from zpala.rl.learning.algorithm import learn_from
 from zpala.rl.learning.q_learning import q_loss
 from zpala.rl.rollout import Rollout
 
@@ -71,7 +72,7 @@ def test_the_gradient_is_that_of_a_slow_reference(double: bool, loss: str, clip:
     mean = torch.stack(terms).mean()
     mean.backward()  # type: ignore[no-untyped-call]
     expected = torch.cat([parameter.grad.flatten() for parameter in network.parameters()])  # type: ignore[union-attr]
-    statistics = agent.update(rollout, 0.0, 0.0)
+    statistics = learn_from(agent, rollout, 0.0, 0.0)
     found = torch.cat([view.flatten() for view in agent.flat.views(agent.flat.gradients).values()])
     assert expected.abs().max() > 1e-2
     torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-6)
@@ -100,7 +101,7 @@ def test_statistics_of_observations_see_what_is_valid() -> None:
     rollout = noisy_rollout(agent, 6, 4, FOUR)
     rollout.observations.add_(7.0)
     rollout.observations[:-1][~rollout.valid] = 1e6
-    assert agent.update(rollout, 1e-2, 0.0).finite
+    assert learn_from(agent, rollout, 1e-2, 0.0).finite
     normalizer = agent.network.inputs.normalizer
     assert normalizer is not None
     mean, _ = normalizer.statistics()
@@ -128,7 +129,7 @@ def test_the_target_follows_after_so_many_updates_and_when_another_state_was_ado
 
 
 def test_epsilon_is_shown_and_falls() -> None:
-    agent = q_agent(NStepQ, NStepQSettings(epsilon=(1.0, 0.1, 0.5)))
+    agent = q_agent(NStepQ, NStepQSettings(epsilon=(1.0, 0.1, 0.5), final_epsilons=NStepQSettings().final_epsilons))
     epsilons = []
     for progress in (0.0, 0.25, 0.5, 1.0):
         rollout = Rollout(FOUR, 4, 10, extra=agent.per_step())
@@ -136,6 +137,16 @@ def test_epsilon_is_shown_and_falls() -> None:
         act_everywhere(agent, rollout, progress)
         epsilons.append(agent.update(rollout, 0.0, progress).named["epsilon"])
     assert epsilons == pytest.approx([1.0, 0.5965, 0.193, 0.193])  # 4 x 0.1, 3 x 0.01, 3 x 0.5 in the end
+
+
+@pytest.mark.parametrize(
+    ("settings", "last"),
+    [({"epsilon": 0.01}, 0.01), ({"epsilon": 0.0, "final_epsilons": [0.5]}, 0.0), ({"epsilon": [1.0, 0.02]}, 0.02)],
+)
+def test_epsilon_ends_where_the_user_has_set_it(settings: dict[str, object], last: float) -> None:
+    agent = q_agent(NStepQ, NStepQSettings.model_validate(settings))
+    agent.begin(Rollout(FOUR, 4, 10), 1.0)
+    assert agent.exploration.mean_epsilon == pytest.approx(last)
 
 
 def test_greedy_and_sampled_choices() -> None:

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 
-from tests.rl.rollouts import agent_of, noisy_rollout
+from tests.rl.rollouts import agent_of, noisy_rollout, spec
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError
+from zpala.node.build import build_parts
 from zpala.rl.algorithms.ppo import PPO, PPOSettings
+from zpala.rl.environments.action_spaces import Box
+from zpala.rl.learning.algorithm import Algorithm, learn_from
 from zpala.rl.registry import ALGORITHMS, find_algorithm
 
 GOOD = """
@@ -230,3 +234,47 @@ def test_the_example_resumes_with_its_random_numbers() -> None:
     actions = noisy_rollout(agent, 5, 20).actions
     agent.load_local_state(state)
     assert torch.equal(noisy_rollout(agent, 5, 20).actions, actions)
+
+
+# ---- settings that all algorithms share
+
+CONTINUOUS = replace(spec(), actions=Box((-1.0,), (1.0,)))
+
+
+def example_with(settings: dict[str, object]) -> Algorithm:
+    """The example's algorithm, which has no code for ``settings``."""
+    name = f"{Path(__file__).parents[3]}/examples/custom_algorithm.py:Reinforce"
+    config = load_config(None, {"algorithm.name": name, **settings}, {})
+    return build_parts(config, CONTINUOUS, 0, torch.device("cpu")).algorithm
+
+
+def test_observations_are_normalised() -> None:
+    agent = example_with({"network.normalize_observations": True})
+    rollout = noisy_rollout(agent, 20, 8, CONTINUOUS)
+    rollout.observations.mul_(0.01)
+    learn_from(agent, rollout, 0.0, 0.0)
+    seen = agent.network.inputs(rollout.observations[:-1][rollout.valid])
+    torch.testing.assert_close(seen.std(0, correction=0), torch.ones(3), rtol=1e-3, atol=0.0)
+
+
+def test_rewards_are_clipped() -> None:
+    losses = []
+    for clip in (True, False):
+        agent = example_with({"algorithm.clip_rewards": clip})
+        rollout = noisy_rollout(agent, 5, 4, CONTINUOUS)
+        rollout.rewards.sign_().mul_(7.0)
+        losses.append(learn_from(agent, rollout, 0.0, 0.0).named["policy_loss"])
+    assert losses[1] == pytest.approx(7.0 * losses[0], rel=1e-4)
+
+
+def test_gradients_are_clipped() -> None:
+    agent = example_with({"algorithm.max_grad_norm": 0.01})
+    assert learn_from(agent, noisy_rollout(agent, 5, 4, CONTINUOUS), 0.0, 0.0).named["grad_norm"] > 0.1
+    first_moment = agent.optimizer.state["first_moment"]  # a tenth of the gradient
+    assert first_moment.norm().item() == pytest.approx(0.001, rel=1e-3)
+
+
+@pytest.mark.parametrize(("name", "value"), [("network.lstm_size", 64), ("network.squash_actions", True)])
+def test_a_network_that_needs_code_in_the_algorithm_is_refused(name: str, value: object) -> None:
+    with pytest.raises(ConfigError, match=name):
+        example_with({name: value})

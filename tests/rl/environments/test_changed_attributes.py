@@ -43,6 +43,39 @@ class Outer(gymnasium.Wrapper):
         observation, info = self.env.reset(**given)
         return observation + np.float32([self.bonus, 0]), info
 
+class Forwarding(gymnasium.Wrapper):
+    def __getattr__(self, name):
+        return getattr(self.env, name)
+
+class Showing(gymnasium.Wrapper):
+    level = property(lambda self: self.env.level)
+
+class Adapter(Levels):
+    fixed = property(lambda self: 1)
+
+    def __getattr__(self, name):
+        if name != "of_simulator":
+            raise AttributeError(name)
+        return 1
+
+class Once(Levels):
+    def reset(self, **given):
+        returned = super().reset(**given)
+        self.level = 1
+        return returned
+
+def forwarding():
+    return Forwarding(Levels())
+
+def showing():
+    return Showing(Levels())
+
+def sync_forwarding(num_envs):
+    return SyncVectorEnv([forwarding] * num_envs)
+
+def parallel_forwarding(num_envs):
+    return AsyncVectorEnv([forwarding] * num_envs)
+
 def sync(num_envs):
     return SyncVectorEnv([Levels] * num_envs)
 
@@ -110,3 +143,29 @@ def test_an_attribute_may_be_that_of_a_wrapper(file: Path) -> None:
     stepped = Stepped(f"{file}:Levels", wrappers=(f"{file}:Outer",))
     stepped.environments.set_args({"level": 5, "bonus": 10})
     assert [stepped.levels() for _ in range(3)] == [[1, 1], [15, 1], [5, 15]]
+
+
+@pytest.mark.parametrize("factory", ["forwarding", "showing", "sync_forwarding"])
+def test_a_wrapper_that_only_shows_an_attribute_is_passed_over(file: Path, factory: str) -> None:
+    stepped = Stepped(f"{file}:{factory}")
+    stepped.environments.set_args({"level": 5})
+    assert [stepped.levels() for _ in range(4)][-1] == [5, 5]
+
+
+@pytest.mark.parametrize(("factory", "name"), [("Adapter", "fixed"), ("Adapter", "of_simulator"), ("parallel_forwarding", "level")])
+def test_an_attribute_that_would_not_change_is_refused(file: Path, factory: str, name: str) -> None:
+    stepped = Stepped(f"{file}:{factory}")
+    try:
+        with pytest.raises(UnsupportedEnvironment, match=name):
+            stepped.environments.set_args({name: 5})
+    finally:
+        stepped.environments.close()
+
+
+def test_an_attribute_that_the_environment_has_changed_is_only_set_again_on_request(file: Path) -> None:
+    stepped = Stepped(f"{file}:Once")
+    seen = []
+    for kept in ([], ["level"], []):
+        stepped.environments.set_args({"level": 5}, kept)
+        seen.append([stepped.levels() for _ in range(2)][-1][0])
+    assert seen == [5, 1, 5]

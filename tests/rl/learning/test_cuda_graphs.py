@@ -20,7 +20,7 @@ from zpala.rl.algorithms.ppo import PPO, PPOSettings
 from zpala.rl.algorithms.sac import SAC, SACSettings
 from zpala.rl.environments.action_spaces import Box
 from zpala.rl.environments.stepping import EnvironmentSpec
-from zpala.rl.learning.algorithm import Algorithm, Executor, Fixed
+from zpala.rl.learning.algorithm import Algorithm, Executor, Fixed, learn_from
 from zpala.rl.learning.cuda_graphs import MOST_SHAPES, WARM_UP, CudaRecorder, Graphs
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
@@ -156,7 +156,7 @@ def learn(agent: Algorithm, given: EnvironmentSpec, device: torch.device, update
         for t in range(STEPS):
             for start, stop in GROUPS:
                 rollout.set_actions(t, start, stop, agent.act(rollout, t, start, stop))
-        statistics = agent.update(rollout, 1e-2 * (1.0 - progress), progress)
+        statistics = learn_from(agent, rollout, 1e-2 * (1.0 - progress), progress)
         assert statistics.finite
         assert_views(agent.network, agent.flat)
         rollout.carry()

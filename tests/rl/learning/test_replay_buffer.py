@@ -131,12 +131,8 @@ class Sum(NamedTuple):
     end: str
 
 
-def summed(story: list[Told], games: list[Game], kept: int, n_steps: int, clip: bool) -> list[Sum]:
+def summed(story: list[Told], games: list[Game], kept: int, n_steps: int) -> list[Sum]:
     """The slow reference, step by step: the last ``kept`` steps of ``story``, whose games' lengths and ends the script says."""
-
-    def counted(reward: float) -> float:
-        return max(-1.0, min(1.0, reward)) if clip else reward
-
     ends: dict[int, str] = {}
     length = 0
     for game in itertools.cycle(games):
@@ -145,10 +141,10 @@ def summed(story: list[Told], games: list[Game], kept: int, n_steps: int, clip: 
         ends[length - 1] = "terminated" if game.terminated else "truncated"
     found = []
     for start in range(len(story) - kept, len(story)):
-        here, total = start, counted(story[start].reward)
+        here, total = start, story[start].reward
         while not (end := "full" if here - start + 1 == n_steps else ends.get(here, "newest" if here == len(story) - 1 else "")):
             here += 1
-            total += GAMMA ** (here - start) * counted(story[here].reward)
+            total += GAMMA ** (here - start) * story[here].reward
         first, last = story[start], story[here]
         found.append(Sum(Told(first.observation, first.action, total, last.after, last.terminated), GAMMA ** (here - start + 1), end))
     return found
@@ -170,11 +166,11 @@ def test_transitions_of_several_steps_are_those_of_the_script(mode: AutoresetMod
         valid = np.concatenate([valid, rollout.valid.numpy()])
         state = generator.get_state()
         plain = replay.sample(14 * 3 * rows, generator)
-        for n_steps, clip in ((1, True), (2, False), (3, True), (5, False), (50, True)):
+        for n_steps in (1, 2, 3, 5, 50):
             kept = valid[-rows:].sum(axis=0)
-            sums = [one for n in range(3) for one in summed(stories[n], script[n], int(kept[n]), n_steps, clip)]
+            sums = [one for n in range(3) for one in summed(stories[n], script[n], int(kept[n]), n_steps)]
             generator.set_state(state)
-            batch = replay.sample(14 * 3 * rows, generator, n_steps=n_steps, gamma=GAMMA, clip_rewards=clip)
+            batch = replay.sample(14 * 3 * rows, generator, n_steps=n_steps, gamma=GAMMA)
             assert set(zip(told(batch), batch.discounts.tolist(), strict=True)) == {(one.told, one.discount) for one in sums}
             assert all(
                 torch.equal(getattr(batch, name), getattr(plain, name)) for name in ("indices", "observations", "actions", "weights")

@@ -139,3 +139,34 @@ def test_missing_networks_are_rejected(tmp_path: Path) -> None:
         own(spec(), "mlp", args={"width": 3})
     with pytest.raises(ValueError, match="Normalise in "):
         own(spec((3, 9, 9), "uint8"), normalize_observations=True)
+
+
+ENCODER = nn.Linear(3, 4).requires_grad_(False)
+
+
+class Pretrained(nn.Module):
+    """Uses a layer that its file has loaded once."""
+
+    def __init__(self, shape: Any) -> None:
+        super().__init__()
+        self.encoder = ENCODER
+
+    def forward(self, observations: Tensor) -> Tensor:
+        features: Tensor = self.encoder(observations)
+        return features
+
+
+@pytest.mark.parametrize(
+    ("options", "copies"), [({"heads": "twin_critics"}, 3), ({"separate_critic": True}, 2), ({"heads": "action_values"}, 1)]
+)
+def test_every_trunk_of_every_network_has_its_own_copy_of_a_shared_layer(options: dict[str, Any], copies: int) -> None:
+    given = replace(spec(), actions=Box((-1.0,), (1.0,))) if copies == 3 else spec()
+    pretrained = ENCODER.weight.clone()
+    first, second = (own(given, f"{__name__}:Pretrained", **options) for _ in range(2))
+    FlatParameters(first)
+    FlatParameters(second).parameters.zero_()
+    weights = [module.encoder.weight for module in first.modules() if isinstance(module, Pretrained)]
+    assert len(weights) == copies
+    for weight in (*weights, ENCODER.weight):
+        assert torch.equal(weight, pretrained)
+        assert not weight.requires_grad

@@ -18,7 +18,7 @@ from torch import Tensor
 from zpala.rl.learning.algorithm import Algorithm, Fixed, Statistics
 from zpala.rl.learning.hyperparameters import AlgorithmSettings, OptimizerName, Schedule, Weight, value_at
 from zpala.rl.learning.optimizers import Optimizer, apply_step, backward_and_clip
-from zpala.rl.learning.returns import Batch, lambda_returns, truncated_values
+from zpala.rl.learning.returns import Batch, discounts, lambda_returns, truncated_values
 from zpala.rl.models.distributions import Evaluated
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import ActorCritic, Network, Output
@@ -52,13 +52,14 @@ class ActInputs(NamedTuple):
 class PolicyGradient(Algorithm):
     """Draws actions from the network's policy. Subclasses learn from the rollout. See ``Algorithm``."""
 
+    SUPPORTS_LSTM = True
+    SUPPORTS_SQUASHING = True
     Settings = PolicyGradientSettings
     network: ActorCritic
 
     def __init__(self, network: Network, flat: FlatParameters, optimizer: Optimizer, settings: Any, *, seed: int) -> None:
         super().__init__(network, flat, optimizer, settings, seed=seed)
         self.policy = self.network.distribution
-        self._max_grad_norm = torch.full((), settings.max_grad_norm, dtype=torch.float32, device=self.device)
         self._entropy_coefficient = torch.zeros((), dtype=torch.float32, device=self.device)
         self._generator = self._streams["generator"] = torch.Generator(self.device).manual_seed(seed)
         self._kept: tuple[str, ...] = ()  # tensors that ``act`` stores in the rollout
@@ -121,7 +122,7 @@ class PolicyGradient(Algorithm):
         return self.policy.choose(outputs, sampler)
 
     def scale_max_grad_norm(self, factor: float) -> None:
-        self._max_grad_norm.fill_(factor * self.settings.max_grad_norm)
+        self.max_grad_norm.fill_(factor * self.settings.max_grad_norm)
 
     # -- for subclasses ----------------------------------------------------------------------------------------------------------------
 
@@ -177,8 +178,8 @@ class PolicyGradient(Algorithm):
 
     def _returns(self, batch: Batch, values: Tensor) -> Tensor:
         """The targets of ``values`` f32[T, N]; minus ``values`` they are the advantages."""
-        rewards, discount = batch.rewards_and_discounts(self.settings.gamma, self.settings.clip_rewards)
-        return lambda_returns(rewards, discount, values, batch.final_values, batch.bootstrap_values, self.settings.gae_lambda)
+        discount = discounts(batch.terminated, batch.truncated, self.settings.gamma)
+        return lambda_returns(batch.rewards, discount, values, batch.final_values, batch.bootstrap_values, self.settings.gae_lambda)
 
 
 def _ended(rollout: Rollout, t: int) -> Tensor:
@@ -187,7 +188,7 @@ def _ended(rollout: Rollout, t: int) -> Tensor:
 
 
 def explained_variance(values: Tensor, returns: Tensor, valid: Tensor) -> Tensor:
-    """1 - Var(R - V) / Var(R) over the valid steps, a f32 scalar; 0 when all returns are equal. All arguments have one shape."""
+    """1 - Var(R - V) / Var(R) over the valid steps, a f32 scalar; nan when all returns are equal. All arguments have one shape."""
     count = valid.sum().clamp(min=1)
 
     def variance(x: Tensor) -> Tensor:
@@ -195,7 +196,7 @@ def explained_variance(values: Tensor, returns: Tensor, valid: Tensor) -> Tensor
         return torch.where(valid, (x - mean).square(), 0.0).sum() / count
 
     of_returns = variance(returns)
-    return torch.where(of_returns > 0.0, 1.0 - variance(returns - values) / of_returns, 0.0)
+    return torch.where(of_returns > 0.0, 1.0 - variance(returns - values) / of_returns, torch.nan)
 
 
 class A2CSettings(PolicyGradientSettings):
@@ -268,11 +269,9 @@ class A2C(PolicyGradient):
         ``value_loss`` is the mean squared error, ``grad_norm`` the L2 norm before clipping.
         """
         if not rollout.valid.any():
-            return Statistics(True, dict.fromkeys(self.STATISTICS, 0.0))
+            return Statistics(True, {})
         found = self.executor.run(self._learn, self._batch(rollout), self._fixed(rollout)).tolist()
         finite = apply_step(found, self.flat, self.optimizer, learning_rate)
-        if finite:
-            self._update_statistics(rollout)
         _, grad_norm, *numbers = found
         return Statistics(finite, dict(zip(self.STATISTICS, (*numbers, grad_norm), strict=True)))
 
@@ -291,4 +290,4 @@ class A2C(PolicyGradient):
             normalize_advantage=self.settings.normalize_advantage,
         )
         explained = explained_variance(values.detach(), returns, valid)
-        return backward_and_clip(self.flat, loss.total, self._max_grad_norm, (loss.policy, loss.value, loss.entropy, explained))
+        return backward_and_clip(self.flat, loss.total, self.max_grad_norm, (loss.policy, loss.value, loss.entropy, explained))

@@ -10,14 +10,14 @@ from collections.abc import Sequence
 from typing import Annotated
 
 import torch
-from pydantic import Field
+from pydantic import Field, model_validator
 from torch import Tensor
 
 from zpala.rl.learning.algorithm import Fixed, Statistics
 from zpala.rl.learning.hyperparameters import OptimizerName, Schedule
 from zpala.rl.learning.optimizers import backward_and_clip
 from zpala.rl.learning.q_learning import QLearning, QLearningSettings, q_loss
-from zpala.rl.learning.returns import Batch, n_step_returns, truncated_values
+from zpala.rl.learning.returns import Batch, discounts, n_step_returns, truncated_values
 from zpala.rl.rollout import Rollout
 
 
@@ -31,8 +31,15 @@ class NStepQSettings(QLearningSettings):
     epsilon: Schedule = (1.0, 0.1, 0.1)
     final_epsilons: tuple[Annotated[float, Field(ge=0, le=1)], ...] = Field(
         (*[0.1] * 4, *[0.01] * 3, *[0.5] * 3),
-        description="Final values of epsilon, each for an equal share of the environments; []: all have that of epsilon.",
+        description="Final values of epsilon, each for an equal share of the environments; []: all have that of epsilon, "
+        "which is the default if you set epsilon.",
     )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _keep_the_end_of_epsilon(cls, values: dict[str, object]) -> dict[str, object]:
+        """The default of ``final_epsilons`` must not replace the end of an ``epsilon`` that the user has set."""
+        return {"final_epsilons": (), **values} if "epsilon" in values else values
 
 
 class NStepQ(QLearning):
@@ -50,12 +57,10 @@ class NStepQ(QLearning):
         """
         epsilon = self.exploration.mean_epsilon
         if not rollout.valid.any():
-            return Statistics(True, {"td_loss": 0.0, "mean_q": 0.0, "epsilon": epsilon, "grad_norm": 0.0})
+            return Statistics(True, {"epsilon": epsilon})
         found = self.executor.run(self._learn, self._batch(rollout), {"observations": self._seen(rollout)}).tolist()
         finite = self._step(found, learning_rate)
         td_loss, grad_norm, mean_q = found
-        if finite:
-            self._update_statistics(rollout)
         return Statistics(finite, {"td_loss": td_loss, "mean_q": mean_q, "epsilon": epsilon, "grad_norm": grad_norm})
 
     def _final_epsilons(self, settings: NStepQSettings) -> Sequence[float]:
@@ -75,8 +80,8 @@ class NStepQ(QLearning):
         actions, valid = batch.actions.flatten(), batch.valid.flatten()
         weights = valid.float()
         weights = weights / weights.sum().clamp_(min=1.0)
-        rewards, discount = batch.rewards_and_discounts(self.settings.gamma, self.settings.clip_rewards)
-        returns = n_step_returns(rewards, discount, batch.final_values, batch.bootstrap_values).flatten()
+        discount = discounts(batch.terminated, batch.truncated, self.settings.gamma)
+        returns = n_step_returns(batch.rewards, discount, batch.final_values, batch.bootstrap_values).flatten()
         with self._learning():
             values = self.network(fixed["observations"].flatten(0, 1))
         chosen = values.gather(-1, actions.where(valid, 0).unsqueeze(-1)).squeeze(-1)

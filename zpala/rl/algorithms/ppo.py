@@ -32,7 +32,6 @@ KL_TOLERANCE = 1.5  # stable-baselines3, ppo.py: an update stops when the approx
 OBSERVATIONS, ACTIONS, RETURNS = "observations", "actions", "returns"
 LEARNT = ACTIONS, LOG_PROBABILITIES, VALUES, RETURNS  # tensors of the rollout in the loss
 NUMBERS = ("policy_loss", "value_loss", "entropy", "approx_kl", "clip_fraction", "grad_norm")  # of a minibatch: see ``PPOLoss``
-STATISTICS = (*NUMBERS, "explained_variance", "minibatches")
 KL = NUMBERS.index("approx_kl")
 
 
@@ -140,7 +139,7 @@ class PPO(PolicyGradient):
         """
         settings = self.settings
         if not rollout.valid.any():
-            return Statistics(True, dict.fromkeys(STATISTICS, 0.0))
+            return Statistics(True, {})
         batch, fixed = self._batch(rollout), self._fixed(rollout)
         returns, variance = self.executor.run(self._look_back, batch, fixed)
         explained = float(variance)
@@ -158,10 +157,8 @@ class PPO(PolicyGradient):
             if not finite:
                 break
             self.average()
-        if finite:
-            self._update_statistics(rollout)
-        means = [total / max(used, 1) for total in sums]
-        return Statistics(finite, dict(zip(STATISTICS, (*means, explained, float(used)), strict=True)))
+        means = {name: total / used for name, total in zip(NUMBERS, sums, strict=True)} if used else {}
+        return Statistics(finite, {**means, "explained_variance": explained, "minibatches": float(used)})
 
     def _look_back(self, batch: Batch, fixed: Fixed) -> tuple[Tensor, Tensor]:
         """The returns f32[T, N], and the explained variance of the old values."""

@@ -14,10 +14,11 @@ everything that keeps an observation keeps its mask.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, replace
+from inspect import getattr_static
 from itertools import cycle
 from typing import Any, NamedTuple, NoReturn
 from weakref import WeakValueDictionary
@@ -163,10 +164,9 @@ class Environments:
         self._none = np.zeros(num_envs, np.bool_)
         self._resetting = self._none  # environments whose next step only resets them
         self._first_args: dict[str, Any] = {}  # before ``set_args`` changed them
-        self._args: dict[str, Any] = {}
         self._given: Mapping[str, Any] = {}  # to ``set_args``
         self._began_with: list[Mapping[str, Any]] = [{}] * num_envs  # ``_given`` at the beginning of the present episodes
-        self._outdated = np.zeros(num_envs, np.bool_)  # environments that don't have ``_args`` yet
+        self._pending: list[dict[str, Any]] = [{} for _ in range(num_envs)]  # attributes that each environment gets at its next reset
         self._simulators = list(simulators)
         self._claimed: list[int] = []
         for env in simulators:
@@ -249,19 +249,24 @@ class Environments:
         for simulator, state in zip(self._simulators, cycle(states), strict=False):
             load_learned(simulator, state, fixed=fixed)
 
-    def set_args(self, args: Mapping[str, Any]) -> None:
+    def set_args(self, args: Mapping[str, Any], kept: Collection[str] = ()) -> None:
         """Sets attributes of every environment, or of its wrappers, at its next reset.
 
         Attributes of earlier calls that ``args`` lacks get their first value again. A vector environment that resets within the step gets
         all of them at once.
 
+        Args:
+            kept: The names in ``args`` that an earlier call has set and this one doesn't. An environment may have changed them since.
         Raises:
             UnsupportedEnvironment: there is no such attribute.
         """
         first = {name: self._attribute(name) for name in args.keys() - self._first_args.keys()}
         self._first_args |= first
-        self._args, self._given = {**self._first_args, **args}, args
-        self._outdated[:] = True
+        restored = {name: self._first_args[name] for name in self._given if name not in args}
+        changed = {name: value for name, value in args.items() if name not in kept}
+        for pending in self._pending:
+            pending.update(deepcopy(restored | changed))
+        self._given = args
 
     def close(self) -> None:
         """Closes the simulators. Never raises when called twice."""
@@ -406,10 +411,7 @@ class PlainEnvironments(Environments):
     def _begin(self, i: int, observation_out: NDArray[Any], **seed: int) -> None:
         """Begins an episode."""
         try:
-            if self._outdated[i]:
-                self._outdated[i] = False
-                for name, value in self._args.items():
-                    setattr(_owner(self._simulators[i], name), name, deepcopy(value))
+            _set_attributes(self._simulators[i], self._pending[i])
             observation, info = values_of("reset", self._simulators[i].reset(**seed))
             self._store(i, observation, info, observation_out)
             if self._inner:
@@ -421,7 +423,7 @@ class PlainEnvironments(Environments):
         self._alive()
 
     def _attribute(self, name: str) -> Any:
-        return _changeable(self.spec, name, getattr(_owner(self._simulators[0], name), name, _MISSING))
+        return _attribute_of(self.spec, self._simulators[0], name)
 
     def _store(self, i: int, observation: Any, info: Any, rows: NDArray[Any], terminated: bool = False) -> None:
         """Writes what environment ``i`` shows, and its action mask if it has them."""
@@ -464,22 +466,35 @@ class VectorEnvironments(Environments):
 
     def _attribute(self, name: str) -> Any:
         env = self._simulators[0].unwrapped
-        if not hasattr(env, "get_attr"):
-            return _changeable(self.spec, name, getattr(env, name, _MISSING))
+        if isinstance(env, SyncVectorEnv):
+            return _attribute_of(self.spec, env.envs[0], name)
+        if not hasattr(env, "set_attr"):
+            return _attribute_of(self.spec, env, name)
+        if any(env.call("has_wrapper_attr", "__getattr__")):
+            raise UnsupportedEnvironment(
+                f"environment {self.spec.id!r}: a wrapper forwards attributes with __getattr__, so set_attr would change {name!r} only in "
+                "that wrapper. Remove __getattr__, or name a factory of one environment and use --workers"
+            )
         return _changeable(self.spec, name, env.get_attr(name)[0] if all(env.call("has_wrapper_attr", name)) else _MISSING)
 
     def _set_args(self, resetting: NDArray[np.bool_]) -> None:
         """Gives the environments ``resetting`` their new attributes."""
-        due = self._outdated & resetting
-        if not due.any():
+        if not any(self._pending):
             return
+        due = [i for i in np.flatnonzero(resetting) if self._pending[i]]
         env = self._simulators[0].unwrapped
-        for name, value in self._args.items():
-            if hasattr(env, "set_attr"):
-                env.set_attr(name, [value if new else old for new, old in zip(due, env.get_attr(name), strict=True)])
-            else:
-                setattr(env, name, value)
-        self._outdated &= ~due
+        if isinstance(env, SyncVectorEnv):
+            for i in due:
+                _set_attributes(env.envs[i], self._pending[i])
+        elif hasattr(env, "set_attr"):
+            for name in dict.fromkeys(name for i in due for name in self._pending[i]):
+                values = list(env.get_attr(name))
+                for i in due:
+                    values[i] = self._pending[i].pop(name, values[i])
+                env.set_attr(name, values)
+        elif due:  # one object has the attributes of all environments
+            _set_attributes(env, self._pending[due[0]])
+            self._pending = [{} for _ in range(self.num_envs)]
 
     def _begin_all(self, observation_out: NDArray[Any]) -> None:
         self._set_args(~self._none)
@@ -536,10 +551,39 @@ def _inner_rewards(env: gymnasium.Env[Any, Any]) -> InnerRewards | None:
 
 
 def _owner(env: Any, name: str) -> Any:
-    """The outermost wrapper with the attribute ``name``, or the environment itself."""
-    while isinstance(env, gymnasium.Wrapper) and (isinstance(env, InnerRewards) or not hasattr(env, name)):
+    """The outermost wrapper that stores the attribute ``name``, or the environment itself."""
+    while isinstance(env, gymnasium.Wrapper) and (isinstance(env, InnerRewards) or not _stores(env, name)):
         env = env.env
     return env
+
+
+def _stores(holder: Any, name: str) -> bool:
+    """Whether ``holder`` has the attribute ``name`` and can change it. It may only show it, with a property or with ``__getattr__``."""
+    attribute = getattr_static(holder, name, _MISSING)
+    if isinstance(attribute, property):
+        return attribute.fset is not None
+    if attribute is _MISSING:
+        return getattr_static(holder, "__setattr__") is not object.__setattr__ and hasattr(holder, name)
+    return True
+
+
+def _attribute_of(spec: EnvironmentSpec, env: Any, name: str) -> Any:
+    """The value of the attribute ``name`` of ``env`` or its wrappers. Raises UnsupportedEnvironment if it can't be changed."""
+    owner = _owner(env, name)
+    value = _changeable(spec, name, getattr(owner, name, _MISSING))
+    if not _stores(owner, name):
+        raise UnsupportedEnvironment(
+            f"environment {spec.id!r}: {name!r} can only be read, through a property or __getattr__ of {type(owner).__name__}. "
+            "Write a property with a setter"
+        )
+    return value
+
+
+def _set_attributes(env: Any, pending: dict[str, Any]) -> None:
+    """Sets the attributes ``pending`` of ``env`` or its wrappers, and empties ``pending``."""
+    for name, value in pending.items():
+        setattr(_owner(env, name), name, value)
+    pending.clear()
 
 
 def _changeable(spec: EnvironmentSpec, name: str, value: Any) -> Any:

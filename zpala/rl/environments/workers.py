@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import signal
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import cycle, islice, pairwise
@@ -67,6 +67,7 @@ class SetArgs:
     """Asks for ``Done``, after ``Environments.set_args``."""
 
     args: Mapping[str, Any]
+    kept: Collection[str]
 
 
 Request = Reset | Step | GetWrapperState | LoadWrapperState | SetArgs
@@ -184,9 +185,9 @@ class WorkerEnvironments(Environments):
             worker.send(LoadWrapperState(dealt[worker.columns], fixed))
         _raise_first_error([worker.receive(Done) for worker in self._workers])
 
-    def set_args(self, args: Mapping[str, Any]) -> None:
+    def set_args(self, args: Mapping[str, Any], kept: Collection[str] = ()) -> None:
         for worker in self._workers:
-            worker.send(SetArgs(dict(args)))
+            worker.send(SetArgs(dict(args), kept))
         _raise_first_error([worker.receive(Done) for worker in self._workers])
 
     def close(self) -> None:
@@ -292,9 +293,9 @@ def _reply(environments: Environments, request: Request, row: StepRow) -> FirstO
         case LoadWrapperState(states, fixed):
             environments.load_learned(states, fixed=fixed)
             return Done()
-        case SetArgs(args):
+        case SetArgs(args, kept):
             try:
-                environments.set_args(args)
+                environments.set_args(args, kept)
             except UnsupportedEnvironment as error:
                 return Done(error)
             return Done()

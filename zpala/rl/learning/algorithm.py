@@ -5,10 +5,11 @@ One turn of the loop (``node/learner.py``, which knows no algorithm by name) is 
     algorithm.begin(rollout, progress)
     for every step t, for every actor's environments [start, stop):
         rollout.set_actions(t, start, stop, algorithm.act(rollout, t, start, stop))
-    statistics = algorithm.update(rollout, learning_rate, progress)
+    statistics = learn_from(algorithm, rollout, learning_rate, progress)  # calls algorithm.update
     gossip averages the parameters, or replaces them by another node's: then algorithm.adopted()
 
-``start`` comes before the first turn of a new run.
+``start_run`` comes before the first turn of a new run. These two functions and the optimiser carry out the settings that all algorithms
+share: ``clip_rewards``, ``max_grad_norm``, ``normalize_observations`` and ``freeze``.
 
 The learner's thread alone uses it; environments step and gossip averages between these calls. State:
 
@@ -56,7 +57,7 @@ class Statistics:
 
     Attributes:
         finite: False if a loss or gradient was not finite. That optimiser step was skipped, and the node stops.
-        named: logged as ``losses/<name>``.
+        named: logged as ``losses/<name>``. A number that is not known is left out, or nan.
     """
 
     finite: bool
@@ -113,10 +114,13 @@ class Algorithm(ABC):
         executor: can be replaced before the first rollout.
         reuse_activations: keep the activations of acting for learning (``models.activation_cache``) instead of a second forward pass.
             The gradients are the same. Can be set before the first rollout.
+        max_grad_norm: The L2 norm to which gradients are clipped, a f32 scalar on the device.
         average: averages the parameters with peers. ``update`` may call it between optimiser steps if it makes many.
     """
 
     HEADS: ClassVar[Heads] = "actor_critic"  # the kind of network
+    SUPPORTS_LSTM: ClassVar[bool] = False  # it passes the state of an LSTM to ``ActorCritic.step`` and ``unroll``
+    SUPPORTS_SQUASHING: ClassVar[bool] = False  # it acts with ``distribution.actions(draws)``, and learns from the draws
     LEARNS_MEANWHILE: ClassVar[bool] = False  # ``learn_meanwhile`` makes optimiser steps
     ONE_STEP: ClassVar[bool] = False  # one optimiser step per rollout, so that learning can reuse the activations of acting
     Settings: ClassVar[type[AlgorithmSettings]] = AlgorithmSettings  # the table [algorithm] of the run file
@@ -129,6 +133,7 @@ class Algorithm(ABC):
         self.settings = settings
         self.device = flat.parameters.device
         self.executor = Executor(self.device)
+        self.max_grad_norm = torch.full((), settings.max_grad_norm, dtype=torch.float32, device=self.device)
         self.average: Callable[[], None] = lambda: None
         self.reuse_activations = False
         self._observations: Tensor | None = None  # of the whole rollout, on a device that is not the CPU
@@ -142,9 +147,8 @@ class Algorithm(ABC):
         """Further tensors of the rollout, by name, which only the algorithm uses. They are in ``rollout.extra``."""
         return {}
 
-    def start(self, rollout: Rollout) -> None:
+    def start(self, rollout: Rollout) -> None:  # noqa: B027 - optional
         """Called once, before a new run; row 0 of ``rollout`` has its first observations. A resumed run has started before."""
-        self.network.inputs.start(self._move(rollout.observations[0]))
 
     def begin(self, rollout: Rollout, progress: float) -> None:  # noqa: B027 - optional
         """A new rollout begins; the parameters may have changed since the last one. ``progress``: of the cluster, in [0, 1]."""
@@ -248,11 +252,27 @@ class Algorithm(ABC):
         """The observations [T, N, ...] that actions were chosen from, on the device."""
         return (rollout.observations if self._observations is None else self._observations)[:-1]
 
-    def _update_statistics(self, rollout: Rollout) -> None:
-        """Adds the rollout to the running statistics of observations, if there are any. Called after learning from it."""
-        if self.network.inputs.normalizer is not None:
-            valid = rollout.valid.flatten().to(self.device)  # waits: the actors write to the rollout again after the update
-            self.network.inputs.observe(self._seen(rollout).flatten(0, 1), valid)
-
     def _move(self, tensor: Tensor) -> Tensor:
         return tensor.to(self.device, non_blocking=True)
+
+
+def start_run(algorithm: Algorithm, rollout: Rollout) -> None:
+    """Prepares ``algorithm`` for a new run, whose first observations are in row 0 of ``rollout``."""
+    algorithm.network.inputs.start(rollout.observations[0].to(algorithm.device))
+    algorithm.start(rollout)
+
+
+def learn_from(algorithm: Algorithm, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
+    """Calls ``algorithm.update``. Clips the rewards before it, and adds the observations to their running statistics after it."""
+    if algorithm.settings.clip_rewards:
+        rollout.rewards.clamp_(-1.0, 1.0)
+    statistics = algorithm.update(rollout, learning_rate, progress)
+    if statistics.finite and algorithm.network.inputs.normalizer is not None:
+        _observe(algorithm, rollout)
+    return statistics
+
+
+def _observe(algorithm: Algorithm, rollout: Rollout) -> None:
+    observations = rollout.observations[:-1].flatten(0, 1).to(algorithm.device, non_blocking=True)
+    valid = rollout.valid.flatten().to(algorithm.device)  # waits for both copies: the actors write to the rollout again
+    algorithm.network.inputs.observe(observations, valid)

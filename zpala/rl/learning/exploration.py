@@ -36,7 +36,7 @@ class EpsilonGreedy:
     """Chooses the action of the highest value, or with probability epsilon any action.
 
     Args:
-        epsilon: of all environments; the end of each one's is from ``finals``, unless epsilon is a function.
+        epsilon: of all environments; the end of each one's is from ``finals``, unless epsilon is a number or a function.
         finals: see ``deal``.
         seed: of random actions, and of the distribution of final values.
     """
@@ -57,11 +57,11 @@ class EpsilonGreedy:
             self._dealt = deal(self._finals, num_envs, self._seed)
         if self._chance.shape != (2, num_steps, num_envs):
             self._chance = torch.empty((2, num_steps, num_envs), dtype=torch.float32, device=self._device)
-        if isinstance(self._epsilon, str):
-            epsilons = [value_at(self._epsilon, progress)] * num_envs
-        else:
+        if isinstance(self._epsilon, tuple):
             begin, _, fraction = schedule_points(self._epsilon)
             epsilons = [value_at((begin, final, fraction), progress) for final in self._dealt]
+        else:
+            epsilons = [value_at(self._epsilon, progress)] * num_envs
         self.mean_epsilon = sum(epsilons) / num_envs
         self._chance.uniform_(generator=self.generator)
         self._explores = self._chance[0] < torch.tensor(epsilons, dtype=torch.float32).to(self._device, non_blocking=True)

@@ -6,6 +6,7 @@ An algorithm declares its settings with their defaults in its own file, as a sub
 from __future__ import annotations
 
 import functools
+import logging
 import math
 from typing import Annotated, Any, Literal, get_args
 
@@ -14,6 +15,8 @@ from pydantic import AfterValidator, Field
 from zpala.errors import ConfigError
 from zpala.settings_base import Section
 from zpala.system.user_code.files import absolute_file, file_label
+
+_log = logging.getLogger(__name__)
 
 
 def _check_schedule(schedule: float | tuple[float, ...] | str, least: str = "exceed 0") -> float | tuple[float, ...] | str:
@@ -80,6 +83,23 @@ def check_functions(settings: AlgorithmSettings) -> None:
                     raise ConfigError(f"algorithm.{name}: {error}.") from error
 
 
+def warn_of_rising_functions(settings: AlgorithmSettings) -> None:
+    """Logs a warning for a function that rises to the end of the run, as a falling schedule of stable-baselines3 does here."""
+    for name in ("lr", "clip_range", "epsilon"):
+        schedule = getattr(settings, name, None)
+        if not isinstance(schedule, str):
+            continue
+        first, middle, last = (value_at(schedule, progress) for progress in (0.0, 0.5, 1.0))
+        if first <= middle < last:  # a warm-up ends earlier
+            _log.warning(
+                "algorithm.%s rises from %g to %g during the run. Its function gets the progress, from 0 to 1. If it was written for "
+                "stable-baselines3, whose progress_remaining falls from 1 to 0, call it with 1 - progress.",
+                name,
+                first,
+                last,
+            )
+
+
 def schedule_points(schedule: float | tuple[float, ...]) -> tuple[float, float, float]:
     """Start, end and fraction of the run."""
     if not isinstance(schedule, tuple):
@@ -102,9 +122,8 @@ class AlgorithmSettings(Section):
         "adam", description="Optimiser; each node has its own state. rmsprop_tf: as in TensorFlow 1, with epsilon inside the root."
     )
     lr: Schedule = Field(
-        description="Learning rate of a single node: a number, or [start, end] to change it linearly over the run, or "
-        "path/to/mine.py:function, which gets the progress of the run, 0 to 1. "
-        "A number in place of a schedule changes its start."
+        description="Learning rate of a single node: a constant number, or [start, end] to change it linearly over the run, or "
+        "path/to/mine.py:function, which gets the progress of the run, 0 to 1."
     )
     optimizer_epsilon: float = Field(1e-5, gt=0, description="Term that the optimiser adds to the denominator.")
     initial_square_average: float = Field(1.0, ge=0, description="rmsprop_tf: initial mean square of the gradients.")

@@ -67,7 +67,7 @@ class OffPolicy(Algorithm):
         self._owed = 0.0  # optimiser steps that are due
         self._steps = 0  # optimiser steps since the last ``update``
         self._step_s = 0.0  # mean duration of an optimiser step
-        self._means = [0.0] * len(self.NUMBERS)  # of the last update with an optimiser step
+        self._means: list[float] = []  # of the last update with an optimiser step; empty before the first one
         self._batch: Transitions | None = None  # the newest one
         self._saved: Mapping[str, Tensor] = {}  # replay buffer from a checkpoint, loaded with the first rollout
 
@@ -108,11 +108,10 @@ class OffPolicy(Algorithm):
             while finite and self._owed >= self._steps + 1:
                 finite = self._step_once(replay, learning_rate, progress)
             self._owed = max(0.0, self._owed - self._steps)  # steps beyond those that were due don't replace later ones
-        if finite:
-            self._update_statistics(rollout)
         ratio, self._steps = self._steps / max(env_steps, 1), 0
         shown = {"replay_fill": len(replay) / replay.capacity, "replay_ratio": ratio}
-        return Statistics(finite, {**dict(zip(self.NUMBERS, self._means, strict=True)), **shown})
+        means = dict(zip(self.NUMBERS, self._means, strict=True)) if self._means else {}
+        return Statistics(finite, {**means, **shown})
 
     def last_batch(self, rollout: Rollout) -> Mapping[str, NDArray[Any]]:
         return {} if self._batch is None else {name: tensor.numpy() for name, tensor in self._batch._asdict().items()}
@@ -140,7 +139,7 @@ class OffPolicy(Algorithm):
     def _drawn(self, replay: Replay, **options: Any) -> Transitions:
         """A batch; for ``options`` see ``Replay.sample``."""
         settings = self.settings
-        self._batch = replay.sample(settings.batch_size, self._draws, gamma=settings.gamma, clip_rewards=settings.clip_rewards, **options)
+        self._batch = replay.sample(settings.batch_size, self._draws, gamma=settings.gamma, **options)
         return self._batch
 
     @staticmethod
@@ -158,7 +157,7 @@ class OffPolicy(Algorithm):
         took_s = time.perf_counter() - began
         self._step_s += (took_s - self._step_s) * (0.1 if self._step_s else 1.0)
         self._steps += 1
-        self._means = [mean + (number - mean) / self._steps for mean, number in zip(self._means, numbers, strict=True)]
+        self._means = [mean + (number - mean) / self._steps for mean, number in zip(self._means or numbers, numbers, strict=True)]
         if finite:
             self.average()
         return finite

@@ -23,6 +23,7 @@ class Optimizer(Protocol):
     """Interface of an optimiser. Joining a run overwrites its vectors in place."""
 
     steps: int
+    max_grad_norm: float | Tensor | None  # ``step`` clips the gradients to this L2 norm; None: the caller has clipped them
 
     @property
     def state(self) -> Mapping[str, Tensor]: ...
@@ -72,6 +73,7 @@ class RMSprop:
         learning: Learning = _everything,
     ) -> None:
         self.steps = 0
+        self.max_grad_norm: float | Tensor | None = None
         self._learning = learning
         self._settings = settings
         self._square_average = torch.full((numel,), settings.initial_square_average, dtype=torch.float32, device=device)
@@ -79,6 +81,8 @@ class RMSprop:
 
     @torch.no_grad()
     def step(self, parameters: Tensor, gradients: Tensor, lr: float) -> None:
+        if self.max_grad_norm is not None:
+            clip_gradient_norm(gradients, self.max_grad_norm)
         self.steps += 1
         alpha, epsilon = self._settings.alpha, self._settings.epsilon
         for part in self._learning():
@@ -99,6 +103,7 @@ class Adam:
         learning: Learning = _everything,
     ) -> None:
         self.steps = 0
+        self.max_grad_norm: float | Tensor | None = None
         self._learning = learning
         self._constants: Any = {"beta1": settings.beta1, "beta2": settings.beta2, "eps": settings.epsilon}
         first, second = (torch.zeros(numel, dtype=torch.float32, device=device) for _ in range(2))
@@ -107,6 +112,8 @@ class Adam:
 
     @torch.no_grad()
     def step(self, parameters: Tensor, gradients: Tensor, lr: float) -> None:
+        if self.max_grad_norm is not None:
+            clip_gradient_norm(gradients, self.max_grad_norm)
         first, second = self.state.values()
         options: Any = {"fused": True, "amsgrad": False, "weight_decay": 0.0, "maximize": False, **self._constants}
         for part in self._learning():

@@ -12,7 +12,7 @@ from torch.func import functional_call
 
 from zpala.rl.learning.algorithm import Algorithm, Fixed
 from zpala.rl.learning.exploration import EVALUATION_EPSILON, EpsilonGreedy, explored
-from zpala.rl.learning.hyperparameters import AlgorithmSettings, Schedule, schedule_points
+from zpala.rl.learning.hyperparameters import AlgorithmSettings, Schedule, Weight, schedule_points
 from zpala.rl.learning.optimizers import Optimizer, apply_step
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import ActionValues, Heads, Network
@@ -24,8 +24,9 @@ LossName = Literal["huber", "squared"]
 class QLearningSettings(AlgorithmSettings):
     """Settings that the value-based algorithms share."""
 
-    epsilon: Schedule = Field(
-        (1.0, 0.05, 0.1), description="Probability of a random action: [start, end, fraction of the run over which it changes]."
+    epsilon: Weight = Field(
+        (1.0, 0.05, 0.1),
+        description="Probability of a random action: a constant number, or [start, end, fraction of the run over which it changes].",
     )
     double: bool = Field(
         True, description="Double Q-learning: the online network selects the next action, the target network evaluates it."

@@ -38,7 +38,7 @@ class Transitions(NamedTuple):
 
     observations: Tensor  # dtype[B, ...]
     actions: Tensor  # dtype[B, ...] as in the rollout
-    rewards: Tensor  # f32[B] raw unless clipping was asked for; the discounted sum over the k steps of the transition, k >= 1
+    rewards: Tensor  # f32[B] the discounted sum over the k steps of the transition, k >= 1
     next_observations: Tensor  # dtype[B, ...] after the last step; where terminated: of the next episode
     terminated: Tensor  # bool[B] whether the last step terminated the episode
     discounts: Tensor  # f32[B] gamma ** k, for the value of the next observation
@@ -127,7 +127,6 @@ class Replay:
         beta: float = 1.0,
         n_steps: int = 1,
         gamma: float = 1.0,
-        clip_rewards: bool = False,
     ) -> Transitions:
         """Samples transitions with replacement; there must be at least one.
 
@@ -136,12 +135,11 @@ class Replay:
             beta: with priorities: weights are (size * P(i)) ** -beta, divided by the largest of the batch.
             n_steps: steps of a transition; fewer at the end of an episode and at the newest step.
             gamma: discount per step.
-            clip_rewards: the reward of every step is clipped to [-1, 1] before they are summed.
         """
         cells = self._draw_uniformly(batch_size, generator) if self._priorities is None else self._priorities.draw(batch_size, generator)
         rows, environments = np.divmod(cells, self.num_envs)
         rows = self._oldest + (rows - self._oldest) % self._layout.rows
-        rewards, last, steps = self._summed(cells, rows, n_steps, gamma, clip_rewards)
+        rewards, last, steps = self._summed(cells, rows, n_steps, gamma)
         return Transitions(
             observations=self._observations(self._stacks, cells),
             actions=self._ready(self._actions.reshape(self.capacity, *self._actions.shape[2:])[cells]),
@@ -263,11 +261,11 @@ class Replay:
         return drawn
 
     def _summed(
-        self, cells: NDArray[np.int64], rows: NDArray[np.int64], n_steps: int, gamma: float, clip: bool
+        self, cells: NDArray[np.int64], rows: NDArray[np.int64], n_steps: int, gamma: float
     ) -> tuple[NDArray[np.float32], NDArray[np.int64], NDArray[np.float64]]:
         """For transitions that begin at ``cells`` in ``rows``: sums of rewards, cells of the last steps, numbers of steps."""
         ended, valid, rewards = self._ended.reshape(-1), self._valid.reshape(-1), self._rewards.reshape(-1)
-        sums = _clipped(rewards[cells], clip).astype(np.float64)
+        sums = rewards[cells].astype(np.float64)
         last, steps = cells.copy(), np.ones(len(cells))
         longer = np.arange(len(cells))  # which of the batch may have one step more
         for k in range(1, n_steps):
@@ -276,7 +274,7 @@ class Replay:
             longer, following = longer[goes_on], following[goes_on]
             if len(longer) == 0:
                 break
-            sums[longer] += gamma**k * _clipped(rewards[following], clip)
+            sums[longer] += gamma**k * rewards[following]
             last[longer] = following
             steps[longer] += 1.0
         return sums.astype(np.float32), last, steps
@@ -310,10 +308,6 @@ def bytes_needed(spec: EnvironmentSpec, capacity: int, num_envs: int, *, priorit
 
 def _action_dtype(spec: EnvironmentSpec) -> np.dtype[Any]:
     return torch.empty(0, dtype=spec.actions.dtype).numpy().dtype
-
-
-def _clipped(rewards: NDArray[np.float32], clip: bool) -> NDArray[np.float32]:
-    return np.clip(rewards, np.float32(-1.0), np.float32(1.0)) if clip else rewards
 
 
 class _Layout(NamedTuple):

@@ -22,17 +22,12 @@ class Batch(NamedTuple):
     """A rollout without its observations, for learning. An ``Executor`` moves it to the device."""
 
     actions: Tensor  # [T, N, ...]; of a squashed policy: before the tanh
-    rewards: Tensor  # f32[T, N], raw
+    rewards: Tensor  # f32[T, N]
     terminated: Tensor  # bool[T, N]
     truncated: Tensor  # bool[T, N]
     valid: Tensor  # bool[T, N]
     final_values: Tensor | None  # f32[T, N], see ``n_step_returns``
     bootstrap_values: Tensor  # f32[N], of observation T
-
-    def rewards_and_discounts(self, gamma: float, clip_rewards: bool) -> tuple[Tensor, Discounts]:
-        """f32[T, N] each; rewards are clipped to [-1, 1] if asked for."""
-        rewards = self.rewards.clamp(-1.0, 1.0) if clip_rewards else self.rewards
-        return rewards, discounts(self.terminated, self.truncated, gamma)
 
 
 class Discounts(NamedTuple):

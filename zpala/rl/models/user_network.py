@@ -10,7 +10,8 @@ an observation must not depend on the rest of the batch.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from copy import deepcopy
 from typing import Any, NoReturn
 
 import torch
@@ -50,7 +51,7 @@ class OwnTrunk(Trunk):
         if not isinstance(make, type) or not issubclass(make, nn.Module):
             raise ConfigError(f"{name}: {module} has no subclass of torch.nn.Module called {kind!r}")
         try:
-            self.module: nn.Module = make(shape, **args)
+            self.module = _unshared(lambda: make(shape, **args))
         except Exception as error:
             what = f"{type(error).__name__}: {error}{raised_at(error)}. Its first argument is the shape; set others with --network-arg"
             raise ConfigError(f"can't create {name} with the shape {shape} and {args or 'no arguments'}: {what}") from error
@@ -110,3 +111,16 @@ class OwnTrunk(Trunk):
         if functional_call(self.module, fixed, (drawn if self._parts else drawn[""],)).requires_grad:
             refuse("some of its layers or tensors can't learn. Keep lists of layers in nn.ModuleList, and tensors in nn.Parameter")
         return found.shape[1]
+
+
+def _unshared(create: Callable[[], nn.Module]) -> nn.Module:
+    """A module from ``create`` whose parameters belong to no other module.
+
+    zpala moves parameters into its own vector, trains and freezes them. So a module with a layer that its file has loaded once is copied.
+    Other modules are not, because a copy of a lambda or a hook would still use the original's layers.
+    """
+    with torch.random.fork_rng(devices=[]):
+        other = create()
+    module = create()
+    is_shared = not set(module.parameters()).isdisjoint(other.parameters())
+    return deepcopy(module) if is_shared else module

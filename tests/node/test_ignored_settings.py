@@ -1,0 +1,68 @@
+"""A value of the user that has no effect gets one warning; values of presets and defaults get none."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.rl.rollouts import spec
+from zpala.config.precedence import load_config
+from zpala.config.toml_files import preset_names
+from zpala.gossip.hosts import parse_hosts
+from zpala.node.ignored_settings import warn_of_ignored_settings
+from zpala.rl.models.networks import build_network
+
+IMAGES = spec((1, 8, 8), "uint8")
+VECTORS = spec()
+
+
+def warned_of(settings: dict[str, object], folder: Path, caplog: pytest.LogCaptureFixture, *, images: bool) -> list[str]:
+    """The settings of which a node warns that reads them from the resolved config.toml, as the nodes of launch do."""
+    file = folder / "config.toml"
+    file.write_text(load_config(None, settings, {}).to_toml())
+    config = load_config(file, {}, {})
+    environment = IMAGES if images else VECTORS
+    network = build_network(environment, "auto", (4,), "tanh", False, 1)
+    caplog.clear()
+    warn_of_ignored_settings(config, environment, network, parse_hosts("127.0.0.1:5670\n", "hosts.txt"))
+    return [message.split()[0] for message in caplog.messages]
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "ignored_with", "used_with"),
+    [
+        ("algorithm.initial_square_average", 0.5, {}, {"algorithm.optimizer": "rmsprop_tf"}),
+        ("algorithm.min_train_frequency", 2.0, {"algorithm.name": "dqn", "run.deterministic": True}, {"algorithm.name": "dqn"}),
+        ("algorithm.final_epsilons", [0.3], {"algorithm.name": "nstep_q", "algorithm.epsilon": 0.1}, {"algorithm.name": "nstep_q"}),
+        ("algorithm.epsilon", [1.0, 0.2], {"preset": "nstep_q-atari"}, {"algorithm.name": "nstep_q"}),
+        ("environment.num_envs", 3, {"environment.cluster_envs": 8}, {"environment.cluster_envs": 3}),
+        ("gossip.max_staleness", 3, {"gossip.enabled": False}, {}),
+        ("run.checkpoint_updates", 3, {}, {"run.deterministic": True}),
+        ("run.eval_episodes", 3, {}, {"run.eval_every": 100}),
+    ],
+)
+def test_a_setting_that_depends_on_another(
+    name: str,
+    value: object,
+    ignored_with: dict[str, object],
+    used_with: dict[str, object],
+    tmp_path: Path,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    assert warned_of({**ignored_with, name: value}, tmp_path, caplog, images=False) == [name]
+    assert warned_of({**used_with, name: value}, tmp_path, caplog, images=False) == []
+
+
+def test_settings_that_depend_on_environment_and_network(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    sticky = "environment.sticky_action_probability"
+    settings = {sticky: 0.25, "network.hidden_sizes": [8], "network.initial_weights": "contrast"}
+    assert warned_of(settings, tmp_path, caplog, images=True) == [sticky, "network.hidden_sizes"]
+    assert warned_of(settings, tmp_path, caplog, images=False) == [sticky, "network.initial_weights"]
+
+
+@pytest.mark.parametrize("images", [False, True])
+def test_presets_and_defaults_cause_no_warning(images: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    assert warned_of({"algorithm.name": "sac"}, tmp_path, caplog, images=images) == []
+    for preset in preset_names():
+        assert warned_of({"preset": preset, "algorithm.optimizer": "adam"}, tmp_path, caplog, images=images) == [], preset

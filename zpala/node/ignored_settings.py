@@ -1,0 +1,84 @@
+"""Warns of values that the user has set and that have no effect: one table, checked when a node starts.
+
+A value counts as the user's if it is neither a default nor that of the preset. This also holds in a run's config.toml, which has all
+settings. Combinations that can't work are errors, see ``rl/compatibility.py``.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from operator import attrgetter
+
+from zpala.config.sections import Config, fields
+from zpala.config.source import Source
+from zpala.config.toml_files import preset_source
+from zpala.gossip.hosts import HostList
+from zpala.rl.algorithms.nstep_q import NStepQSettings
+from zpala.rl.environments.stepping import EnvironmentSpec
+from zpala.rl.learning.off_policy import ReplaySettings
+from zpala.rl.models.networks import Network
+from zpala.rl.models.trunks import MLP, Convolutions
+from zpala.rl.registry import find_algorithm
+
+_log = logging.getLogger(__name__)
+
+
+def warn_of_ignored_settings(config: Config, spec: EnvironmentSpec, network: Network, hosts: HostList) -> None:
+    """Logs one warning for each such value. ``config`` is as the user gave it, before ``cluster_envs`` is divided."""
+    for name, reason in _without_effect(config, spec, network, hosts):
+        value = attrgetter(name)(config)
+        if value not in _values_of_zpala(config, name):
+            _log.warning("%s has no effect %s", name, reason)
+
+
+def _without_effect(config: Config, spec: EnvironmentSpec, network: Network, hosts: HostList) -> Iterator[tuple[str, str]]:
+    """The dotted name of every setting that this run doesn't use, with the words that complete its warning."""
+    run, environment, algorithm = config.run, config.environment, config.algorithm
+    if run.eval_every is None:
+        yield "run.eval_episodes", "without run.eval_every"
+    if run.init_from is None:
+        yield "run.init_parts", "without run.init_from"
+    if run.deterministic:
+        yield "run.checkpoint_interval_s", "with run.deterministic: checkpoints follow run.checkpoint_updates"
+    else:
+        yield "run.checkpoint_updates", "without run.deterministic: checkpoints follow run.checkpoint_interval_s"
+
+    if not spec.atari:
+        yield "environment.sticky_action_probability", f"with {environment.label}: it is for the names of Atari games"
+    if environment.cluster_envs is not None and abs(environment.num_envs - environment.cluster_envs / len(hosts)) >= 1:
+        yield "environment.num_envs", "with environment.cluster_envs, which replaces it"
+
+    if not any(isinstance(module, MLP) for module in network.modules()):
+        for name in ("network.hidden_sizes", "network.activation"):
+            yield name, f"with the network {network.trunk.name}: it is for the mlp"
+    if not any(isinstance(module, Convolutions) for module in network.modules()):
+        yield "network.initial_weights", f"with the network {network.trunk.name}: it is for nature_cnn and nips_cnn"
+
+    if algorithm.optimizer != "rmsprop_tf":
+        yield "algorithm.initial_square_average", f"with the optimiser {algorithm.optimizer}: it is for rmsprop_tf"
+    if isinstance(algorithm, ReplaySettings) and run.deterministic:
+        yield "algorithm.min_train_frequency", "with run.deterministic: the node makes no additional optimiser steps"
+    if isinstance(algorithm, NStepQSettings) and algorithm.final_epsilons:
+        if not isinstance(algorithm.epsilon, tuple):
+            yield "algorithm.final_epsilons", "while algorithm.epsilon is a number or a function, which all environments use"
+        elif algorithm.epsilon[1] not in algorithm.final_epsilons:
+            yield "algorithm.epsilon", "on the final epsilon, unless you set algorithm.final_epsilons to []"
+
+    if not config.gossip.enabled:
+        for name in ("gossip.max_staleness", "gossip.max_share"):
+            yield name, "while gossip.enabled is false"
+    if hosts.keyed:
+        yield "node.insecure", "because the hosts file has keys"
+    else:
+        yield "node.key", "because the hosts file has no keys, so connections are not encrypted"
+
+
+def _values_of_zpala(config: Config, name: str) -> list[object]:
+    """The values of the setting ``name`` in the defaults and in the preset."""
+    algorithm = find_algorithm(config.algorithm.name)
+    sources = [algorithm.DEFAULTS]
+    if config.preset is not None:
+        sources.append(preset_source(config.preset, Source("", {}, {})).values)
+    values = [dict(fields(algorithm.Settings))[name].default, *(source[name] for source in sources if name in source)]
+    return [tuple(value) if isinstance(value, list) else value for value in values]
