@@ -105,7 +105,7 @@ if __name__ == "__main__":
     print(first.evaluate(checkpoint="best", env=lambda: Reach(SIZE - 1)).table())
 
     costs = {"environment.args": {"distance": SIZE - 1, "cost": 0.02}, "run.eval_episodes": 50}
-    second = zpala.train(**task, init_from=first / "nodes/n0/checkpoints/best", freeze="*camera*", settings=costs)
+    second = zpala.train(**task, init_from=first / "best", freeze="*camera*", settings=costs)
     print(second.evaluate(checkpoint="best").table())
     zpala.plot([first, second], second / "success.png", metric="env/is_success")
     print(f"both runs: {second / 'success.png'}")

@@ -96,6 +96,7 @@ def test_the_best_model_is_kept_and_patience_counts_the_others(make: Make, model
     assert not checkpoint_paths(node / "checkpoints"), "a run can't resume from it"
     *options, first_flag, first, second_flag, second = json.loads((node / "arguments").read_text())
     assert (options[-3:], first_flag, second_flag) == (["--json", "--episodes", "3"], "--env-arg", "--env-arg")
+    assert int(options[options.index("--seed") + 1]) > 10**6, "users try small seeds with zpala eval"
     assert [parse_argument("run.eval_args", text)[1] for text in (first, second)] == [[1, None], "a b"]
     assert [text.partition("=")[0] for text in (first, second)] == ["size", "name"]
 
@@ -133,7 +134,7 @@ def test_one_that_fails_or_hangs_costs_a_warning(
     model.value = -2.0
     monkeypatch.setattr(evaluation, "TIMEOUTS", 1.0)
     assert evaluate(make(step_s=2.0), 100) is None
-    assert "longer than 2 s. Reduce run.eval_episodes" in caplog.text
+    assert all(words in caplog.text for words in ("longer than 2 s", "environment.max_episode_steps", "run.eval_episodes"))
     process, priority = (int(word) for word in (tmp_path / "nodes/n0/arguments").read_text()[1:].split(", ")[:2])
     assert not alive(process)
     assert priority > os.getpriority(os.PRIO_PROCESS, 0) or priority == 19

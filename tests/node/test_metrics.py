@@ -27,6 +27,10 @@ def test_speed_counts_the_interval_and_not_the_wait_before_the_start() -> None:
     assert report.elapsed_s(150.0) == 20.0
     report.row(200.0, env_steps=2000, updates=30)
     assert [report.due(now) for now in (209.9, 210.0)] == [False, True]
+    report.request_row()
+    assert report.due(201.0)
+    report.row(201.0, env_steps=2100, updates=31)
+    assert not report.due(202.0)
 
 
 def test_returns_are_of_the_last_hundred_episodes() -> None:

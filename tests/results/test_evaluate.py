@@ -249,11 +249,27 @@ def test_an_environment_that_this_machine_lacks_is_named() -> None:
         play(config, {}, episodes=1)
 
 
-def test_a_game_without_an_end_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(evaluate, "STEPS_MAX", 50)
+@pytest.mark.parametrize(
+    ("settings", "trained_length", "length", "warns"),
+    [
+        ({}, 2, 50, True),
+        ({}, 7, 70, True),
+        ({"environment.max_episode_steps": 90}, 2, 90, False),
+        pytest.param({"environment.workers": 1}, 2, 50, True, marks=pytest.mark.slow),
+    ],
+)
+def test_endless_episodes_are_cut_off(
+    settings: dict[str, int], trained_length: int, length: int, warns: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(evaluate, "CUT_OFF_STEPS", 50)
+    monkeypatch.setattr(evaluate, "ENVIRONMENTS_MAX", 2)
     config = configure(LENGTHS, endless=True)
-    with pytest.raises(ConfigError, match="did not end within 50"):
-        play(config, parameters_of(config, 0), episodes=1)
+    save(tmp_path / "run", "n0", config, parameters_of(config, 0), report={"episodes": [[0.0, trained_length, {}]]})
+    evaluation = evaluate_runs([tmp_path / "run"], episodes=3, overrides=settings)
+    (score,) = evaluation.scores
+    assert (score.episodes, score.length, score.mean) == (3, length, length)
+    assert ("environment.max_episode_steps" in evaluation.table()) == warns
+    assert bool(json.loads(evaluation.json())["warning"]) == warns
 
 
 def test_wrappers_keep_the_statistics_of_training(tmp_path: Path) -> None:
@@ -332,7 +348,15 @@ def test_the_mean_and_the_distance_by_hand(tmp_path: Path) -> None:
     assert relative_distance(mean, mean) == 0
 
 
-def test_the_best_model_is_found_on_any_node_and_plays_elsewhere(tmp_path: Path) -> None:
+def test_no_other_checkpoint_stands_in_for_the_best_model(run: Path) -> None:
+    with pytest.raises(ConfigError, match="--eval-every"):
+        trained(run, checkpoint="best")
+    (run / "hosts.txt").write_text("chief gpu0:5670\nn0 gpu1:5670\nn1 gpu2:5670\n")
+    with pytest.raises(ConfigError, match="chief"):
+        trained(run / "best")
+
+
+def test_the_best_model_is_found_on_any_node_and_plays_elsewhere(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """Its environment has other arguments than in training: CartPole's reward is -1 at the end of an episode."""
     config, run = configure(), tmp_path / "run"
     for index in range(3):
@@ -344,6 +368,16 @@ def test_the_best_model_is_found_on_any_node_and_plays_elsewhere(tmp_path: Path)
     evaluation = evaluate_runs([run], episodes=2, checkpoint="best", overrides={"environment.args.sutton_barto_reward": True})
     assert [(score.node, score.mean) for score in evaluation.scores] == [("n1", -1.0)]
     np.testing.assert_equal(trained(run, checkpoint="best")[1], parameters_of(config, 7))
+    np.testing.assert_equal(trained(run / "best")[1], parameters_of(config, 7))
+    np.testing.assert_equal(weights(run / "best").parameters, parameters_of(config, 7))
+    with pytest.raises(ConfigError, match=r"--node n0: .*n1"):
+        trained(run, node="n0", checkpoint="best")
+    with pytest.raises(ConfigError, match="--checkpoint final"):
+        trained(run / "best", checkpoint="final")
+    assert not caplog.messages
+    (run / "hosts.txt").write_text("".join(f"n{rank} gpu{rank}:5670\n" for rank in range(4)))
+    trained(run / "best")
+    assert "n3" in caplog.text, "its files are on another machine"
     assert len(evaluate_runs([run], episodes=1, checkpoint="final").scores) == 4
     with pytest.raises(ConfigError, match=r"no checkpoint 'worst'\. It has best, final"):
         evaluate_runs([run], episodes=1, checkpoint="worst")

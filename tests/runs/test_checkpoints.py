@@ -53,22 +53,15 @@ def test_a_checkpoint_is_read_back_bit_for_bit(tmp_path: Path) -> None:
             assert arrays[name].shape == array.shape
 
 
-def test_the_newest_the_best_and_one_every_few_hours_are_kept(tmp_path: Path) -> None:
+def test_the_newest_and_one_every_few_hours_are_kept(tmp_path: Path) -> None:
     checkpoints = folder(tmp_path)
-    for number in range(1, 31):  # one an hour; the best return is that of number 8
-        state = {"report": {"time_s": number * HOUR}, "return_mean": -abs(number - 8.0), "return_count": 100}
-        checkpoints.write(content(number, **state))
-    assert updates(tmp_path) == [1, 6, 8, 12, 18, 24, 28, 29, 30]
+    for number in range(1, 31):  # one an hour
+        checkpoints.write(content(number, report={"time_s": number * HOUR}))
+    assert updates(tmp_path) == [1, 6, 12, 18, 24, 28, 29, 30]
+    assert result_path(tmp_path / "best", "film.mp4") == tmp_path / "best-film.mp4", "a folder RUN/best would hide the model"
     assert result_path(tmp_path, "film.mp4") == tmp_path / "film.mp4"
     assert result_path(tmp_path / "checkpoints/000030", "film.mp4") == tmp_path / "000030-film.mp4", "the checkpoint will be removed"
     assert result_path(tmp_path / "checkpoints", "film.mp4") == tmp_path / "film.mp4"
-
-
-def test_a_return_of_few_episodes_is_not_the_best(tmp_path: Path) -> None:
-    checkpoints = folder(tmp_path)
-    for number in range(1, 10):
-        checkpoints.write(content(number, return_mean=500.0 / number, return_count=2 if number == 2 else 100))
-    assert updates(tmp_path) == [1, 7, 8, 9]
 
 
 @pytest.mark.parametrize("name", ["manifest.json", "state.json", "model.safetensors", "optimizer.safetensors", "local.safetensors"])
@@ -208,12 +201,12 @@ def test_a_full_disk_costs_no_complete_checkpoint_and_the_last_one_keeps_its_mod
     assert sorted((tmp_path / "copy").iterdir()) == paths
 
 
-def test_the_best_is_that_of_evaluations_or_else_of_training(tmp_path: Path) -> None:
+def test_only_an_evaluated_model_is_the_best(tmp_path: Path) -> None:
     nodes = [tmp_path / name for name in ("n0", "n1")]
-    for node, mean in zip(nodes, (5.0, 7.0), strict=True):
-        folder(node).write(content(1, return_mean=mean, return_count=100))
-        folder(node).write(content(2, return_mean=1.0, return_count=100))
-    assert best_checkpoint(nodes) == nodes[1] / "checkpoints/000001"
+    for node in nodes:
+        folder(node).write(content(1))
+        folder(node).write(content(2))
+    assert best_checkpoint(nodes) is None
     for number in (2, 3):
         keep_evaluated(folder(nodes[0]), number)
     assert best_checkpoint(nodes) == nodes[0] / "checkpoints/best"

@@ -46,7 +46,7 @@ EPILOG = (
     "A VALUE can be a number, true, none, \\[1, a] or {a = 1}. Everything else is text. Quotes force text: '\"12\"'."
 )
 BENCH_EPILOG = "The other settings of zpala node can be given too, for example --algorithm ppo."
-AGENT_HELP = "Run directory, a node's folder in it, or one checkpoint."
+AGENT_HELP = "Run directory, a node's folder in it, one checkpoint, or RUN/best."
 
 RunFile = Annotated[
     Path | None,

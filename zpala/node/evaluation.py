@@ -6,6 +6,7 @@ warning, never the run.
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import resource
@@ -29,6 +30,7 @@ from zpala.system.child_process import ChildProcess, run_command
 NICE = 5  # a quarter of a core that training uses, too; with less, only loading PyTorch would take minutes
 TIMEOUTS = 10.0  # longest evaluation, in timeouts of one step
 STOP_S = 2.0
+SEED = 2**32 - 1  # no seed that a user gives to ``zpala eval``: on the episodes that chose it, the best model scores too high
 
 _log = logging.getLogger(__name__)
 
@@ -98,6 +100,11 @@ class Evaluations:
     def news(self) -> Row:
         """The metrics of the next evaluation that has ended; empty if there is none."""
         return self._news.popleft() if self._news else {}
+
+    @property
+    def has_news(self) -> bool:
+        """Whether an evaluation has ended that ``news`` hasn't returned yet."""
+        return bool(self._news)
 
     @property
     def out_of_patience(self) -> bool:
@@ -173,7 +180,8 @@ class Evaluations:
     def _play(self, path: Path) -> None:
         """Evaluates the checkpoint ``path``; the result is in its ``EVALUATION``. Raises RuntimeError."""
         arguments = [f"{name}={toml_value(value)}" for name, value in self._run.eval_args.items()]
-        options = ["--json", "--episodes", str(self._run.eval_episodes), *(word for each in arguments for word in ("--env-arg", each))]
+        options = ["--seed", str(SEED), "--json", "--episodes", str(self._run.eval_episodes)]
+        options += [word for argument in arguments for word in ("--env-arg", argument)]
         output = self._node / "evaluation.txt"
         with (path / EVALUATION).open("wb") as result, output.open("wb") as errors:
             process = self._process = ChildProcess(
@@ -186,10 +194,15 @@ class Evaluations:
                 return
             status = process.wait(self._limit_s)
         if status is None:
-            raise RuntimeError(f"it took longer than {self._limit_s:g} s. Reduce run.eval_episodes, or increase environment.timeout_s")
+            raise RuntimeError(
+                f"it took longer than {self._limit_s:g} s. If the best actions never end an episode, set environment.max_episode_steps. "
+                "Otherwise reduce run.eval_episodes, or increase environment.timeout_s"
+            )
         if status != 0:
             lines = output.read_text(encoding="utf-8", errors="replace").strip().splitlines()
             raise RuntimeError(f"exit status {status}: {lines[-1] if lines else 'no message'} (see {output})")
+        if warning := json.loads((path / EVALUATION).read_text(encoding="utf-8")).get("warning"):
+            _log.warning("evaluation: %s", warning)
 
 
 def _children_s() -> float:

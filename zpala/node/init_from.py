@@ -16,6 +16,7 @@ from zpala.rl.environments.wrapper_state import Learned
 from zpala.rl.models.flat_parameters import matching
 from zpala.rl.models.networks import Network
 from zpala.rl.models.normalizer import STATISTICS
+from zpala.runs.checkpoints import names_best
 from zpala.runs.trained_models import (
     agents,
     learned_of,
@@ -98,17 +99,14 @@ def modules_of(chosen: Collection[str], names: Sequence[str], depth: int = 1) ->
 
 
 def weights(run: Path) -> Weights:
-    """The weights of ``run``, see ``agents``, for ``run.init_from``; RUN/best: of its best model. Raises ConfigError if there are none."""
-    checkpoint = "best" if run.name == "best" and not run.exists() and run.parent.exists() else None
-    if checkpoint is not None:
-        run = run.parent
-    elif not run.exists():
+    """The weights of ``run``, see ``agents``, for ``run.init_from``. Raises ConfigError if there are none."""
+    if not run.exists() and not names_best(run):
         raise ConfigError(
             f"run.init_from = {run}: there is no such run on this machine. Copy it, or start this node without --init-from: one node that "
             "has the weights gives them to all others."
         )
     try:
-        checkpoints, _ = load_checkpoints(agents([run], None, checkpoint))
+        checkpoints, _ = load_checkpoints(agents([run]))
     except Error as error:
         raise ConfigError(f"run.init_from: {error}") from None
     network = str(checkpoints[0].state.get("network", ""))

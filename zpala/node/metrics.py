@@ -39,6 +39,7 @@ class Report:
         self._started = self._last = now
         self._last_env_steps = self._last_updates = 0
         self._sps = 0.0
+        self._row_requested = False
         self._last_cpu_s = time.process_time()
         self._episodes: deque[tuple[float, int, dict[str, float]]] = deque(maxlen=EPISODES)  # return, length, the environment's metrics
         self._targets = targets
@@ -131,7 +132,13 @@ class Report:
         self._learned |= {f"losses/{name}": value for name, value in statistics.named.items()}
         self._staleness.append(staleness)
 
+    def request_row(self) -> None:
+        """Makes the next row due at once."""
+        self._row_requested = True
+
     def due(self, now: float) -> bool:
+        if self._row_requested:
+            return True
         return now - self._last >= min(self._interval_s, 1.0 + self.elapsed_s(now) / 4)  # short runs have curves, too
 
     def row(self, now: float, *, env_steps: int, updates: int) -> Row:
@@ -165,6 +172,7 @@ class Report:
         row |= {f"time/{stage}_ms": round(1000 * spent_s / made, 4) for stage, spent_s in sorted(self._spent_s.items())}
         self._last, self._last_env_steps, self._last_updates, self._last_cpu_s = now, env_steps, updates, cpu_s
         self._spent_s, self._staleness = {}, []
+        self._row_requested = False
         return row
 
 

@@ -399,6 +399,8 @@ class _Node:
             self._written = self._saver.last
             self._callbacks.call("on_checkpoint", self._written)
         self._evaluations.updated(cluster_env_steps, self._connection.view.first)
+        if self._evaluations.has_news:  # a row holds one evaluation, so they would queue up if rows were less frequent
+            self._report.request_row()
         if self._evaluations.out_of_patience:
             self._connection.end_run(EndReason.PATIENCE)
         if self._saver.due(self._report.updates(progress.updates)):
@@ -445,7 +447,8 @@ class _Node:
         if ending.exit_code in (ExitCode.FINISHED, ExitCode.TARGET_MISSED):
             self._evaluations.finish(self._connection.view.other_env_steps + progress.env_steps, self._interrupted)
             while news := self._evaluations.news():
-                self._metrics.log({**self._built.monitor.row, **news})
+                self._built.monitor.row = {**self._built.monitor.row, **news}
+                self._metrics.log(self._built.monitor.row)
         if self._saver.failed and ending.exit_code in (ExitCode.FINISHED, ExitCode.TARGET_MISSED, ExitCode.MEMORY):
             ending.exit_code = int(ExitCode.UNEXPECTED)  # a script must not take the run for complete
         self._directory.record_training(reason, checkpoint)

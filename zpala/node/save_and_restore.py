@@ -153,7 +153,6 @@ def content_of(
         complete: false: without what only resuming needs.
     """
     record = connection.record
-    return_mean, return_count = report.newest()
     counts = [] if record is None else [list(count) for count in record.counts if count[:2] != (record.rank, record.incarnation)]
     if record is not None:  # the proxy knows this process's env_steps as of the last snapshot; here they are exact
         counts.append([record.rank, record.incarnation, progress.env_steps])
@@ -165,8 +164,6 @@ def content_of(
         "version": connection.version,
         "optimizer_steps": connection.optimizer_steps,
         "drained": connection.drained or "",
-        "return_mean": return_mean,
-        "return_count": return_count,
         "report": report.state(time.monotonic()),
         "run": {"nonce": "" if record is None else record.nonce.hex(), "counts": counts, "decision": connection.decision},
         "callbacks": callbacks,

@@ -7,14 +7,15 @@ number of episodes, so that short ones, which end first, don't count more often 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping, Sequence
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import asdict, dataclass
-from itertools import islice
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
+import gymnasium
 import numpy as np
 import torch
 from rich import box
@@ -22,12 +23,14 @@ from rich.table import Table
 
 from zpala.config.sections import Config, EnvironmentConfig
 from zpala.errors import ConfigError
-from zpala.results.agent import load_agent, specification_here, turns
+from zpala.results.agent import Turn, load_agent, specification_here, turns
 from zpala.rl.environments.episode_metrics import MetricFilter, metric_means
 from zpala.rl.environments.make import make_environments
+from zpala.rl.environments.names import AtariGame, resolve
 from zpala.rl.environments.stepping import Environments, EnvironmentSpec, Episode
 from zpala.rl.environments.wrapper_state import Learned
 from zpala.rl.models.normalizer import STATISTICS
+from zpala.runs.checkpoints import Checkpoint
 from zpala.runs.metrics_log import format_return
 from zpala.runs.trained_models import (
     Parameters,
@@ -44,7 +47,8 @@ from zpala.system.user_code.files import file_label
 
 MEAN = "average"
 ENVIRONMENTS_MAX = 16  # parallel episodes, without workers
-STEPS_MAX = 1_000_000  # env_steps of one environment, for episodes that never end
+CUT_OFF_STEPS = 10_000  # an episode without a time limit may always have this many env_steps
+CUT_OFF_FACTOR = 10  # it may also be this many times as long as the longest recent episode of training
 _PURPOSE = 0x6576616C  # makes the seeds of evaluation differ from those of training
 
 
@@ -67,12 +71,16 @@ class Score:
 
 @dataclass(frozen=True, slots=True)
 class Evaluation:
-    """The scores of all agents, the average (if any) last. ``missing``: why nodes could not be evaluated, a sentence each."""
+    """The scores of all agents, the average (if any) last. ``missing``: why nodes could not be evaluated, a sentence each.
+
+    ``warning`` tells how many episodes were cut off; it is empty if none was.
+    """
 
     environment: str
     greedy: bool
     scores: tuple[Score, ...]
     missing: tuple[str, ...] = ()
+    warning: str = ""
 
     @property
     def max_distance(self) -> float:
@@ -82,7 +90,8 @@ class Evaluation:
     def json(self) -> str:
         """All numbers as one JSON document."""
         document: dict[str, Any] = {"environment": self.environment, "greedy": self.greedy, "max_distance": self.max_distance}
-        return json.dumps({**document, "scores": [asdict(score) for score in self.scores], "missing": self.missing}, indent=2)
+        document |= {"scores": [asdict(score) for score in self.scores], "missing": self.missing, "warning": self.warning}
+        return json.dumps(document, indent=2)
 
     def __repr__(self) -> str:
         """The table, as a notebook shows it."""
@@ -104,6 +113,8 @@ class Evaluation:
             cells = (score.node, str(score.episodes), *(format_return(value) for value in values), *own, f"{score.distance:.2e}")
             table.add_row(*cells[:used])
         further = [f"--json also shows {', '.join(metrics[METRICS_SHOWN:])}"] if metrics[METRICS_SHOWN:] else []
+        if self.warning:
+            further.append(f"warning: {self.warning}")
         return "\n".join([text_of(table), *further, *(f"missing: {reason}" for reason in self.missing)])
 
 
@@ -145,15 +156,39 @@ def evaluate_runs(
     scores = []
     finite = MetricFilter()
     total = episodes * len(players)
+    limit = _step_limit(config.environment, checkpoints)
+    cut_off = 0
     with progress(f"evaluating {config.environment.label}") as advance:
         for index, (name, parameters, learned) in enumerate(players):
 
             def played(count: int, before: int = index * episodes) -> None:
                 advance((before + count) / total)
 
-            games = play(config, parameters, learned, episodes=episodes, stochastic=stochastic, seed=seed, device=device, played=played)
+            games = play(
+                config, parameters, learned, episodes=episodes, limit=limit, stochastic=stochastic, seed=seed, device=device, played=played
+            )
             scores.append(_score(name, games, relative_distance(parameters, mean), finite))
-    return Evaluation(config.environment.id, not stochastic, tuple(scores), tuple(missing))
+            cut_off += len([game for game in games if game.length >= limit])
+    warning = ""
+    if cut_off:
+        warning = (
+            f"{cut_off} of {total} episodes did not end within {limit:,} env_steps, and count with their return so far. "
+            "Give the environment a time limit, for example with environment.max_episode_steps."
+        )
+    return Evaluation(config.environment.id, not stochastic, tuple(scores), tuple(missing), warning)
+
+
+def _step_limit(settings: EnvironmentConfig, checkpoints: Sequence[Checkpoint]) -> float:
+    """The env_steps after which an episode is cut off; infinite if the environment is known to have a time limit.
+
+    Episodes that end in training may be endless without exploration.
+    """
+    named = resolve(settings.id)
+    registered = gymnasium.registry.get(named) if isinstance(named, str) else None
+    if settings.max_episode_steps or isinstance(named, AtariGame) or (registered and registered.max_episode_steps):
+        return math.inf
+    lengths = [length for checkpoint in checkpoints for _, length, *_ in checkpoint.state.get("report", {}).get("episodes", ())]
+    return max(CUT_OFF_STEPS, CUT_OFF_FACTOR * int(max(lengths, default=0)))
 
 
 def relative_distance(parameters: Parameters, mean: Parameters) -> float:
@@ -170,15 +205,17 @@ def play(
     learned: Sequence[Learned] = (),
     *,
     episodes: int,
+    limit: float = CUT_OFF_STEPS,
     stochastic: bool = False,
     seed: int = 0,
     device: str = "cpu",
     played: Callable[[int], None] = lambda count: None,
 ) -> list[Episode]:
-    """Plays exactly ``episodes`` whole episodes with one agent, a fixed share of them in each environment.
+    """Plays exactly ``episodes`` episodes with one agent, a fixed share of them in each environment.
 
     Args:
         learned: by the wrappers of environments in training. Their running statistics stay as they are.
+        limit: An episode is cut off after this many env_steps.
         played: called with the number of episodes that have ended.
     """
     settings = config.environment
@@ -187,29 +224,43 @@ def play(
     threads = 1 if len(spec.observation_shape) <= 1 else min(torch.get_num_threads(), available_cores())
     with torch_threads(threads):
         agent = load_agent(config, spec, parameters, torch.device(device))
-        count = min(episodes, settings.num_envs if settings.workers else ENVIRONMENTS_MAX)
-        environments, sampler = _environments_and_sampler(settings, spec, count, seed)
-        with closing(environments):
-            quota = [len(range(index, episodes, environments.num_envs)) for index in range(environments.num_envs)]
-            games: list[Episode] = []
-            for turn in islice(turns(agent, environments, learned, sampler if stochastic else None), STEPS_MAX + 1):
-                for game in turn.ended:
-                    if quota[game.environment] > 0:
-                        quota[game.environment] -= 1
-                        games.append(game)
-                        played(len(games))
-                if not any(quota):
-                    return games
-    raise ConfigError(
-        f"{settings.id}: {episodes} episodes did not end within {STEPS_MAX:,} env_steps per environment. Give the environment a time limit."
-    )
+        games: list[Episode] = []
+        while remaining := episodes - len(games):  # new environments take over the shares of those that were cut off
+            count = min(remaining, settings.num_envs if settings.workers else ENVIRONMENTS_MAX)
+            environments, sampler = _environments_and_sampler(settings, spec, count, (seed, len(games)))
+            with closing(environments):
+                steps = turns(agent, environments, learned, sampler if stochastic else None)
+                for game in _equal_shares(steps, environments, remaining, limit):
+                    games.append(game)
+                    played(len(games))
+    return games
+
+
+def _equal_shares(steps: Iterator[Turn], environments: Environments, episodes: int, limit: float) -> Iterator[Episode]:
+    """Yields each environment's share of ``episodes``. A share ends early with an episode that is cut off after ``limit`` env_steps."""
+    count = environments.num_envs
+    remaining = [len(range(index, episodes, count)) for index in range(count)]
+    began_at = [0] * count
+    for step, turn in enumerate(steps):
+        for episode in turn.ended:
+            began_at[episode.environment] = step + 1 if environments.resets_on_next_step else step
+            if remaining[episode.environment]:
+                remaining[episode.environment] -= 1
+                yield episode
+        for index in range(count):
+            length = step - began_at[index]
+            if remaining[index] and length >= limit:
+                remaining[index] = 0
+                yield Episode(index, float(environments.returns[index]), length)
+        if not any(remaining):
+            return
 
 
 def _environments_and_sampler(
-    settings: EnvironmentConfig, spec: EnvironmentSpec, count: int, seed: int
+    settings: EnvironmentConfig, spec: EnvironmentSpec, count: int, seed: Sequence[int]
 ) -> tuple[Environments, torch.Generator]:
     """Creates ``count`` environments, or one if several fail, and the generator that samples actions. ``seed`` determines both."""
-    *words, sampler_seed = np.random.SeedSequence([_PURPOSE, seed]).generate_state(count + 1).tolist()
+    *words, sampler_seed = np.random.SeedSequence([_PURPOSE, *seed]).generate_state(count + 1).tolist()
     try:
         environments = make_environments(
             settings.id,

@@ -43,7 +43,7 @@ FORMAT_VERSION = 2
 FINAL = "final"
 BEST = "best"
 EVALUATION = "evaluation.json"  # output of ``zpala eval --json``, beside the model that it is about
-KEPT = 3  # newest checkpoints; besides them ``best_checkpoint``, and one every few hours
+KEPT = 3  # newest checkpoints; besides them, one is kept every few hours
 _NEXT_BEST = "next_best"  # holds the best model while the folder ``BEST`` is rewritten
 _UNFINISHED = "manifest.unfinished"  # the manifest's name while a checkpoint is written or removed
 _CHUNK = 1 << 22  # bytes per read when a file is verified
@@ -158,8 +158,6 @@ class CheckpointFolder:
         states = {path: _read_state(path) for path in found}
         complete = [path for path in found if states[path] is not None]
         keep = {*complete[-KEPT:], *found[-1:]}  # the newest may have only its model
-        if (best := best_checkpoint([self._path.parent])) is not None:
-            keep.add(best)
         if len(complete) < KEPT:
             return
         interval = -1
@@ -181,13 +179,10 @@ def checkpoint_paths(folder: Path) -> list[Path]:
 
 
 def best_checkpoint(nodes: Iterable[Path]) -> Path | None:
-    """The model of ``nodes`` (their directories) with the highest return in evaluations, or, if there were none, in training."""
+    """The model of ``nodes`` (their directories) with the highest return in evaluations during training; None if there were none."""
     folders = [node / "checkpoints" for node in nodes]
     evaluated = {path: found for path in map(_best_in, folders) if is_checkpoint(path) and (found := evaluated_return(path)) is not None}
-    if evaluated:
-        return max(evaluated, key=lambda path: evaluated[path])
-    states = {path: _read_state(path) for folder in folders for path in reversed(checkpoint_paths(folder))}
-    return max((path for path in states if states[path] is not None), key=lambda path: _return_of(states[path]), default=None)
+    return max(evaluated, key=lambda path: evaluated[path], default=None)
 
 
 def _best_in(folder: Path) -> Path:
@@ -208,6 +203,11 @@ def is_checkpoint(path: Path) -> bool:
     return (path / _MANIFEST).exists()
 
 
+def names_best(path: Path) -> bool:
+    """Whether ``path`` is RUN/best, which is no folder but stands for the best model of RUN."""
+    return path.name == BEST and not path.exists() and path.parent.is_dir()
+
+
 def named_folder(path: Path) -> Path:
     """The folder of a run, node or checkpoint; ``path`` can also be a file in it, or its folder ``nodes`` or ``checkpoints``."""
     folder = path.parent if path.is_file() else path
@@ -217,6 +217,8 @@ def named_folder(path: Path) -> Path:
 def result_path(run: Path, name: str) -> Path:
     """Where a file made from ``run`` (see ``named_folder``) goes by default: into it, or, if it is a checkpoint, which is removed later,
     into the directory of its node."""
+    if names_best(run):
+        return named_folder(run.parent) / f"{BEST}-{name}"
     folder = named_folder(run)
     if not is_checkpoint(folder):
         return folder / name
@@ -411,10 +413,3 @@ def _read_state(path: Path) -> dict[str, Any] | None:
         return state if isinstance(state, dict) and all((path / name).exists() for name in names) else None
     except (OSError, ValueError, KeyError, TypeError):
         return None
-
-
-def _return_of(state: Mapping[str, Any] | None) -> float:
-    """Mean return at the time of the checkpoint; -inf if it is of too few episodes."""
-    if not state or int(state.get("return_count", 0)) < 10:
-        return float("-inf")
-    return float(state.get("return_mean", float("-inf")))

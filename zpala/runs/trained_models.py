@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
@@ -16,18 +17,29 @@ from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.messages import FINISH_REASONS
 from zpala.network.discovery import read_hosts
 from zpala.rl.environments.wrapper_state import Learned
-from zpala.runs.checkpoints import BEST, Checkpoint, best_checkpoint, checkpoint_paths, is_checkpoint, load_checkpoint, named_folder
+from zpala.runs.checkpoints import (
+    BEST,
+    Checkpoint,
+    best_checkpoint,
+    checkpoint_paths,
+    is_checkpoint,
+    load_checkpoint,
+    named_folder,
+    names_best,
+)
 from zpala.runs.directory import directory_name, node_directories
 
 LATE_S = 600.0  # running nodes write their checkpoints at most this much later than planned
 Parameters = Mapping[str, NDArray[np.float32]]
+
+_log = logging.getLogger(__name__)
 
 
 def agents(runs: Sequence[Path], node: str | None = None, checkpoint: str | None = None) -> list[Path]:
     """The folders of the agents in ``runs``, for ``load_checkpoints``.
 
     Args:
-        runs: run directories, one per machine if the run had several; or the folder of one node or checkpoint.
+        runs: run directories, one per machine if the run had several; or the folder of one node or checkpoint; or RUN/best.
         node: only this one, named as in hosts.txt or as its directory.
         checkpoint: instead of the newest: "best", which one of the nodes has (``best_checkpoint``), or the name of its folder.
 
@@ -35,6 +47,10 @@ def agents(runs: Sequence[Path], node: str | None = None, checkpoint: str | None
         ConfigError: there is no such node or checkpoint.
         RunDirectoryError: a run doesn't exist or has no nodes, or they are different runs.
     """
+    if any(map(names_best, runs)):
+        if checkpoint not in (None, BEST):
+            raise ConfigError(f"--checkpoint {checkpoint}: RUN/{BEST} names another checkpoint. Give only one of them.")
+        return agents([run.parent if names_best(run) else run for run in runs], node, BEST)
     found: dict[Path, tuple[str, Path]] = {}  # runs/latest is another name of a run
     for run in runs:
         found |= {directory.resolve(): (name, directory) for name, directory in _agents_in(named_folder(run))}
@@ -48,12 +64,38 @@ def agents(runs: Sequence[Path], node: str | None = None, checkpoint: str | None
     chosen = [directory for name, directory in found.values() if node is None or name == directory_name(node)]
     if checkpoint is None:
         return chosen
-    best = best_checkpoint(chosen) if checkpoint == BEST else None
+    if checkpoint == BEST:
+        best = _best_model(runs[0], [directory for _, directory in found.values()])
+        if best.parents[1] not in chosen:
+            raise ConfigError(f"--node {node}: the best model is that of the node {best.parents[1].name}. Leave out --node.")
+        return [best]
     named = [path for directory in chosen if is_checkpoint(path := directory / "checkpoints" / checkpoint)]
-    if best is None and not named:
+    if not named:
         names = sorted({path.name for directory in chosen for path in checkpoint_paths(directory / "checkpoints")})
-        raise ConfigError(f"{runs[0]}: there is no checkpoint {checkpoint!r}. It has {', '.join([BEST, *names]) if names else 'none'}.")
-    return named if best is None else [best]
+        if best_checkpoint(chosen) is not None:
+            names.insert(0, BEST)
+        raise ConfigError(f"{runs[0]}: there is no checkpoint {checkpoint!r}. It has {', '.join(names) or 'none'}.")
+    return named
+
+
+def _best_model(run: Path, directories: Sequence[Path]) -> Path:
+    """The best model in the ``directories`` of nodes. Warns if ``run`` has further nodes; raises ConfigError if there is no such model."""
+    present = {directory.resolve().name for directory in directories}
+    absent = ", ".join(name for name in _node_names(directories[0].resolve()) if name not in present)
+    best = best_checkpoint(directories)
+    if best is None and absent:
+        raise ConfigError(
+            f"{run}: there is no checkpoint {BEST!r}, because no evaluation took place on {', '.join(sorted(present))}. With --eval-every, "
+            f"the first node of hosts.txt keeps it. Use the run directory of another node: {absent}."
+        )
+    if best is None:
+        raise ConfigError(
+            f"{run}: there is no checkpoint {BEST!r}, because no evaluation has ended during training. Train with --eval-every, or use "
+            "the newest checkpoint, which is the default."
+        )
+    if absent:
+        _log.warning("%s lacks the files of %s. If the first node was down for a time, another one may have a better model", run, absent)
+    return best
 
 
 def _agents_in(folder: Path) -> list[tuple[str, Path]]:
@@ -144,11 +186,17 @@ def _finished(checkpoint: Checkpoint) -> bool:
 
 def _left_out(directory: Path) -> bool:
     """Whether the hosts.txt of the run no longer has the node of ``directory``."""
+    names = _node_names(directory)
+    return bool(names) and directory.name not in names
+
+
+def _node_names(directory: Path) -> list[str]:
+    """The directory names of all nodes in the run of the node's ``directory``; empty if the run's hosts.txt can't be read."""
     try:
-        _, hosts = read_hosts(directory.parents[1] / "hosts.txt")
+        _, hosts = read_hosts(directory.parent.parent / "hosts.txt")
     except ConfigError:
-        return False
-    return directory.name not in {directory_name(host.name) for host in hosts}
+        return []
+    return [directory_name(host.name) for host in hosts]
 
 
 def settings_of(checkpoint: Checkpoint, overrides: Mapping[str, object]) -> Config:

@@ -92,6 +92,7 @@ class FirstObservations:
 class Stepped:
     row: StepRow
     episodes: list[Episode]
+    returns: NDArray[np.float64]  # of the episodes that continue
 
 
 @dataclass(frozen=True)
@@ -138,6 +139,7 @@ class WorkerEnvironments(Environments):
 
     def __init__(self, make: Callable[..., Environments], seeds: Sequence[int], workers: int, alive: Callable[[], None]) -> None:
         self.num_envs = len(seeds)
+        self.returns = np.zeros(self.num_envs)
         self._workers: list[_Worker] = []
         self._state_requests = 0
         start_method = start_fork_server(__name__)
@@ -167,6 +169,7 @@ class WorkerEnvironments(Environments):
             reply = worker.receive(Stepped)
             for destination, values in zip(row, reply.row, strict=True):
                 destination[worker.columns] = values
+            self.returns[worker.columns] = reply.returns
             episodes += [episode._replace(environment=worker.columns.start + episode.environment) for episode in reply.episodes]
         return episodes
 
@@ -284,7 +287,7 @@ def _reply(environments: Environments, request: Request, row: StepRow) -> FirstO
     match request:
         case Step(actions):
             episodes = environments.step(actions, row)
-            return Stepped(row, episodes)
+            return Stepped(row, episodes, environments.returns)
         case Reset():
             environments.reset(row.next_observation)
             return FirstObservations(row.next_observation)
