@@ -170,3 +170,13 @@ def test_a_chart_shows_the_chosen_metric_of_the_environment() -> None:
         assert [line["metric"][-1] for line in found["lines"]] == [last, None, last]
     without = dashboard.chart_lines([RunCurves("", "", (curve("n0", [{"time_s": 1.0, "env_steps": 1}]),))], over_time=False)
     assert without["metrics"] == []
+
+
+def test_every_evaluation_is_a_point_of_the_chart() -> None:
+    rows: list[dict[str, Any]] = [{"time_s": step, "env_steps": step} for step in range(1, 2000)]
+    evaluations = {301: 5.0, 304: 9.0, 307: 1.0}
+    for step, value in evaluations.items():
+        rows[step + 20] |= {"eval/return": value, "eval/cluster_env_steps": step}
+    chart = cast(Any, dashboard.chart_lines([RunCurves("", "", (curve("n0", rows),))], over_time=False, metric="eval/return"))
+    for line in chart["lines"]:
+        assert evaluations.items() <= set(zip(chart["x"], line["metric"], strict=True))

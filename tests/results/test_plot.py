@@ -176,6 +176,21 @@ def test_a_metric_instead_of_the_return(tmp_path: Path) -> None:
             plot_runs([run], out=None, metric=metric)
 
 
+def test_a_long_run_keeps_every_evaluation(tmp_path: Path) -> None:
+    rows = rows_of([100] * 3000)
+    rows += [dict(rows[-1]), dict(rows[-1])]  # two evaluations end after training
+    evaluations = {}
+    for index in (7, 1001, 1002, 2999, 3000, 3001):
+        evaluations[1_000_003 + index] = float(index % 5)
+        rows[index] |= {"eval/return": index % 5, "eval/cluster_env_steps": 1_000_003 + index}
+    run = make_run(tmp_path / "run", {"n0": rows})
+    (tmp_path / "points.csv").write_text(csv_text(read_runs([run])))
+    for source in (run, tmp_path / "points.csv"):
+        (node,) = read_runs([source])[0].curves
+        steps, returns = mean_curve([(node.cluster_env_steps_of("eval/return"), node.metric("eval/return"))])
+        assert dict(zip(steps, returns, strict=True)) == evaluations
+
+
 def test_points_stand_for_their_runs_in_a_later_picture(run: Path, tmp_path: Path) -> None:
     rows = rows_of([100] * 6)
     drained = make_run(tmp_path / "alone", {"n0": [*rows, {**rows[-1], "time_s": 90.0, "phase": "finished"}]})

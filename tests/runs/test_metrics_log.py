@@ -96,6 +96,16 @@ def test_tensorboard_gets_the_tags_and_the_step(tmp_path: Path) -> None:
     assert events.Tags()["tensors"] == ["hyperparameters/text_summary"]
 
 
+def test_tensorboard_keeps_the_points_of_the_checkpoint_that_a_node_resumes_from(tmp_path: Path) -> None:
+    accumulator = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
+    with MetricsLog(tmp_path, tensorboard=True) as log:
+        for env_steps in (100, 200, 300):
+            log.log({"env_steps": env_steps, "eval/return": 1.0})
+    MetricsLog(tmp_path, tensorboard=True, env_steps=200).close()
+    events = accumulator.EventAccumulator(str(tmp_path / "tb")).Reload()
+    assert [event.step for event in events.Scalars("eval/return")] == [100, 200]
+
+
 def test_a_broken_tensorboard_ends_nothing(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     pytest.importorskip("tensorboard")
     (tmp_path / "tb").write_text("a file where the directory should be")

@@ -8,6 +8,7 @@ import socket
 import struct
 import subprocess
 import sys
+from collections.abc import Sequence
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from threading import Thread
@@ -62,11 +63,12 @@ def history(file: Path) -> list[dict[str, float]]:
     return rows
 
 
-def run_node(node: Path, steps: list[int], timeout_s: float, **variables: str) -> list[str]:
-    """Logs a row for each of ``steps`` in a process that ends as a node does. Returns its lines on stderr."""
+def run_node(node: Path, steps: list[int], timeout_s: float, evaluations: Sequence[float] = (), **variables: str) -> list[str]:
+    """Logs a row for each of ``steps`` and of the last ``evaluations``, in a process that ends as a node does. Returns its stderr lines."""
     node.mkdir(parents=True, exist_ok=True)
     (node / "config.toml").write_text("[run]\nseed = 1\n")
     rows = [{**ROW, "env_steps": env_steps} for env_steps in steps]
+    rows += [{**rows[-1], "eval/return": value, "eval/cluster_env_steps": steps[-1]} for value in evaluations]
     environ = {name: value for name, value in os.environ.items() if not name.startswith("WANDB_")}
     environ |= {"HOME": str(node), **variables}
     command = [sys.executable, "-c", NODE, str(node), json.dumps(rows), str(timeout_s)]
@@ -79,12 +81,14 @@ def run_node(node: Path, steps: list[int], timeout_s: float, **variables: str) -
 @pytest.mark.slow
 def test_a_resumed_node_continues_its_run(tmp_path: Path) -> None:
     node = tmp_path / "run" / "nodes" / "n0"
-    for steps in ([100, 200], [150, 300]):  # killed at 200, resumed from a checkpoint at 100
-        assert run_node(node, steps, timeout_s=30.0, WANDB_MODE="offline") == []
+    assert run_node(node, [100, 200], timeout_s=30.0, WANDB_MODE="offline") == []
+    # The node was killed at 200, and resumes from a checkpoint at 100.
+    assert run_node(node, [150, 300], timeout_s=30.0, evaluations=[7.0, 8.0], WANDB_MODE="offline") == []
     first, second = sorted(node.glob("wandb/offline-run-*/run-*.wandb"))
     assert first.name == second.name, "both are of one run"
     assert [row["_step"] for row in history(first)] == [100, 200]
-    rows = history(second)
+    *rows, evaluation, last_evaluation = history(second)
+    assert [row.get("eval/return") for row in (evaluation, last_evaluation)] == [7.0, 8.0]
     assert [row["_step"] for row in rows] == [100, 200, 300]
     assert {key: value for key, value in rows[-1].items() if "/" in key} == {
         **{key: value for key, value in ROW.items() if "/" in key},

@@ -28,6 +28,7 @@ from zpala.network.status_client import Answer, NoAnswer
 from zpala.network.topology_files import load_topology, shipped_topologies
 from zpala.results.curves import Curve, RunCurves, Vector, curve, mean_curve, metric_names, read_run
 from zpala.runs.directory import directory_name
+from zpala.runs.metrics_log import EVAL_RETURN
 from zpala.runs.node_state import State
 from zpala.system.stdio import print_result
 
@@ -266,28 +267,31 @@ def watched_state(
 def chart_lines(runs: Sequence[RunCurves], *, over_time: bool, metric: str | None = None) -> dict[str, object]:
     """The curves of all nodes at the same x; the last one of each run is its mean (``node``: ""). Missing values are None.
 
-    ``metric``: of the environment; by default the first of ``metrics`` in the result.
+    ``metric``: of the environment, or the return of evaluations; by default the first of ``metrics`` in the result.
     """
 
-    def x(one: Curve) -> Vector:
-        return one.time_s / 60 if over_time else one.cluster_env_steps
+    def x(one: Curve, name: str | None = None) -> Vector:
+        return one.time_s / 60 if over_time else one.cluster_env_steps_of(name)
 
     spans = [(x(one)[0], x(one)[-1]) for run in runs for one in run.curves]
     if not spans:
         return {"x": [], "lines": [], "metrics": []}
-    metrics = metric_names(runs, "env/")
+    metrics = metric_names(runs, "env/") + metric_names(runs, EVAL_RETURN)
     shown = metric if metric in metrics else next(iter(metrics), "")
     grid = np.linspace(min(first for first, _ in spans), max(last for _, last in spans), POINTS)
+    if shown == EVAL_RETURN:
+        evaluated_at = [x(one, shown)[~np.isnan(one.metric(shown))] for run in runs for one in run.curves]
+        grid = np.union1d(grid, np.concatenate(evaluated_at))
     lines: list[dict[str, object]] = []
     for index, run in enumerate(runs):
         for one in run.curves:
             lines.append({"run": index, "node": one.node})
             lines[-1] |= {name: _values(grid, x(one), getattr(one, own)) for name, (own, _) in MEASURES.items()}
-            lines[-1]["metric"] = _values(grid, x(one), one.metric(shown))
+            lines[-1]["metric"] = _values(grid, x(one, shown), one.metric(shown))
         lines.append({"run": index, "node": ""})
         for name, (_, shared) in MEASURES.items():
             lines[-1][name] = _values(grid, *mean_curve([(x(one), getattr(one, shared)) for one in run.curves]))
-        lines[-1]["metric"] = _values(grid, *mean_curve([(x(one), one.metric(shown)) for one in run.curves]))
+        lines[-1]["metric"] = _values(grid, *mean_curve([(x(one, shown), one.metric(shown)) for one in run.curves]))
     return {"x": [float(f"{value:.6g}") for value in grid], "lines": lines, "metrics": metrics}
 
 

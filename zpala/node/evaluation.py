@@ -24,7 +24,7 @@ from zpala.config.toml_files import toml_source, toml_value
 from zpala.errors import RunDirectoryError
 from zpala.node.metrics import Row
 from zpala.runs.checkpoints import EVALUATION, CheckpointFolder, Content, best_checkpoint, evaluated_return, load_checkpoint
-from zpala.runs.metrics_log import format_return
+from zpala.runs.metrics_log import EVAL_ENV_STEPS, EVAL_RETURN, format_return
 from zpala.system.child_process import ChildProcess, run_command
 
 NICE = 5  # a quarter of a core that training uses, too; with less, only loading PyTorch would take minutes
@@ -161,7 +161,7 @@ class Evaluations:
                 time.monotonic() - began,
                 _children_s() - used_s,
             )
-            self._news.append({"eval/return": round(found, 3), "eval/cluster_env_steps": env_steps})
+            self._news.append({EVAL_RETURN: round(found, 3), EVAL_ENV_STEPS: env_steps})
         except Exception as error:  # never ends a run
             if not self._stopped:
                 _log.warning("the evaluation at %s env_steps failed: %s. Training continues", f"{env_steps:,}", error)

@@ -1,7 +1,7 @@
 """Learning curves of runs, from their metrics.jsonl or from points saved earlier. Reads only.
 
-A curve has at most ``POINTS_MAX`` points. Speeds are computed from the counters of two rows, because logged speeds are of intervals of
-different length.
+A curve has at most ``POINTS_MAX`` points, and one for every evaluation. Speeds are computed from the counters of two rows, because logged
+speeds are of intervals of different length.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.runs.directory import node_directories
-from zpala.runs.metrics_log import read_rows
+from zpala.runs.metrics_log import EVAL_ENV_STEPS, EVAL_RETURN, read_rows
 from zpala.system.paths import decode_text
 from zpala.system.user_code.files import file_label
 
@@ -49,7 +49,7 @@ class Speed:
 
 @dataclass(frozen=True, slots=True)
 class Curve:
-    """One node's points, all vectors of one length P <= ``POINTS_MAX``; NaN where a row has no such value.
+    """One node's points, all vectors of one length; NaN where a row has no such value.
 
     ``time_s``: seconds since this node began to train; ``returns``: mean raw return of its last (at most 100) episodes, ``return_count``
     of them; ``cluster_returns``: of the cluster's last 100 episodes; ``sps``: env_steps per second since the point before;
@@ -71,6 +71,13 @@ class Curve:
     def metric(self, name: str) -> Vector:
         """Any number of the rows, such as env/is_success."""
         return _column(self.rows, name)
+
+    def cluster_env_steps_of(self, metric: str | None) -> Vector:
+        """The cluster's env_steps that the values of ``metric`` belong to. An evaluation is of an older model than its row."""
+        if metric != EVAL_RETURN:
+            return self.cluster_env_steps
+        evaluated_at = self.metric(EVAL_ENV_STEPS)
+        return np.where(np.isnan(evaluated_at), self.cluster_env_steps, evaluated_at)
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,8 +208,8 @@ def read_points(path: Path) -> list[RunCurves]:
 
 def curve(node: str, rows: Sequence[Mapping[str, Any]]) -> Curve:
     """The thinned points of ``rows`` (at least one, each with ``time_s`` and ``env_steps``)."""
-    indexes = np.unique(np.linspace(0, len(rows) - 1, min(len(rows), POINTS_MAX)).round().astype(np.int64))
-    kept = [rows[index] for index in indexes]
+    evaluations = [index for index, row in enumerate(rows) if EVAL_RETURN in row]
+    kept = [rows[index] for index in sorted({*_thinned(len(rows)), *evaluations})]
     time_s, env_steps = _column(kept, "time_s"), _column(kept, "env_steps")
     elapsed_s, made = np.diff(time_s, prepend=0.0), np.diff(env_steps, prepend=0.0)
     trained = np.array([row.get("phase", "running") == "running" for row in kept]) & (elapsed_s > 0) & (made > 0)
@@ -221,6 +228,11 @@ def curve(node: str, rows: Sequence[Mapping[str, Any]]) -> Curve:
         speed(rows),
         kept,
     )
+
+
+def _thinned(count: int) -> list[int]:
+    """At most ``POINTS_MAX`` evenly spaced indexes of ``count`` points, with the first and the last."""
+    return [round(position) for position in np.linspace(0, count - 1, min(count, POINTS_MAX))]
 
 
 def metric_names(runs: Sequence[RunCurves], prefix: str = "") -> list[str]:
@@ -252,7 +264,8 @@ def mean_curve(points: Sequence[tuple[Vector, Vector]]) -> tuple[Vector, Vector]
     known = [(x, y) for x, y in known if len(x)]
     if not known:
         return np.empty(0), np.empty(0)
-    grid = np.linspace(min(x[0] for x, _ in known), max(x[-1] for x, _ in known), POINTS_MAX)
+    grid = np.unique(np.concatenate([x for x, _ in known]))  # an even grid would miss the peaks of a curve with few points
+    grid = grid[_thinned(len(grid))]
     values = np.stack([np.interp(grid, x, y, left=np.nan, right=np.nan) for x, y in known])
     present = ~np.isnan(values)
     count = present.sum(axis=0)
@@ -286,16 +299,16 @@ def _interquartile_mean(values: Vector) -> Vector:
 def csv_text(runs: Sequence[RunCurves], metric: str | None = None) -> str:
     """All points as CSV, one line each; a missing value is empty.
 
-    After ``COLUMNS`` come the metrics of the environments, and ``metric``.
+    After ``COLUMNS`` come the metrics of the environments, those of evaluations, and ``metric``.
     """
     text = io.StringIO()
     writer = csv.writer(text, lineterminator="\n")
-    metrics = list(dict.fromkeys([*metric_names(runs, "env/"), *([metric] if metric else [])]))
+    metrics = list(dict.fromkeys([*metric_names(runs, "env/"), *metric_names(runs, "eval/"), *([metric] if metric else [])]))
     writer.writerow([*COLUMNS, *metrics])
     for run in runs:
         for one in run.curves:
             vectors = (one.time_s, one.env_steps, one.cluster_env_steps, one.returns, one.return_count, one.cluster_returns, one.sps)
-            forms = (".1f", ".0f", ".0f", ".3f", ".0f", ".3f", ".1f", *[".6g"] * len(metrics))
+            forms = (".1f", ".0f", ".0f", ".3f", ".0f", ".3f", ".1f", *(".0f" if name == EVAL_ENV_STEPS else ".6g" for name in metrics))
             for values in zip(*vectors, *map(one.metric, metrics), strict=True):
                 numbers = ("" if np.isnan(value) else format(value, form) for value, form in zip(values, forms, strict=True))
                 writer.writerow([run.label, run.name, one.node, *numbers])
@@ -315,7 +328,8 @@ def title(runs: Sequence[RunCurves]) -> str:
 def _training_rows(path: Path) -> list[dict[str, Any]]:
     """The rows that count env_steps, from the first step on.
 
-    A killed and resumed node repeats the env_steps after its last checkpoint. The first ones are left out.
+    A killed and resumed node repeats the env_steps after its last checkpoint. The first ones are left out. The last evaluations of a run
+    have rows with equal env_steps and time, which all stay.
     """
     if not path.exists():
         return []
@@ -323,6 +337,8 @@ def _training_rows(path: Path) -> list[dict[str, Any]]:
     kept: list[dict[str, Any]] = []
     for row in rows:
         while kept and (kept[-1]["env_steps"], kept[-1]["time_s"]) >= (row["env_steps"], row["time_s"]):
+            if EVAL_RETURN in row and kept[-1]["env_steps"] == row["env_steps"]:
+                break
             kept.pop()
         kept.append(row)
     return [row for row in kept if row["env_steps"] > 0]

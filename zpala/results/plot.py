@@ -19,7 +19,7 @@ from rich.table import Table
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.results.curves import Curve, RunCurves, Vector, csv_text, iqm_curve, mean_curve, metric_names, read_runs, title
 from zpala.runs.directory import create_folder_of, write_atomically
-from zpala.runs.metrics_log import format_return
+from zpala.runs.metrics_log import EVAL_RETURN, format_return
 from zpala.system.tables_and_progress import METRICS_SHOWN, text_of
 
 if TYPE_CHECKING:
@@ -111,7 +111,8 @@ def draw(
         FigureCanvasAgg(figure)
         axes = np.ravel(figure.subplots(1, 1 + sps))
         name, x = AXES[over]
-        _panel(axes[0], runs, x, lambda curve: curve.metric(metric or "charts/episodic_return"), _shared(metric))
+        marker = "." if metric == EVAL_RETURN else ""  # a line through a single evaluation would be invisible
+        _panel(axes[0], runs, _axis(over, metric), lambda curve: curve.metric(metric or "charts/episodic_return"), _shared(metric), marker)
         axes[0].set_ylabel(
             f"{metric or 'return'}, mean of the last 100 episodes" if metric is None or metric.startswith("env/") else metric
         )
@@ -133,7 +134,8 @@ def draw(
 
 def summary(runs: Sequence[RunCurves], over: str = "env_steps", metric: str | None = None) -> list[str]:
     """For every label with several runs a line: their return or ``metric`` at the end, where the shortest run ends."""
-    name, x = AXES[over]
+    name, _ = AXES[over]
+    x = _axis(over, metric)
     digits, form, shared = ",.1f" if over == "minutes" else ",.0f", ".1f" if metric is None else ".4g", _shared(metric)
     lines = []
     for label, seeds in _lines(runs).items():
@@ -163,7 +165,7 @@ def table(runs: Sequence[RunCurves], metric: str | None = None) -> str:
                 speeds.append(f"{curve.speed.lasting:.3f}")
             counts = (f"{curve.env_steps[-1]:,.0f}", f"{curve.time_s[-1] / 60:.1f}")
             games = [format_return(float(curve.returns[-1])), _number(curve.return_count[-1], ".0f")]
-            games += [_number(curve.metric(name)[-1], ".4g") for name in metrics]
+            games += [_number(_newest(curve.metric(name)), ".4g") for name in metrics]
             shown.add_row(run.label if len(lines[run.label]) == 1 else run.name, curve.node, *counts, *games, *speeds)
     text = text_of(shown) + (f"\n--metric also shows {', '.join(further)}" if further else "")
     if not windows:
@@ -203,7 +205,7 @@ def _run_curve(run: RunCurves, x: Axis, shared: Axis) -> tuple[Vector, Vector]:
     return mean_curve([(x(curve), shared(curve)) for curve in run.curves])
 
 
-def _panel(axes: Axes, runs: Sequence[RunCurves], x: Axis, y: Axis, shared: Axis) -> None:
+def _panel(axes: Axes, runs: Sequence[RunCurves], x: Axis, y: Axis, shared: Axis, marker: str = "") -> None:
     """``y``: of a node; ``shared``: what every node knows of the cluster, drawn as one line."""
     others: dict[str, None] = {}  # what thin lines are
     for colour, (label, seeds) in zip(cycle(COLOURS), _lines(runs).items(), strict=False):
@@ -215,9 +217,9 @@ def _panel(axes: Axes, runs: Sequence[RunCurves], x: Axis, y: Axis, shared: Axis
             axes.plot(reached, mean, color=colour, linewidth=2.2, label=f"{GUARD}{label} (mean of {len(seeds)} runs)")
         else:
             thin = [(x(curve)[known], y(curve)[known]) for curve in seeds[0].curves for known in [~np.isnan(y(curve))]]
-            axes.plot(*curves[0], color=colour, linewidth=2.2, label=GUARD + label)
+            axes.plot(*curves[0], color=colour, linewidth=2.2, marker=marker, label=GUARD + label)
         for line in thin if len(thin) > 1 else []:
-            axes.plot(*line, color=colour, linewidth=0.8, alpha=0.5)
+            axes.plot(*line, color=colour, linewidth=0.8, marker=marker, alpha=0.5)
             others["each run" if len(seeds) > 1 else "each node"] = None
     for name in others:
         axes.plot([], [], color=GREY, linewidth=0.8, label=name)
@@ -226,6 +228,20 @@ def _panel(axes: Axes, runs: Sequence[RunCurves], x: Axis, y: Axis, shared: Axis
     axes.grid(visible=True, linewidth=0.5, alpha=0.4)
     axes.spines[["top", "right"]].set_visible(False)
     axes.set_xlim(left=0)
+
+
+def _axis(over: str, metric: str | None) -> Axis:
+    """The horizontal positions of the values of ``metric``."""
+    if over == "env_steps":
+        return lambda curve: curve.cluster_env_steps_of(metric)
+    _, positions = AXES[over]
+    return positions
+
+
+def _newest(values: Vector) -> float:
+    """The last value that is known; NaN if there is none."""
+    known = values[~np.isnan(values)]
+    return float(known[-1]) if len(known) else np.nan
 
 
 def _shared(metric: str | None) -> Axis:

@@ -22,6 +22,9 @@ if TYPE_CHECKING:
 Value = float | int | str
 Row = Mapping[str, Value]
 
+EVAL_RETURN = "eval/return"  # only in the one row that reports an evaluation
+EVAL_ENV_STEPS = "eval/cluster_env_steps"  # when the evaluated model was copied
+
 LOG = logging.getLogger(__name__)
 
 
@@ -94,7 +97,8 @@ class MetricsLog:
         except ImportError:
             return None
         try:
-            writer = SummaryWriter(str(directory), purge_step=env_steps or None)
+            first_discarded = env_steps + 1 if env_steps else None  # the last evaluation of a run has the env_steps of its checkpoint
+            writer = SummaryWriter(str(directory), purge_step=first_discarded)
             if hyperparameters:
                 writer.add_text("hyperparameters", "    " + hyperparameters.replace("\n", "\n    "))
         except OSError as error:

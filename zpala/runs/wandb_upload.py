@@ -10,12 +10,12 @@ import logging
 import os
 import secrets
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from threading import Event, Thread
 from typing import Any
 
-from zpala.runs.metrics_log import parse_rows, scalars
+from zpala.runs.metrics_log import EVAL_ENV_STEPS, EVAL_RETURN, Row, parse_rows, scalars
 
 NETWORK_TIMEOUT_S = 10.0  # for the start of the W&B run, and for its last rows
 FIRST_RETRY_S = 15.0  # doubles with every attempt, because each one leaves a folder
@@ -56,11 +56,11 @@ class WandbUpload:
             run = self._connect()
             if run is None:
                 return
-            last_step = run.starting_step - 1
-            for row in self._rows():
-                if row.get("env_steps", 0) > last_step:  # W&B ignores earlier steps, which a node repeats after a crash
-                    last_step = row.get("env_steps", 0)
-                    run.log(scalars(row), step=last_step)
+            run.define_metric(EVAL_RETURN, step_metric=EVAL_ENV_STEPS)
+            first_new_step = run.starting_step
+            for step, values in with_growing_steps(self._rows()):
+                if step >= first_new_step:
+                    run.log(values, step=step)
             run.finish()
         except Exception as error:
             self._warn(error)
@@ -121,6 +121,21 @@ class WandbUpload:
             self._warned = True
             reason = " ".join(str(error).split()) or type(error).__name__
             _log.warning("can't write to Weights & Biases (%s); training continues without it", reason)
+
+
+def with_growing_steps(rows: Iterable[Row]) -> Iterator[tuple[int, dict[str, float]]]:
+    """Yields the step and the numbers of each row whose env_steps have grown, because W&B ignores other steps.
+
+    A node repeats env_steps after a crash, and in the rows of its last evaluations. Such an evaluation gets the next free step.
+    """
+    step = -1
+    for row in rows:
+        if (env_steps := int(row.get("env_steps", 0))) > step:
+            step = env_steps
+            yield step, scalars(row)
+        elif EVAL_RETURN in row:
+            step += 1
+            yield step, {name: value for name, value in scalars(row).items() if name in (EVAL_RETURN, EVAL_ENV_STEPS)}
 
 
 def _set_up_wandb() -> None:

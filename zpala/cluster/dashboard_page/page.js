@@ -4,7 +4,7 @@ const COLOURS = 7; // --c0 to --c6 in page.css
 const NAMES = "ABCDEFGHIJKLMNOPQRSTUVWXYZ"; // of runs, if there are several
 const CHARTS = [
   { key: "return", title: "Return", about: "last 100 episodes; bold: of all nodes together" },
-  { key: "metric", title: "Metric of the environment", about: "last 100 episodes; bold: mean" },
+  { key: "metric", title: "Metric", about: "env/: last 100 episodes, eval/: evaluations; bold: mean" },
   { key: "sps", title: "Speed", about: "env_steps per second of a node; bold: mean" },
   { key: "distance", title: "Distance between models", about: "relative, when two nodes average; bold: mean", log: true },
 ];
