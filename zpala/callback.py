@@ -57,7 +57,11 @@ class Callback:
         """Called before the first update, also of a resumed run, then after ``load_state_dict``."""
 
     def on_episode(self, episode: FinishedEpisode) -> None:
-        """Called for every episode that has ended on this node, before ``on_update``."""
+        """Called for the episodes of this node in the order in which they began, before ``on_update``.
+
+        Short episodes end first, and would distort a mean. So an episode waits until all that began no later have ended; if training
+        stops before that, it is left out.
+        """
 
     def on_update(self) -> None:
         """Called after every update."""

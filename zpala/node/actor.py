@@ -18,6 +18,7 @@ import zmq
 
 from zpala.errors import EnvironmentFailed, Interrupted, UnsupportedEnvironment
 from zpala.network import sockets
+from zpala.node.episode_order import EpisodeOrder
 from zpala.rl.environments.stepping import Environments, Episode
 from zpala.rl.environments.wrapper_state import Learned
 from zpala.rl.rollout import Rollout
@@ -77,6 +78,7 @@ class Actor:
         self._address = f"inproc://actor-{next(_numbers)}"
         self._socket = sockets.thread_socket(self._address, bind=True, timeout_s=LOOK_S)
         self._episodes: list[Episode] = []  # that ended in the last step; passed like the columns
+        self._order = EpisodeOrder(len(columns))
         self._learned = list(learned)  # as last known; written by the actor's thread
         self._args = args or {}
         self._failed = False
@@ -112,7 +114,7 @@ class Actor:
         return 0.0 if self._socket.poll(0) else self._sent_at + self._step_s - time.monotonic()
 
     def wait(self) -> list[Episode]:
-        """Waits until the environments have stepped; returns the episodes that ended.
+        """Waits until the environments have stepped; returns the ended episodes that are next in their ``EpisodeOrder``.
 
         Raises: ``EnvironmentFailed`` when an environment raised or hangs, ``Error`` when another thread failed, ``Interrupted``.
         """
@@ -120,7 +122,7 @@ class Actor:
         while True:
             try:
                 if not self._socket.recv():  # else it answers a request whose timeout has passed
-                    return self._episodes
+                    return self._order.step(self._episodes)
                 continue
             except zmq.Again:
                 self._supervisor.raise_if_failed()
