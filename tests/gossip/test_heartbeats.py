@@ -15,12 +15,14 @@ from zpala.gossip.events import RunRecord
 from zpala.gossip.heartbeats import FRESH_S, KnownProcesses
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.membership import Membership, NodeState, Phase
-from zpala.gossip.messages import AGE_UNKNOWN, ENTRIES_SENT_MAX, ProcessEntry
+from zpala.gossip.messages import AGE_UNKNOWN, ENTRIES_SENT_MAX, NO_EPISODES, ProcessEntry
 from zpala.gossip.settings import GossipSettings
 
 RUN = b"12345678"
 QUICK = settings(max_examples=100, deadline=None, derandomize=True, database=None)
-_entry = st.builds(ProcessEntry, st.integers(1, 4), st.integers(1, 2), st.integers(0, 50), st.just(0), st.just("running"), st.just(0))
+_entry = st.builds(
+    ProcessEntry, st.integers(1, 4), st.integers(1, 2), st.integers(0, 50), st.just(0), st.just("running"), st.just(0), st.just(NO_EPISODES)
+)
 RUNNING, LEAVING, WAITING = Phase.RUNNING, Phase.LEAVING, Phase.WAITING
 
 

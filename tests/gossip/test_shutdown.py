@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.sim.cluster import VirtualCluster, full, ring
+from zpala.gossip.heartbeats import FRESH_S
 from zpala.gossip.messages import MetricMean
 from zpala.gossip.partners import Drain
 from zpala.gossip.settings import DRAIN_S, GossipSettings
@@ -145,6 +146,16 @@ def test_the_target_does_not_wait_for_the_episodes_of_a_restarted_node() -> None
     for node in cluster.nodes:
         node.return_mean = 500.0
     drained(cluster, 5.0)
+    assert {node.protocol._node.finish_reason for node in cluster.nodes} == {"target"}
+
+
+def test_the_target_waits_for_the_first_episodes_of_every_node_but_not_for_ever() -> None:
+    cluster = VirtualCluster(2, 5, periods=0.2, target_return=475.0)
+    cluster.nodes[0].return_mean = 500.0
+    cluster.nodes[1].episodes = 0
+    cluster.run(FRESH_S - 1.0)
+    assert {node.protocol._node.finish_reason for node in cluster.nodes} == {""}
+    drained(cluster, 10.0)
     assert {node.protocol._node.finish_reason for node in cluster.nodes} == {"target"}
 
 

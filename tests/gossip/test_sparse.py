@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import random
+from typing import Any
+
+import pytest
 
 from tests.sim.cluster import VirtualCluster, ring
 from zpala.gossip.heartbeats import FRESH_S
+from zpala.gossip.messages import MetricMean
 from zpala.gossip.settings import GossipSettings
 from zpala.network.topology_files import load_topology
 
@@ -33,6 +37,26 @@ def test_all_start_at_once_know_the_totals_and_end_with_the_budget() -> None:
     done = sum(node.learner.updates for node in cluster.nodes) * cluster.steps_per_update
     assert budget <= done < 1.1 * budget
     assert cluster.problems() == []
+
+
+@pytest.mark.parametrize("target", ["return", "metric"])
+def test_the_target_is_that_of_all_nodes_and_not_of_the_luckiest_neighbours(target: str) -> None:
+    goal: dict[str, Any] = {"target_return": 0.9} if target == "return" else {"targets": [0.9]}
+    cluster = VirtualCluster(SIZE, 1, topology=ring(SIZE), periods=PERIOD_S, **goal)
+
+    def set_means(means: list[float]) -> None:
+        for node, mean in zip(cluster.nodes, means, strict=True):
+            node.return_mean = mean
+            node.metrics = (MetricMean(mean, 13),)
+
+    set_means([1.0, 1.0, 1.0, 1.0, 1.0, 0.5, 0.0, 0.5])
+    assert cluster.run(10.0, cluster.all_started)
+    cluster.run(6.0)
+    assert {node.learner.state for node in cluster.nodes} <= {"learning", "gate"}
+    assert {node.learner.view.return_mean for node in cluster.nodes if node.learner.view} == {0.75}
+    set_means([1.0, 1.0, 1.0, 1.0, 1.0, 1.0, 0.5, 1.0])
+    assert cluster.run(20.0, lambda: not cluster.live())
+    assert {node.protocol._node.finish_reason for node in cluster.nodes} == {"target"}
 
 
 def test_a_dead_node_is_no_longer_counted_and_one_that_leaves_at_once() -> None:

@@ -109,7 +109,7 @@ class Connection:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.view = events.View()
-        self.return_before_leave: float | None = None  # of the cluster, with the episodes of a neighbour that has just left
+        self.return_before_leave: float | None = None  # of the cluster, with the episodes of a node that has just left
         self._updates_since_leave = 0
         self.record: events.RunRecord | None = None  # the newest, for a checkpoint
         self.decision = UNDECIDED  # the newest one of the run
@@ -295,7 +295,7 @@ class Connection:
             case events.SnapshotLent():
                 self._lent.append(event.buffer)
             case events.View():
-                if event.neighbours_live < self.view.neighbours_live and self.view.return_count and self.return_before_leave is None:
+                if event.live < self.view.live and self.view.return_count and self.return_before_leave is None:
                     self.return_before_leave, self._updates_since_leave = self.view.return_mean, 0
                 self.view = event
                 self.decision = max(event.decision, self.decision)

@@ -20,10 +20,10 @@ from zpala.gossip import messages as m
 from zpala.gossip.messages import TEXT_MAX_BYTES
 
 MAGIC = b"ZPA1"
-VERSION = 6  # changes with every message that an older node would not understand
+VERSION = 7  # changes with every message that an older node would not understand
 HEADER_BYTES = len(MAGIC) + 2
-UP_MAX = 4096  # bytes of an up frame; the ROUTER's maxmsgsize is this + 33, what CURVE adds
-DOWN_HEADER_MAX = 4096  # bytes of a down header, without the payload frame
+UP_MAX = 16_384  # bytes of an up frame; the ROUTER's maxmsgsize is this + 33, what CURVE adds
+DOWN_HEADER_MAX = 16_384  # bytes of a down header, without the payload frame
 
 _UP: dict[int, type] = dict(enumerate(get_args(m.UpMessage), start=1))  # type on the wire -> class
 _DOWN: dict[int, type] = dict(enumerate(get_args(m.DownMessage), start=64))
@@ -46,7 +46,7 @@ class ProtocolError(Exception):
 
 
 def encode(message: m.Message) -> bytes:
-    """The header frame of a message, at most 4096 bytes. Raises ValueError if a field is out of bounds, or the frame is too long."""
+    """The header frame of a message, at most 16 KiB. Raises ValueError if a field is out of bounds, or the frame is too long."""
     cls = type(message)
     adapter = _ADAPTERS[cls]
     checked = adapter.validate_python(adapter.dump_python(message, warnings=False))

@@ -74,7 +74,7 @@ class View:
     distance: float = 0.0  # relative distance at the last exchange
     exchange_p50_s: float = 0.0  # from freezing to queueing the delta, last 64 exchanges
     unknown: bool = False  # a peer's hosts.txt doesn't have this node's line yet, so this node waits
-    return_mean: float = 0.0  # of about the last 100 episodes of this node and its neighbours
+    return_mean: float = 0.0  # of about the last 100 episodes of all live nodes
     return_count: int = 0  # so many episodes
     return_share: int = RETURNS  # the learner reports the mean of so many episodes
     decides: bool = True  # of all live nodes, also those that are about to join, this one has the lowest rank: its callbacks decide

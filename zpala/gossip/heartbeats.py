@@ -1,8 +1,8 @@
 """Heartbeats: progress and liveness of all nodes. Runs in the proxy thread.
 
-A node has sessions with its neighbours in the topology only. So its heartbeats also carry a table of processes: env_steps, phase and last
-sign of life of this one and of up to 63 others, in turn. From it every node knows which nodes are ready before the run starts, how many
-env_steps the cluster has made, and how many nodes are live.
+A node has sessions with its neighbours in the topology only. So its heartbeats also carry a table of processes: env_steps, phase, mean
+return and last sign of life of this one and of up to 63 others, in turn. From it every node knows which nodes are ready before the run
+starts, how many env_steps the cluster has made, how many nodes are live, and the cluster's return.
 
 * env_steps of a process only grow, and copies are merged by maximum: heartbeats may be lost, repeated or reordered. Entries of dead and
   departed processes stay, because their steps were done.
@@ -23,7 +23,8 @@ from dataclasses import dataclass
 from zpala.gossip.events import RunRecord, View
 from zpala.gossip.exchange import Exchanges
 from zpala.gossip.membership import ACTIVE, Member, NodeState, Phase
-from zpala.gossip.messages import AGE_UNKNOWN, ENTRIES_SENT_MAX, UNDECIDED, Decision, Heartbeat, ProcessEntry
+from zpala.gossip.messages import AGE_UNKNOWN, ENTRIES_SENT_MAX, NO_EPISODES, UNDECIDED, Decision, EpisodeMeans, Heartbeat, ProcessEntry
+from zpala.gossip.returns import ClusterEpisodes
 
 FRESH_S = 30.0
 ENTRIES_MAX = 4096  # counted processes, or two per node if that is more; limits the memory when a node restarts in a loop
@@ -46,6 +47,7 @@ class Process:
     counted: bool = False  # its env_steps are known
     phase: str = Phase.WAITING
     version: int = 0  # of the checkpoint that it resumes from, while it waits
+    episodes: EpisodeMeans = NO_EPISODES
     heard_at: float = -math.inf
 
 
@@ -112,20 +114,20 @@ class KnownProcesses:
         if nonce != self._nonce and nonce and self._nonce:
             return
         same_run, own = bool(nonce) and nonce == self._nonce, self._own
-        for rank, incarnation, env_steps, age, phase, version in entries:
-            key = rank, incarnation
+        for entry in entries:
+            key = entry.rank, entry.incarnation
             if key == own:  # peers have only older values
                 continue
             if same_run:
-                self._count(key, env_steps)
-            if age < AGE_UNKNOWN and phase in PHASES and rank != own[0] and (same_run or phase in OF_NO_RUN):
-                self._hear(key, phase, version, now - age / _TENTHS)
+                self._count(key, entry.env_steps)
+            if entry.age < AGE_UNKNOWN and entry.phase in PHASES and entry.rank != own[0] and (same_run or entry.phase in OF_NO_RUN):
+                self._hear(entry, now - entry.age / _TENTHS)
 
     def met(self, member: Member, now: float, phase: Phase | None = None) -> None:
         """Takes the progress that ``member`` reports of itself; ``phase``: it has left."""
         condition = member.condition
         version = condition.version if not member.nonce else 0
-        entry = ProcessEntry(member.rank, member.incarnation, condition.env_steps, 0, phase or condition.phase, version)
+        entry = ProcessEntry(member.rank, member.incarnation, condition.env_steps, 0, phase or condition.phase, version, condition.episodes)
         self.merge([entry], member.nonce, now)
 
     def _known(self, key: tuple[int, int]) -> Process | None:
@@ -146,13 +148,15 @@ class KnownProcesses:
             self._grown += growth * process.counted  # the first known count is not growth
             process.counted = True
 
-    def _hear(self, key: tuple[int, int], phase: str, version: int, heard_at: float) -> None:
-        rank, incarnation = key
-        process = self._known(key)
-        if process is None or incarnation < self._newest.get(rank, 0) or heard_at < process.heard_at:
+    def _hear(self, entry: ProcessEntry, heard_at: float) -> None:
+        process = self._known((entry.rank, entry.incarnation))
+        if process is None or entry.incarnation < self._newest.get(entry.rank, 0) or heard_at < process.heard_at:
             return
-        self._newest[rank] = incarnation
-        process.phase, process.version, process.heard_at = phase, version, heard_at
+        self._newest[entry.rank] = entry.incarnation
+        process.phase = entry.phase
+        process.version = entry.version
+        process.episodes = entry.episodes
+        process.heard_at = heard_at
 
     # ---- to other nodes ---------------------------------------------------------------------------------------------------------------
 
@@ -165,13 +169,13 @@ class KnownProcesses:
         first = self._cursor % max(1, len(others))
         told = (others[first:] + others[:first])[: ENTRIES_SENT_MAX - 1]
         self._cursor = first + len(told)
-        own = ProcessEntry(*self._own, self._processes[self._own].env_steps, 0, phase, version)
+        own = ProcessEntry(*self._own, self._processes[self._own].env_steps, 0, phase, version, self._node.condition().episodes)
         return own, *(self._entry(key, now) for key in told)
 
     def _entry(self, key: tuple[int, int], now: float) -> ProcessEntry:
         process = self._processes[key]
         age = min(now - process.heard_at, AGE_UNKNOWN / _TENTHS)
-        return ProcessEntry(*key, process.env_steps, math.ceil(max(0.0, age) * _TENTHS), process.phase, process.version)
+        return ProcessEntry(*key, process.env_steps, math.ceil(max(0.0, age) * _TENTHS), process.phase, process.version, process.episodes)
 
     def counts(self) -> tuple[tuple[int, int, int], ...]:
         """(rank, incarnation, env_steps) of every process, for a checkpoint."""
@@ -184,6 +188,18 @@ class KnownProcesses:
         since, near = now - FRESH_S, self._node.members
         newest = [(rank, self._processes[rank, incarnation]) for rank, incarnation in self._newest.items() if rank not in near]
         return [(rank, process) for rank, process in newest if process.heard_at >= since and process.phase != Phase.LEAVING]
+
+    def episodes(self, now: float) -> ClusterEpisodes:
+        """The last episodes of all live nodes that learn or have finished, neighbours or not."""
+        near = [member.condition.episodes for member in self._node.live()]
+        far = [process.episodes for _, process in self.others(now) if process.phase in ACTIVE]
+        return ClusterEpisodes([self._node.condition().episodes, *near, *far])
+
+    def all_have_episodes(self, now: float) -> bool:
+        """Whether every live node is known to have ended an episode. Those that are about to join count, too."""
+        near = [member.condition.episodes for member in self._node.members if member.live]
+        far = [process.episodes for _, process in self.others(now)]
+        return all(episodes.return_count for episodes in (self._node.condition().episodes, *near, *far))
 
     def decides(self, now: float) -> bool:
         """Whether this node has the lowest rank of all live ones. Those that are about to join count, too."""
@@ -236,7 +252,7 @@ class Heartbeats:
         self.eligible = node.eligible(now)
         near = node.live()
         live = [*(member.rank for member in near), *(rank for rank, process in known.others(now) if process.phase in ACTIVE)]
-        return_mean, return_count = node.cluster_return()
+        episodes = known.episodes(now)
         view = View(
             eligible=self.eligible,
             live=len(live),
@@ -252,9 +268,9 @@ class Heartbeats:
             distance=self._exchanges.last_distance,
             exchange_p50_s=self._exchanges.median_s,
             unknown=now < node.unknown_until,
-            return_mean=return_mean,
-            return_count=return_count,
-            return_share=node.return_share(),
+            return_mean=episodes.return_mean(),
+            return_count=episodes.count,
+            return_share=episodes.share,
             decides=known.decides(now),
             decision=known.decision,
             finish_reason=node.finish_reason,

@@ -12,11 +12,10 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, fields
 from enum import StrEnum
-from math import ceil
 
 from zpala.gossip.events import Fatal, Outbox, Payload, Published, SendDown, SendUp
 from zpala.gossip.hosts import HostList
-from zpala.gossip.messages import RETURNS, Condition, DownMessage, Leave, UpMessage
+from zpala.gossip.messages import Condition, DownMessage, Leave, UpMessage
 from zpala.gossip.settings import GossipSettings
 
 WARM_UPDATES = 10  # the first updates may take long (compilation): until then a learner neither stalls nor is waited for
@@ -330,28 +329,3 @@ class NodeState:
             return ()
         nonce, holds_gate = self.nonce, self.members.holds_gate
         return tuple([member.rank for member in self.members if member.nonce == nonce and holds_gate(member, now)])
-
-    def return_share(self) -> int:
-        """How many episodes each node's return is the mean of: 100 / n, so that ``cluster_return`` doesn't wait until every node has 100.
-
-        Nodes that don't have as many yet, such as restarted ones, don't count. Otherwise the cluster's return would wait for them.
-        """
-        counts = [self.condition().return_count, *(member.condition.return_count for member in self.live())]
-        return ceil(RETURNS / max(sum(count * len(counts) >= RETURNS for count in counts), 1))
-
-    def cluster_return(self) -> tuple[float, int]:
-        """Mean return of the last episodes of this node and its live peers, and the number of these episodes."""
-        told = [self.condition(), *(member.condition for member in self.live())]
-        return _mean((condition.return_mean, condition.return_count) for condition in told)
-
-    def cluster_metric(self, index: int) -> tuple[float, int]:
-        """Mean of the metric of a target over the same episodes, and the number of those that have it."""
-        told = [self.condition(), *(member.condition for member in self.live())]
-        return _mean(condition.metrics[index] for condition in told if index < len(condition.metrics))
-
-
-def _mean(parts: Iterable[tuple[float, int]]) -> tuple[float, int]:
-    """Joins means and the numbers of their values; 0.0 without any."""
-    parts = list(parts)
-    total = sum(count for _, count in parts)
-    return (sum(mean * count for mean, count in parts) / total if total else 0.0), total

@@ -104,11 +104,30 @@ class ExchangeId(NamedTuple):
     number: Count
 
 
+class MetricMean(NamedTuple):
+    """Mean of a metric over the ``episodes`` that have it; 0.0 without any."""
+
+    mean: Finite = 0.0
+    episodes: Annotated[int, Field(ge=0, le=RETURNS)] = 0
+
+
+class EpisodeMeans(NamedTuple):
+    """The means over a node's last episodes. The fields are those of ``Condition``."""
+
+    return_mean: Finite = 0.0
+    return_count: Annotated[int, Field(ge=0, le=RETURNS)] = 0
+    metrics: Annotated[tuple[MetricMean, ...], Field(max_length=METRICS_MAX)] = ()
+
+
+NO_EPISODES = EpisodeMeans()
+
+
 class ProcessEntry(NamedTuple):
     """One process: its env_steps, which only grow, and its last sign of life.
 
     ``age``: tenths of a second since its last known message, rounded up at every hop; at most ``AGE_UNKNOWN``, which means unknown.
     ``phase``: its phase then. ``version``: of the checkpoint that it resumes from, while it waits for the run's start.
+    ``episodes``: the means over its last episodes then.
     """
 
     rank: Rank
@@ -117,6 +136,7 @@ class ProcessEntry(NamedTuple):
     age: Annotated[int, Field(ge=0, le=AGE_UNKNOWN)] = AGE_UNKNOWN
     phase: Word = "waiting"
     version: Count = 0
+    episodes: EpisodeMeans = NO_EPISODES
 
 
 class Decision(NamedTuple):
@@ -132,13 +152,6 @@ class Decision(NamedTuple):
 UNDECIDED = Decision()
 
 
-class MetricMean(NamedTuple):
-    """Mean of a metric over the ``episodes`` that have it; 0.0 without any."""
-
-    mean: Finite = 0.0
-    episodes: Annotated[int, Field(ge=0, le=RETURNS)] = 0
-
-
 ProcessEntries = Annotated[tuple[ProcessEntry, ...], Field(max_length=ENTRIES_SENT_MAX)]
 
 
@@ -147,7 +160,7 @@ class Condition:
     """Progress of a node, a part of HELLO, WELCOME and HEARTBEAT.
 
     ``phase``: a value of ``membership.Phase``. ``finish_reason``: "" until the node is FINISHED, then one of ``FINISH_REASONS``.
-    ``return_mean`` is the raw mean return of the last ``return_count`` episodes, 0.0 without any; see ``NodeState.return_share``.
+    ``return_mean`` is the raw mean return of the last ``return_count`` episodes, 0.0 without any; see ``returns.ClusterEpisodes``.
     ``metrics`` are means over the same episodes, in the order of the run's targets.
     """
 
@@ -159,6 +172,10 @@ class Condition:
     return_count: Annotated[int, Field(ge=0, le=RETURNS)] = 0
     metrics: Annotated[tuple[MetricMean, ...], Field(max_length=METRICS_MAX)] = ()
     finish_reason: Annotated[Word, AfterValidator(_finish_reason)] = ""
+
+    @property
+    def episodes(self) -> EpisodeMeans:
+        return EpisodeMeans(self.return_mean, self.return_count, self.metrics)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -178,7 +178,7 @@ class Protocol:
             self._partners.due_at = math.inf
             if node.active:
                 self._donor.on_timer(now)
-                self._shutdown.check_finish()
+                self._shutdown.check_finish(now)
                 if node.settings.enabled and not self._shutdown.stopping:
                     self._partners.offer(now)
                 self._shutdown.check_drained(now)

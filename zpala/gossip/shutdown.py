@@ -11,7 +11,7 @@ import math
 from zpala.gossip.arguments import Goal
 from zpala.gossip.events import Drained
 from zpala.gossip.exchange import Exchanges
-from zpala.gossip.heartbeats import KnownProcesses
+from zpala.gossip.heartbeats import FRESH_S, KnownProcesses
 from zpala.gossip.membership import ENDED, NodeState, Phase
 from zpala.gossip.messages import RETURNS, EndReason
 from zpala.gossip.partners import Drain
@@ -43,7 +43,7 @@ class Shutdown:
     def deadline(self) -> float:
         return min(self._stop_at, self._drain_until)
 
-    def check_finish(self) -> None:
+    def check_finish(self, now: float) -> None:
         """Ends the run if the budget is used, the target is reached, or a peer has finished. The learner stops after its update."""
         node, known = self._node, self._known
         if node.finish_reason or not node.changed:
@@ -51,23 +51,25 @@ class Shutdown:
         reasons = [member.condition.finish_reason for member in node.live() if member.condition.finish_reason]
         if known.total >= known.budget:
             reasons.append(EndReason.BUDGET)
-        elif self._reached():
+        elif self._reached(now):
             reasons.append(EndReason.TARGET)
         if reasons:
             node.finish_reason = reasons[0]
             node.announce = True
 
-    def _reached(self) -> bool:
+    def _reached(self, now: float) -> bool:
         """Whether the cluster's last 100 episodes reach all targets, if there are any."""
         if self._goal.target_return is None and not self._goal.targets:
             return False
-        mean, episodes = self._node.cluster_return()
-        if episodes < RETURNS or (self._goal.target_return is not None and mean < self._goal.target_return):
+        # A node that starts or resumes knows its own episodes before those of the others.
+        if now - self._node.since < FRESH_S and not self._known.all_have_episodes(now):
             return False
-        metrics = [(*self._node.cluster_metric(index), target) for index, target in enumerate(self._goal.targets)]
-        return all(
-            count and (mean >= target or math.isclose(mean, target)) for mean, count, target in metrics
-        )  # such as 0.1 in each episode
+        episodes = self._known.episodes(now)
+        if episodes.count < RETURNS:
+            return False
+        if self._goal.target_return is not None and not _reaches(episodes.return_mean(), self._goal.target_return):
+            return False
+        return all(_reaches(episodes.metric_mean(index), target) for index, target in enumerate(self._goal.targets))
 
     def finish(self, now: float) -> None:
         """The learner has stopped: averages until the neighbours are close."""
@@ -120,3 +122,8 @@ class Shutdown:
         self._node.announce = False
         self._node.leave(reason)
         self._node.out.learner(Drained(reason=reason))
+
+
+def _reaches(mean: float | None, target: float) -> bool:
+    """Whether ``mean`` is known and at least ``target``. Rounding may leave the mean of equal values, such as 0.1, below them."""
+    return mean is not None and (mean >= target or math.isclose(mean, target))
