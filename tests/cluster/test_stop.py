@@ -11,7 +11,10 @@ from torch import nn
 import zpala
 from tests.cluster.test_status import training
 from zpala.cluster import stop as tool
+from zpala.network import dns
 from zpala.network.binding import free_ports
+from zpala.network.discovery import read_hosts
+from zpala.network.status_client import wait_until_closed
 from zpala.runs.directory import create_node_directory
 
 pytestmark = pytest.mark.timeout(60)
@@ -35,6 +38,21 @@ def test_every_node_that_does_not_stop_has_its_reason(tmp_path: Path, monkeypatc
     assert refused == "n0: refused: it is part of another program; end that on its machine"
     assert silent.startswith("n1: no answer: ")
     assert closed == f"n2: not running: no program listens on 127.0.0.1:{ports[2]}"
+
+
+def test_a_node_at_the_second_address_of_its_name_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (port,) = free_ports(1)
+    own_file = tmp_path / "own.txt"
+    own_file.write_text(f"n0 127.0.0.1:{port}\n", encoding="utf-8")
+    file = tmp_path / "hosts.txt"
+    file.write_text(f"n0 gpu1:{port}\n", encoding="utf-8")
+    hosts = list(read_hosts(file)[1])
+    with training(lambda: zpala.Gossip(nn.Linear(2, 2), peers=own_file, name="n0")):
+        monkeypatch.setattr(dns, "addresses_of", lambda host: ("127.0.0.2", "127.0.0.1"))
+        assert tool.stop(file, None)[0].text.startswith("refused")
+        assert wait_until_closed(hosts, 0.0) == [False]
+    assert wait_until_closed(hosts, 5.0) == [True]
+    assert tool.stop(file, None)[0].ended
 
 
 def test_the_nodes_of_a_run_directory_that_ended_before(tmp_path: Path) -> None:

@@ -12,8 +12,8 @@ import zmq
 from tests.network.conftest import LIMIT_S, receive, serve
 from zpala.gossip.codec import DOWN_HEADER_MAX
 from zpala.gossip.hosts import HostList, parse_hosts
+from zpala.network import dns, sockets
 from zpala.network import links as module
-from zpala.network import sockets
 from zpala.network.authentication import Rejections
 from zpala.network.dns import look_up
 from zpala.network.links import REDIAL_MAX_S, REDIAL_S, Links
@@ -75,6 +75,21 @@ def test_a_hello_waits_for_the_connection_and_only_the_last_one(
     assert links.send(0, b"heartbeat", 0.0, keep=False)
     assert [receive(router)[1] for _ in range(2)] == [b"hello 2", b"heartbeat"]
     router.close()
+
+
+@pytest.mark.parametrize("addresses", [("127.0.0.2", "127.0.0.1"), ("127.0.0.1", "127.0.0.2"), ("::ffff:127.0.0.1", "127.0.0.1")])
+def test_one_connection_is_kept_to_an_address_that_answers(
+    addresses: tuple[str, ...], make_links: Callable[[HostList], Links], router: tuple[Socket, int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dns, "addresses_of", lambda host: addresses)
+    links = make_links(hosts_at(router[1], "gpu1"))
+    links.dial(0)
+    links.send(0, b"hello", 0.0, keep=True)
+    maintain_until(links, lambda: router[0].poll(0))
+    assert links.send(0, b"heartbeat", 0.0, keep=False)
+    (first_link, hello), (second_link, heartbeat) = (receive(router[0]) for _ in range(2))
+    assert (hello, heartbeat, first_link) == (b"hello", b"heartbeat", second_link)
+    assert len(links.dealers()) == 1
 
 
 def test_dial_and_hangup_twice(make_links: Callable[[HostList], Links], router: tuple[Socket, int]) -> None:

@@ -2,6 +2,9 @@
 
 libzmq reconnects by itself, but never resolves a host name again, and stops after a peer has rejected a key or sent a frame that is too
 large. So a connection is replaced when nothing could be sent over it for some time.
+
+A host name may have several addresses, of which only some lead to the peer. All are tried at once, and the first that can send is kept,
+as in Happy Eyeballs (RFC 8305). Each has its own DEALER, because one DEALER would spread its messages over all its connections.
 """
 
 from __future__ import annotations
@@ -9,8 +12,8 @@ from __future__ import annotations
 import errno
 from collections.abc import Mapping
 from concurrent.futures import Future
-from dataclasses import dataclass
-from typing import Final
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
 
 import zmq
 
@@ -25,15 +28,20 @@ REDIAL_MAX_S: Final = 60.0
 BROKEN_OFF_MAX: Final = 5  # failed handshakes in a row; fewer are normal while a peer starts
 
 
+class _Route(NamedTuple):
+    """The connection to one address of a peer."""
+
+    dealer: sockets.Socket
+    monitor: sockets.Socket  # receives the events of ``dealer``
+
+
 @dataclass(slots=True)
 class _Link:
-    lookup: Future[tuple[str, ...]] | None  # of the peer's host name, until ``dealer`` connects
-    dealer: sockets.Socket | None = None
-    monitor: sockets.Socket | None = None  # events of ``dealer``
+    lookup: Future[tuple[str, ...]] | None  # of the peer's host name, until there are routes
+    routes: list[_Route] = field(default_factory=list)  # one for each address, until one of them has sent a frame
     hello: bytes | None = None  # waits for the connection
     failing_since: float | None = None  # nothing could be sent
     redial_after_s: float = REDIAL_S
-    connections: int = 0
     broken_off: int = 0  # handshakes in a row
 
 
@@ -97,14 +105,14 @@ class Links:
 
     def dealers(self) -> list[tuple[int, sockets.Socket]]:
         """Rank and DEALER of every connection."""
-        return [(rank, link.dealer) for rank, link in self._links.items() if link.dealer is not None]
+        return [(rank, route.dealer) for rank, link in self._links.items() for route in link.routes]
 
     def maintain(self, ready: Mapping[object, int], now: float) -> bool:
         """Continues connecting and replaces failed connections. ``ready``: the result of polling. True: a peer rejects this node's key."""
         denied = False
         for rank, link in self._links.items():
-            if link.monitor is not None and link.monitor in ready:
-                for event, value in failed_handshakes(link.monitor):
+            for monitor in [route.monitor for route in link.routes if route.monitor in ready]:
+                for event, value in failed_handshakes(monitor):
                     denied = denied or event == zmq.EVENT_HANDSHAKE_FAILED_AUTH
                     self._note_failure(link, self.hosts[rank].host_port, event, value)
             if link.failing_since is not None and now - link.failing_since >= link.redial_after_s:
@@ -129,33 +137,36 @@ class Links:
         if (error := lookup.exception()) is not None:
             self._rejections.log(f"can't connect to {host.host_port}: unknown host name ({error}); retrying")
             return
-        addresses = lookup.result()
-        endpoint = sockets.endpoint(addresses[link.connections % len(addresses)], host.port)
-        link.connections += 1
-        place = sockets.monitor_address()
-        link.dealer = sockets.dealer_socket(self._context, endpoint, self._payload_bytes, self._dead_link_s, self._own_key, host.key, place)
-        link.monitor = sockets.monitor_socket(self._context, place)
-        self._poller.register(link.dealer, zmq.POLLIN)
-        self._poller.register(link.monitor, zmq.POLLIN)
+        for address in lookup.result():
+            endpoint = sockets.endpoint(address, host.port)
+            place = sockets.monitor_address()
+            dealer = sockets.dealer_socket(self._context, endpoint, self._payload_bytes, self._dead_link_s, self._own_key, host.key, place)
+            monitor = sockets.monitor_socket(self._context, place)
+            self._poller.register(dealer, zmq.POLLIN)
+            self._poller.register(monitor, zmq.POLLIN)
+            link.routes.append(_Route(dealer, monitor))
 
-    def _disconnect(self, link: _Link) -> None:
-        if link.dealer is not None and link.monitor is not None:
-            self._poller.unregister(link.dealer)
-            self._poller.unregister(link.monitor)
-            link.dealer.disable_monitor()
-            link.monitor.close()
-            link.dealer.close(linger=sockets.LEAVE_LINGER_MS)
-            link.dealer = link.monitor = None
+    def _disconnect(self, link: _Link, keep: _Route | None = None) -> None:
+        """Closes all routes of ``link`` except ``keep``."""
+        for route in [route for route in link.routes if route is not keep]:
+            link.routes.remove(route)
+            self._poller.unregister(route.dealer)
+            self._poller.unregister(route.monitor)
+            route.dealer.disable_monitor()
+            route.monitor.close()
+            route.dealer.close(linger=sockets.LEAVE_LINGER_MS)
 
     def _send_hello(self, link: _Link) -> None:
         if link.hello is not None and self._transmit(link, link.hello):
             link.hello = None
 
     def _transmit(self, link: _Link, frame: bytes) -> bool:
-        if link.dealer is None or not sockets.try_to_send(link.dealer, [frame]):
-            return False
-        link.failing_since, link.redial_after_s, link.broken_off = None, REDIAL_S, 0
-        return True
+        for route in link.routes:
+            if sockets.try_to_send(route.dealer, [frame]):
+                self._disconnect(link, keep=route)
+                link.failing_since, link.redial_after_s, link.broken_off = None, REDIAL_S, 0
+                return True
+        return False
 
     def _note_failure(self, link: _Link, peer: str, event: int, value: int) -> None:
         """Logs why a handshake with ``peer`` failed."""

@@ -58,7 +58,7 @@ class Answer:
 
 
 def ask(hosts: HostList, keys: Sequence[SecretKey] = (), answer_s: float = ANSWER_S, *, stop: bytes | None = None) -> list[Answer]:
-    """Asks ``THREADS`` nodes at a time, each for at most about ``answer_s`` + 7 seconds.
+    """Asks ``THREADS`` nodes at a time, each for at most about 7 seconds and ``answer_s`` per address of its name.
 
     Args:
         keys: the secret keys of this machine.
@@ -82,14 +82,26 @@ def _ask(context: sockets.Context, host: Host, key: SecretKey | None, answer_s: 
     except (OSError, UnicodeError, TimeoutError):
         advice = f"the name {host.address} has no address; check hosts.txt and the DNS server"
         return Answer(host, problem=NoAnswer.UNKNOWN_NAME, advice=advice)
+    question = codec.encode(Query() if stop is None else Stop(node=host.name, run=stop))
+    failures = []
+    for address in addresses:
+        answer = _ask_at(context, host, address, key, question, answer_s)
+        if answer.status is not None:
+            return answer
+        failures.append(answer)
+    # A program that listens on one address tells more than a closed port, and a closed port more than an address out of reach.
+    return min(failures, key=lambda answer: (answer.problem is NoAnswer.UNREACHABLE, answer.problem is NoAnswer.PORT_CLOSED))
+
+
+def _ask_at(context: sockets.Context, host: Host, address: str, key: SecretKey | None, question: bytes, answer_s: float) -> Answer:
+    """Asks the node at one of its addresses."""
     place = sockets.monitor_address()
     with (
-        closing(sockets.dealer_socket(context, sockets.endpoint(addresses[0], host.port), 0, CONNECT_S, key, host.key, place)) as dealer,
+        closing(sockets.dealer_socket(context, sockets.endpoint(address, host.port), 0, CONNECT_S, key, host.key, place)) as dealer,
         closing(sockets.monitor_socket(context, place)) as monitor,
     ):
         try:
-            question = codec.encode(Query() if stop is None else Stop(node=host.name, run=stop))
-            return _converse(host, addresses[0], question, dealer, monitor, answer_s, keyed=key is not None)
+            return _converse(host, address, question, dealer, monitor, answer_s, keyed=key is not None)
         finally:
             dealer.disable_monitor()
 
@@ -141,10 +153,10 @@ def wait_until_closed(hosts: Sequence[Host], limit_s: float) -> list[bool]:
 
     def wait(host: Host) -> bool:
         try:
-            address = look_up(host.address).result(LOOKUP_S)[0]
+            addresses = look_up(host.address).result(LOOKUP_S)
         except (OSError, UnicodeError, TimeoutError):
             return False
-        while (problem := _probe(host, address)) is None or problem.problem is not NoAnswer.PORT_CLOSED:
+        while not _is_closed(host, addresses):
             if time.monotonic() > deadline:
                 return False
             time.sleep(PROBE_S)
@@ -152,6 +164,12 @@ def wait_until_closed(hosts: Sequence[Host], limit_s: float) -> list[bool]:
 
     with ThreadPoolExecutor(THREADS) as pool:
         return list(pool.map(wait, hosts))
+
+
+def _is_closed(host: Host, addresses: Sequence[str]) -> bool:
+    """Whether the port of ``host`` refuses connections at one of its ``addresses``, and accepts them at none."""
+    answers = [_probe(host, address) for address in addresses]
+    return None not in answers and any(answer is not None and answer.problem is NoAnswer.PORT_CLOSED for answer in answers)
 
 
 def _probe(host: Host, address: str) -> Answer | None:
