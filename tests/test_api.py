@@ -78,7 +78,7 @@ def test_a_metric_of_the_environment_ends_the_run(tmp_path: Path) -> None:
 @pytest.mark.timeout(120)
 def test_objects_that_no_file_has_work_in_workers_evaluations_and_resumed_runs(tmp_path: Path) -> None:
     class Mine(A2C):
-        class Settings(A2C.Settings):  # type: ignore[misc, name-defined]
+        class Settings(zpala.A2CSettings):
             bonus: float = 1.0
 
     class Net(torch.nn.Module):

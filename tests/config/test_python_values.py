@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import gymnasium
 import numpy as np
@@ -14,6 +15,11 @@ from zpala import PPO, ConfigError
 from zpala.config.precedence import load_config
 from zpala.config.python_values import as_settings
 from zpala.rl.environments.make import environment_spec
+from zpala.rl.environments.simulators import plain_environment
+
+
+def cart_pole(**arguments: Any) -> CartPoleEnv:
+    return CartPoleEnv(**arguments)
 
 
 def test_values_of_numpy_and_pytorch_become_those_of_python() -> None:
@@ -40,8 +46,19 @@ def test_other_objects_in_arguments_do_not_become_strings(value: object) -> None
         as_settings({"environment.args": {"rewards": [1, value]}})
 
 
+def test_an_id_keeps_its_meaning_when_the_program_registers_it_again() -> None:
+    gymnasium.register("Again-v0", entry_point=cart_pole, max_episode_steps=3)
+    name = str(as_settings({"environment.id": "Again-v0"})["environment.id"])
+    del gymnasium.registry["Again-v0"]
+    gymnasium.register("Again-v0", entry_point=cart_pole, max_episode_steps=9)
+    env = plain_environment(name)
+    assert env is not None
+    assert env.get_wrapper_attr("_max_episode_steps") == 3
+    assert gymnasium.registry.pop("Again-v0").max_episode_steps == 9
+
+
 def test_an_id_that_the_program_has_registered_works_without_the_program() -> None:
-    gymnasium.register("Own-v0", entry_point=lambda: CartPoleEnv())
+    gymnasium.register("Own-v0", entry_point=lambda **arguments: CartPoleEnv())
     config = load_config(None, as_settings({"environment.id": "Own-v0"}), {})
     del gymnasium.registry["Own-v0"]
     assert environment_spec(config.environment.id).observation_shape == (4,)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import functools
+import importlib
 import sys
 import threading
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import gymnasium
@@ -68,6 +70,27 @@ def test_a_name_keeps_its_meaning_when_the_program_changes_a_variable() -> None:
     assert [game().level() for game in (load(first), load(second), variables["Game"])] == [1, 2, 3]
 
 
+def test_the_script_is_stored_by_value_in_a_worker_of_multiprocessing(monkeypatch: pytest.MonkeyPatch) -> None:
+    script = ModuleType("__mp_main__")
+    script.__file__ = __file__
+    exec(NOTEBOOK, vars(script))  # noqa: S102
+    with monkeypatch.context() as worker:
+        worker.setitem(sys.modules, "__main__", script)
+        worker.setitem(sys.modules, "__mp_main__", script)
+        name = name_of(script.Game)
+    assert load(name)().level() == 1
+
+
+def test_a_module_that_trains_during_its_import_does_not_run_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    naming = "from zpala.system.user_code.objects import name_of\nNAMES = [name_of(Game), name_of(lambda: Game())]"
+    (tmp_path / "imported_experiment.py").write_text(NOTEBOOK + naming)
+    monkeypatch.syspath_prepend(tmp_path)
+    names = importlib.import_module("imported_experiment").NAMES
+    del sys.modules["imported_experiment"]
+    (tmp_path / "imported_experiment.py").write_text("raise SystemExit('it ran again')")
+    assert [load(name)().level() for name in names] == [1, 1]
+
+
 def test_the_objects_of_one_call_share_their_classes_and_variables() -> None:
     variables = notebook()
     names = names_of({"env": variables["Game"], "callback": variables["advance"]})
@@ -77,7 +100,7 @@ def test_the_objects_of_one_call_share_their_classes_and_variables() -> None:
 
 
 def test_an_object_brings_the_environments_that_the_program_has_registered() -> None:
-    gymnasium.register("Brief-7-v0", entry_point=CartPoleEnv, max_episode_steps=7)
+    gymnasium.register("Brief-7-v0", entry_point="gymnasium.envs.classic_control:CartPoleEnv", max_episode_steps=7)
     steps = 7
     name = name_of(lambda: gymnasium.make(f"Brief-{steps}-v0"))
     del gymnasium.registry["Brief-7-v0"]

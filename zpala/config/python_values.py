@@ -74,7 +74,7 @@ def _shipped_name(value: object) -> object:
     return next((name for name, algorithm in ALGORITHMS.items() if algorithm is value), value)
 
 
-def _code(place: str, value: object) -> object | None:
+def _code(place: str, value: object) -> Any:
     """Returns the object that needs a name for the setting ``place``, or None if ``value`` is data or a name already."""
     if place in TABLES or table_of(place) is not None:
         return None

@@ -16,6 +16,7 @@ from zpala.rl.environments.atari import AtariSettings, atari_vector
 from zpala.rl.environments.names import OLD_GYM, AtariGame, Factory, resolve
 from zpala.rl.environments.wrappers import wrap
 from zpala.system.global_state import own_settings_kept
+from zpala.system.user_code.objects import registrations_of
 
 
 def vector_environment(
@@ -66,7 +67,7 @@ def vector_environment(
             return gymnasium.make_vec(named, num_envs=num_envs, vectorization_mode="vector_entry_point", **given)
     if not _is_vector_factory(named):
         return None
-    with own_settings_kept():
+    with own_settings_kept(), registrations_of(env_id):
         env = named.make(num_envs=num_envs, **given)
     if not isinstance(env, VectorEnv) or env.num_envs != num_envs:
         raise UnsupportedEnvironment(
@@ -96,7 +97,7 @@ def plain_environment(
         with _packages_named(env_id):  # without Gymnasium's checker: zpala has its own checks
             env = gymnasium.make(named, **{"disable_env_checker": True, **given})
         return wrap(env, wrappers)
-    with own_settings_kept():
+    with own_settings_kept(), registrations_of(env_id):
         env = named.make(**given)
     if not isinstance(env, gymnasium.Env):
         advice = f". For environments of the older package gym, {OLD_GYM}" if hasattr(env, "step") else ""
@@ -111,7 +112,7 @@ def plain_environment(
 def _packages_named(env_id: str) -> Iterator[None]:
     """For Gymnasium's own constructors. A missing package becomes an ``UnsupportedEnvironment``."""
     try:
-        with own_settings_kept():
+        with own_settings_kept(), registrations_of(env_id):
             yield
     except gymnasium.error.DependencyNotInstalled as error:
         raise UnsupportedEnvironment(f"environment {env_id!r} needs a package that is not installed: {error}") from error

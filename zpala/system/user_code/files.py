@@ -21,6 +21,7 @@ from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path
 from types import CodeType, ModuleType
+from typing import Any
 
 from zpala.errors import ConfigError
 from zpala.system.paths import user_path
@@ -76,11 +77,11 @@ def _names_file(name: str) -> bool:
     return name.rpartition(":")[0].endswith(".py")
 
 
-def script_attribute(name: str) -> object | None:
+def script_attribute(name: str) -> Any:
     """Returns the object that ``path/to/file.py:attribute`` names if the file is the calling script, else None."""
     file, _, attribute = name.rpartition(":")
     if file == "__main__" or (_names_file(name) and _is_script(user_path(file))):
-        return getattr(SCRIPT, attribute, None)
+        return getattr(sys.modules["__main__"], attribute, None)
     return None
 
 

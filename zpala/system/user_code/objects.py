@@ -21,8 +21,9 @@ import os
 import re
 import sys
 import threading
+import traceback
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any
@@ -30,7 +31,7 @@ from typing import TYPE_CHECKING, Any
 import cloudpickle
 
 from zpala.errors import ConfigError
-from zpala.system.user_code.files import SCRIPT, STORED_NAME, file_label, is_users, searched_first
+from zpala.system.user_code.files import STORED_NAME, file_label, is_users, script_attribute, searched_first
 
 if TYPE_CHECKING:
     from gymnasium.envs.registration import EnvSpec
@@ -123,7 +124,25 @@ def stored_object(name: str) -> Any:
         raise ConfigError(
             f"{file_label(name)} was stored by {python}, and {_PYTHON} can't load it. Use {python}, or pass the object itself"
         )
-    return _unpickle(_pickles[name])[name]
+    objects, _ = _unpickle(_pickles[name])
+    return objects[name]
+
+
+@contextmanager
+def registrations_of(name: str) -> Iterator[None]:
+    """Within the block, Gymnasium's registry has the entries that were stored with ``name``, if that is a stored object. Load it before.
+
+    This matters in the program that stored it: its own entries may have changed since, and their classes are not the stored copies.
+    """
+    import gymnasium
+
+    stored = _unpickle(_pickles[name])[1] if is_stored_object(name) else {}
+    replaced = {env_id: entry for env_id, entry in gymnasium.registry.items() if env_id in stored and entry is not stored[env_id]}
+    gymnasium.registry.update(stored)
+    try:
+        yield
+    finally:
+        gymnasium.registry.update(replaced)
 
 
 # ---- names ----------------------------------------------------------------------------------------------------------------------------
@@ -133,7 +152,7 @@ def _importable_name(value: Any) -> str | None:
     """Returns the name by which other processes can import ``value``, or None if there is none."""
     module = sys.modules.get(getattr(value, "__module__", None) or "")
     attribute = getattr(value, "__qualname__", "")
-    if module is None or module is SCRIPT or module.__name__ == "__main__" or getattr(module, attribute, None) is not value:
+    if module is None or module.__name__ in _scripts() or getattr(module, attribute, None) is not value:
         return None
     file = Path(getattr(module, "__file__", None) or "")
     if not file.is_file():
@@ -141,6 +160,15 @@ def _importable_name(value: Any) -> str | None:
     if file.suffix == ".py" and is_users(file):
         return f"{file.resolve()}:{attribute}"
     return f"{module.__name__}:{attribute}"
+
+
+def _scripts() -> set[str]:
+    """Returns the names of the modules that must not run again: the main program, and modules that have called zpala during their import.
+
+    In a worker of ``multiprocessing``, the main program is called ``__mp_main__``.
+    """
+    running = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(None) if frame.f_code.co_name == "<module>"]
+    return {"__main__", "__mp_main__", *running}
 
 
 def _label(value: Any) -> str:
@@ -191,15 +219,15 @@ def _pickle(values: Mapping[str, Any]) -> bytes:
 
 
 @functools.cache
-def _unpickle(pickled: bytes) -> dict[str, Any]:
-    """Returns the objects in ``pickled`` by name, and registers the environments that they need."""
+def _unpickle(pickled: bytes) -> tuple[dict[str, Any], dict[str, EnvSpec]]:
+    """Returns the objects in ``pickled`` by name, and the registrations that they need. Adds those that Gymnasium doesn't have."""
     import gymnasium
 
     with searched_first(*_header(pickled).folders):
         values, registrations = cloudpickle.loads(pickled.partition(b"\n")[2])
     for env_id, registration in registrations.items():
         gymnasium.registry.setdefault(env_id, registration)
-    return dict(zip(_names_in(pickled), values, strict=True))
+    return dict(zip(_names_in(pickled), values, strict=True)), registrations
 
 
 def _registrations(body: bytes) -> dict[str, EnvSpec]:
@@ -214,8 +242,8 @@ def _registrations(body: bytes) -> dict[str, EnvSpec]:
         if re.split("[-/]", env_id)[0].encode() not in body:
             continue
         entry_point = registration.entry_point
-        if isinstance(entry_point, str) and entry_point.startswith("__main__:"):
-            entry_point = getattr(SCRIPT, entry_point.partition(":")[2], entry_point)
+        if isinstance(entry_point, str):
+            entry_point = script_attribute(entry_point) or entry_point
         registrations[env_id] = dataclasses.replace(registration, entry_point=entry_point)
     return registrations
 
@@ -224,23 +252,21 @@ def _dump(value: Any) -> tuple[bytes, set[str]]:
     """Returns the pickle of ``value``, and the modules that it imports."""
     file = io.BytesIO()
     pickler = _Pickler(file)
-    with _script_by_value():
+    with _scripts_by_value():
         pickler.dump(value)
     return file.getvalue(), pickler.modules
 
 
 @contextmanager
-def _script_by_value() -> Iterator[None]:
-    """In a worker of ``multiprocessing`` the script is called ``__mp_main__``, which cloudpickle takes for an importable module."""
-    if SCRIPT.__name__ == "__main__":
+def _scripts_by_value() -> Iterator[None]:
+    """Within the block, cloudpickle treats all ``_scripts`` as it always treats ``__main__``."""
+    with _lock, ExitStack() as registered:
+        for name in _scripts() - {"__main__"} - cloudpickle.list_registry_pickle_by_value():
+            module = sys.modules.get(name)
+            if module is not None and module.__name__ == name:  # in a main process, ``__mp_main__`` is an alias
+                cloudpickle.register_pickle_by_value(module)
+                registered.callback(cloudpickle.unregister_pickle_by_value, module)
         yield
-        return
-    with _lock:
-        cloudpickle.register_pickle_by_value(SCRIPT)
-        try:
-            yield
-        finally:
-            cloudpickle.unregister_pickle_by_value(SCRIPT)
 
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
