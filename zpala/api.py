@@ -23,6 +23,7 @@ from zpala.runs.checkpoints import result_path
 from zpala.runs.directory import default_run_directory, node_directories
 from zpala.runs.metrics_log import read_rows
 from zpala.runs.trained_models import trained
+from zpala.runs.trust import settings_for_resuming
 from zpala.system.user_code.files import forget_edited_files, stop_import
 
 __all__ = ["Policy", "Run", "TrainingFailed", "evaluate", "load_policy", "plot", "train", "video"]
@@ -126,6 +127,7 @@ def train(
     nodes: int | None = None,
     settings: Mapping[str, object] | None = None,
     resume: bool = False,
+    trust: bool = False,
     **options: object,
 ) -> Run:
     """Trains on this machine, as ``zpala launch`` does.
@@ -135,6 +137,7 @@ def train(
         nodes: 1 to 256 processes, which average their models; by default 1, or as before with ``resume``.
         settings: further settings, such as ``{"algorithm.lr": 1e-3}``.
         resume: continue the run whose directory is given as ``run_file``.
+        trust: With ``resume``: see ``evaluate``.
         options: the options of ``zpala launch``, such as ``env="CartPole-v1"``, ``target_return=475``,
             ``target={"env/is_success": 0.9}`` and ``env_args={"gravity": 5.0}``. Environment, algorithm, network and wrappers can also be
             functions and classes;
@@ -160,9 +163,10 @@ def train(
     file = None if run_file is None else Path(run_file)
     if resume:
         run = run_to_resume(file, overrides)
-        file, overrides = run / "config.toml", {**overrides, "run.directory": str(run)}
+        config = settings_for_resuming(run, {**overrides, "run.directory": str(run)}, {}, trust=trust)
         nodes = nodes or nodes_before(run)
-    config = load_config(file, overrides, {})
+    else:
+        config = load_config(file, overrides, {})
     run = config.run.directory or default_run_directory(config.environment.label, config.preset, config.run.seed)
     config = config.model_copy(update={"run": config.run.model_copy(update={"directory": run})})
     status = launch(config, nodes=nodes or 1, resume=resume)
@@ -184,6 +188,7 @@ def evaluate(
     env_args: Mapping[str, object] | None = None,
     algorithm: Named = None,
     network: Named = None,
+    trust: bool = False,
 ) -> Evaluation:
     """Evaluates the final agent of every node of ``run`` and their average, or one node or checkpoint, as ``zpala eval`` does.
 
@@ -191,15 +196,22 @@ def evaluate(
         checkpoint: "best", the model with the best evaluation during training; or the name of a checkpoint's folder. Default: the newest.
         env_args: arguments of the environment that differ from those of the run.
         env, algorithm, network: replace those of the run.
+        trust: Execute the code that the run names, even if you have not trained it on this machine.
 
     Raises:
         ConfigError: ``run`` has no such checkpoint, or this machine can't create its environment.
-        RunDirectoryError: ``run`` has no checkpoint.
+        RunDirectoryError: ``run`` has no checkpoint, or needs ``trust``.
         EnvironmentFailed: the environment raised an exception.
     """
     overrides = _replaced(env, algorithm, network, env_args)
     return evaluate_runs(
-        [Path(run)], episodes=index(episodes), checkpoint=checkpoint, stochastic=stochastic, seed=index(seed), overrides=overrides
+        [Path(run)],
+        episodes=index(episodes),
+        checkpoint=checkpoint,
+        stochastic=stochastic,
+        seed=index(seed),
+        overrides=overrides,
+        trust=trust,
     )
 
 
@@ -213,6 +225,7 @@ def load_policy(
     env: Named = None,
     algorithm: Named = None,
     network: Named = None,
+    trust: bool = False,
 ) -> Policy:
     """The trained policy of ``run``.
 
@@ -220,13 +233,14 @@ def load_policy(
         run: a run directory, the folder of a node, or one checkpoint.
         node: the agent of this node; by default the average of all nodes' parameters.
         stochastic: sample actions instead of taking the best one, with ``seed``.
-        checkpoint, env, algorithm, network: see ``evaluate``.
+        checkpoint, env, algorithm, network, trust: see ``evaluate``.
 
     Raises:
         ConfigError: ``run`` has no such node or checkpoint.
-        RunDirectoryError: ``run`` has no checkpoint.
+        RunDirectoryError: ``run`` has no checkpoint, or needs ``trust``.
     """
-    return Policy(*trained(Path(run), node, checkpoint, _replaced(env, algorithm, network)), stochastic=stochastic, seed=index(seed))
+    agent = trained(Path(run), node, checkpoint, _replaced(env, algorithm, network), trust=trust)
+    return Policy(agent, stochastic=stochastic, seed=index(seed))
 
 
 def plot(runs: AnyPath | Sequence[AnyPath], out: AnyPath, *, over: str = "env_steps", metric: str | None = None) -> None:
@@ -254,10 +268,11 @@ def video(
     algorithm: Named = None,
     network: Named = None,
     env_args: Mapping[str, object] | None = None,
+    trust: bool = False,
 ) -> None:
     """Films the averaged agent of ``run``, or that of one node or checkpoint, as ``zpala video`` does. ``out``: an .mp4 or .gif.
 
-    ``checkpoint``, ``env``, ``algorithm``, ``network``, ``env_args``: see ``evaluate``.
+    ``checkpoint``, ``env``, ``algorithm``, ``network``, ``env_args``, ``trust``: see ``evaluate``.
 
     Raises:
         ConfigError: the environment can't be rendered, or ``out`` is neither .mp4 nor .gif.
@@ -265,7 +280,7 @@ def video(
         EnvironmentFailed: the environment raised an exception.
     """
     overrides = _replaced(env, algorithm, network, env_args)
-    film(Path(run), Path(out), episodes=index(episodes), checkpoint=checkpoint, seed=index(seed), overrides=overrides)
+    film(Path(run), Path(out), episodes=index(episodes), checkpoint=checkpoint, seed=index(seed), overrides=overrides, trust=trust)
 
 
 def _replaced(env: Named, algorithm: Named, network: Named, env_args: Mapping[str, object] | None = None) -> dict[str, object]:

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster import fake_node
+from tests.runs.test_record import untrained
 from zpala.cluster import launch as launching
 from zpala.cluster.launch import launch, run_to_resume
 from zpala.config.precedence import load_config
@@ -176,14 +177,14 @@ def test_a_run_directory_in_use_is_rejected_before_anything_starts(tmp_path: Pat
         start(config)
 
 
-def test_settings_that_the_nodes_reject_are_not_kept_for_the_next_resume(tmp_path: Path) -> None:
-    config = configure(tmp_path, n0=0, n1=0)
-    start(config)
-    files = tmp_path / "run/config.toml", tmp_path / "run/hosts.txt"  # the second has the number of nodes
+@pytest.mark.parametrize(("name", "value"), [("algorithm.name", "ppo"), ("network.hidden_sizes", [3])])
+def test_settings_that_dont_fit_the_checkpoint_are_not_kept_for_the_next_resume(tmp_path: Path, name: str, value: object) -> None:
+    run = untrained(tmp_path / "run")
+    files = run / "config.toml", run / "hosts.txt"  # the second has the number of nodes
     before = [file.read_text() for file in files]
-    (tmp_path / "plan.json").write_text('{"n0": 2, "n1": 2}')
-    other = load_config(tmp_path / "run/config.toml", {"algorithm.name": "ppo"}, {})
-    assert launch(other, nodes=2, resume=True, node_main=fake_node.main, output=io.StringIO()) == ExitCode.USAGE
+    other = load_config(run / "config.toml", {name: value, "run.directory": str(run)}, {})
+    with pytest.raises(ConfigError, match=name):
+        launch(other, nodes=2, resume=True, node_main=fake_node.main, output=io.StringIO())
     assert [file.read_text() for file in files] == before
 
 

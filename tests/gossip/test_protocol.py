@@ -564,3 +564,10 @@ def test_the_views_numbers_add_up() -> None:
         assert set(view.eligible) == {0, 1, 2, 3} - {node.rank}
         assert view.cluster_rate == pytest.approx(4 * 80 / 0.05, rel=0.2)
         assert 0.0 < view.exchange_p50_s < 0.02
+
+
+def test_a_peer_with_other_versions_is_welcome_with_one_warning() -> None:
+    protocol = make()
+    actions = [action for now in (0.1, 0.2) for action in protocol.on_up(b"x", hello(versions="gymnasium 0.1"), now)]
+    assert len(of_type(actions, Welcome)) == 2
+    assert [action.level for action in actions if isinstance(action, Log) and "gymnasium 0.1" in action.text] == ["warning"]

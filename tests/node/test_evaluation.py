@@ -40,10 +40,10 @@ class Model:
     """What ``capture`` returns."""
 
     value = 0.0
-    config = ""
+    task = ""
 
     def __call__(self) -> Content:
-        return Content({"w": np.full(1, self.value, np.float32)}, {}, {"config": self.config} if self.config else {})
+        return Content({"w": np.full(1, self.value, np.float32)}, {}, {"task": self.task})
 
 
 @pytest.fixture
@@ -118,7 +118,7 @@ def test_a_return_with_other_arguments_is_no_measure(make: Make, model: Model, t
     node = tmp_path / "nodes/n0"
     node.mkdir(parents=True)
     for level, model.value in ((1, 9.0), (1, 8.0), (2, 5.0), (2, 4.0)):
-        model.config = f"[run]\neval_args = {{level = {level}}}"
+        model.task = f"level {level}"
         evaluate(make(eval_args={"level": level}), 100)
         assert best(node) == (9.0 if level == 1 else 5.0)
 

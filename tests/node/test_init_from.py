@@ -11,6 +11,9 @@ from tests.rl.rollouts import spec
 from zpala.errors import ConfigError
 from zpala.node.init_from import Weights, are_others
 from zpala.rl.models.networks import Network, build_network
+from zpala.runs.record import Record
+
+RECORD = Record(task="", settings={}, spaces={}, versions={}, sources={}, objects={})
 
 
 def network(inputs: int = 3, actions: int = 2, **options: object) -> Network:
@@ -18,7 +21,7 @@ def network(inputs: int = 3, actions: int = 2, **options: object) -> Network:
 
 
 def weights(of: Network) -> Weights:
-    return Weights(Path("old"), of.describe(), {name: each.detach().numpy() for name, each in of.named_parameters()}, ())
+    return Weights(Path("old"), of.describe(), {name: each.detach().numpy() for name, each in of.named_parameters()}, (), RECORD)
 
 
 def test_an_equal_network_takes_everything() -> None:

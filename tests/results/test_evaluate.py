@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 import shutil
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import gymnasium
 import numpy as np
 import pytest
-import xxhash
 from gymnasium.wrappers import NormalizeReward
 from numpy.typing import NDArray
 
@@ -20,12 +20,15 @@ from zpala.config.sections import Config
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.node.init_from import weights
 from zpala.results import evaluate
+from zpala.results.agent import specification_here
 from zpala.results.evaluate import MEAN, evaluate_runs, play, relative_distance
 from zpala.rl.environments.make import environment_spec
 from zpala.rl.models.networks import build_network
-from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, Content
-from zpala.runs.directory import create_node_directory
-from zpala.runs.trained_models import mean_parameters, trained
+from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, Content, load_checkpoint
+from zpala.runs.directory import create_node_directory, node_directories
+from zpala.runs.record import add_revision, make_record
+from zpala.runs.trained_models import mean_parameters, record_of, trained
+from zpala.runs.trust import note_as_trusted
 
 LENGTHS = "tests.results.test_evaluate:Lengths"
 
@@ -69,9 +72,18 @@ def parameters_of(config: Config, seed: int) -> dict[str, NDArray[np.float32]]:
 
 def save(run: Path, node: str, config: Config, parameters: Mapping[str, NDArray[np.float32]], *learned: object, **state: object) -> None:
     directory = create_node_directory(run, node, config_toml=config.to_toml(), hosts_text="", command=[])
-    CheckpointFolder(directory.checkpoints_path, node, 1.0).write(
-        Content(parameters, {}, {"env_steps": 1, **state}, learned=learned), final=True
-    )
+    record = add_revision(directory.path, make_record(config, specification_here(config.environment)))
+    note_as_trusted(record)
+    content = Content(parameters, {}, {"env_steps": 1, "task": record.task, **state}, learned=learned, record=record.to_toml())
+    CheckpointFolder(directory.checkpoints_path, node, 1.0).write(content, final=True)
+
+
+def change_record(run: Path, **fields: object) -> None:
+    """Gives every node of ``run`` a newer checkpoint with other ``fields`` in its record, as the sender of a run can."""
+    for node in node_directories(run):
+        checkpoint = load_checkpoint(node)
+        record = record_of(checkpoint).model_copy(update=fields)
+        CheckpointFolder(node / "checkpoints", node.name, 1.0).write(replace(checkpoint, record=record.to_toml()), final=True)
 
 
 @pytest.fixture
@@ -115,11 +127,6 @@ def test_a_node_that_was_killed_costs_only_its_own_games(run: Path) -> None:
 
 def test_a_run_a_node_and_a_checkpoint_can_be_named_in_many_ways(run: Path, tmp_path: Path) -> None:
     moved = shutil.copytree(run / "nodes/n1/checkpoints/final", tmp_path / "best")
-    state = json.loads((moved / "state.json").read_text()) | {"config": configure().to_toml()}
-    (moved / "state.json").write_text(json.dumps(state))
-    manifest = json.loads((moved / "manifest.json").read_text())
-    manifest["files"]["state.json"] = xxhash.xxh3_128_hexdigest((moved / "state.json").read_bytes())
-    (moved / "manifest.json").write_text(json.dumps(manifest))
     ways: dict[tuple[str, ...], list[str | Path]] = {
         ("n0", "n1", MEAN): ["", "nodes", "config.toml"],
         ("n1",): ["nodes/n1", "nodes/n1/checkpoints", "nodes/n1/checkpoints/final", "nodes/n1/checkpoints/final/model.safetensors", moved],
@@ -137,8 +144,7 @@ def test_a_run_a_node_and_a_checkpoint_can_be_named_in_many_ways(run: Path, tmp_
 
 def test_weights_of_an_earlier_zpala_can_be_read(run: Path) -> None:
     """A new run has settings of its own."""
-    for file in run.glob("nodes/*/config.toml"):
-        file.write_text(file.read_text().replace("[gossip]", "[gossip]\nformer = 1"))
+    change_record(run, settings={**trained(run).record.settings, "network.former": 1})
     with pytest.raises(ConfigError, match="former"):
         trained(run)
     assert weights(run).parameters.keys() == parameters_of(configure(), 0).keys()
@@ -328,13 +334,15 @@ def test_a_checkpoint_that_does_not_fit_its_configuration(tmp_path: Path) -> Non
         evaluate_runs([tmp_path / "run"], episodes=1)
 
 
-def test_the_error_for_a_missing_algorithm_file_names_it(tmp_path: Path) -> None:
+def test_a_missing_algorithm_file_is_taken_from_the_record_or_named(tmp_path: Path) -> None:
     path = tmp_path / "mine.py"
     path.write_text("from zpala import A2C\nclass Mine(A2C): ...\n")
     config = load_config(None, {"network.hidden_sizes": [8], "algorithm.name": f"{path}:Mine"}, {})
     save(tmp_path / "run", "n0", config, parameters_of(config, 0))
     assert evaluate_runs([tmp_path / "run"], episodes=1).scores[0].episodes == 1
     path.unlink()
+    assert evaluate_runs([tmp_path / "run"], episodes=1).scores[0].episodes == 1
+    change_record(tmp_path / "run", sources={})
     with pytest.raises(ConfigError, match=rf"algorithm.name: {path}:Mine: file '{path}' not found"):
         evaluate_runs([tmp_path / "run"], episodes=1)
 
@@ -362,7 +370,7 @@ def test_the_best_model_is_found_on_any_node_and_plays_elsewhere(tmp_path: Path,
     for index in range(3):
         save(run, f"n{index}", config, parameters_of(config, index))
     folder = CheckpointFolder(run / "nodes/n1/checkpoints", "n1", 1.0)
-    model = folder.write_model(Content(parameters_of(config, 7), {}, {"env_steps": 1}))
+    model = folder.write_model(replace(load_checkpoint(run / "nodes/n1"), model=parameters_of(config, 7)))
     (model / "evaluation.json").write_text(json.dumps({"scores": [{"mean": 3.0}]}))
     folder.keep_as_best(model)
     evaluation = evaluate_runs([run], episodes=2, checkpoint="best", overrides={"environment.args.sutton_barto_reward": True})

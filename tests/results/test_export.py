@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -23,7 +24,7 @@ from zpala.rl.environments.make import environment_spec
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.models.networks import build_network
 from zpala.rl.registry import find_algorithm
-from zpala.runs.checkpoints import CheckpointFolder, Content, load_checkpoint
+from zpala.runs.checkpoints import CheckpointFolder, load_checkpoint
 
 onnxruntime = pytest.importorskip("onnxruntime")
 pytestmark = [
@@ -122,7 +123,7 @@ def test_a_script_uses_the_file_and_a_wrong_one_is_not_written(tmp_path: Path, m
     newer = {name: -values for name, values in load_checkpoint(run / "nodes/n0").model.items()}
 
     def load_while_training(config: Config, *others: Any) -> Algorithm:
-        CheckpointFolder(run / "nodes/n0/checkpoints", "n0", 1.0).write(Content(newer, {}, {"env_steps": 2}), final=True)
+        CheckpointFolder(run / "nodes/n0/checkpoints", "n0", 1.0).write(replace(load_checkpoint(run / "nodes/n0"), model=newer), final=True)
         return load_agent(config, *others)
 
     monkeypatch.setattr("zpala.results.export.load_agent", load_while_training)

@@ -19,8 +19,11 @@ from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.results.curves import COLUMNS, POINTS_MAX, csv_text, curve, iqm_curve, mean_curve, read_runs, speed, title
 from zpala.results.plot import draw, plot_runs
+from zpala.rl.environments.make import environment_spec
 from zpala.runs.directory import create_node_directory
+from zpala.runs.record import add_revision, make_record
 
+SPEC = environment_spec("CartPole-v1")
 PNG = b"\x89PNG\r\n\x1a\n"
 
 
@@ -45,6 +48,7 @@ def make_run(run: Path, nodes: Mapping[str, Sequence[Mapping[str, Any]]], **over
     config = load_config(None, {key.replace("__", "."): value for key, value in overrides.items()}, {})
     for name, rows in nodes.items():
         directory = create_node_directory(run, name, config_toml=config.to_toml(), hosts_text="", command=[])
+        add_revision(directory.path, make_record(config, SPEC))
         (directory.path / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     return run
 

@@ -100,22 +100,16 @@ def test_a_node_whose_name_has_changed_is_told_why_it_does_not_resume(tmp_path: 
     assert "no checkpoint of 10.0.0.2:5670, only of 10.0.0.1_5670: starting without one" in text
 
 
-def test_a_resumed_node_replaces_the_addresses_and_keeps_settings_only_if_they_fit(tmp_path: Path) -> None:
+def test_a_resumed_node_replaces_the_addresses_and_its_settings(tmp_path: Path) -> None:
     hosts, config = tmp_path / "hosts.txt", tmp_path / "nodes/n0/config.toml"
     config.parent.mkdir(parents=True)
     hosts.write_text("n0 10.0.0.1:5670\n")
     config.write_text("a network\n")
-    resumed = create_node_directory(tmp_path, "n0", config_toml="another\n", hosts_text="n0 10.0.0.9:5670\n", resume=True)
+    create_node_directory(tmp_path, "n0", config_toml="another\n", hosts_text="n0 10.0.0.9:5670\n", resume=True)
     assert (hosts.read_text(), config.read_text()) == ("n0 10.0.0.9:5670\n", "another\n")
     hosts.write_text("n0 10.0.0.9:5670\nn1 10.0.0.10:5670\n")  # the second was appended while the first one started
     create_node_directory(tmp_path, "n1", config_toml="", hosts_text="n0 10.0.0.9:5670\n", resume=True)
     assert "n1" in hosts.read_text()
-    resumed.finish(2)
-    assert config.read_text() == "a network\n", "zpala eval needs the settings of the checkpoints"
-    config.write_text("another\n")
-    (resumed.checkpoints_path / "000001").mkdir(parents=True)
-    resumed.finish(2)
-    assert config.read_text() == "another\n", "it has trained with these"
 
 
 def test_an_environment_may_change_the_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -142,8 +136,7 @@ def test_a_resumed_node_continues_in_its_directory_and_lists_its_earlier_process
         create_node_directory(tmp_path / "run", "n0", config_toml="second", hosts_text="h", resume=True)
     program = "import sys; from pathlib import Path; from zpala.runs.directory import create_node_directory as c\n"
     program += "node = c(Path(sys.argv[1]), 'n1', config_toml=sys.argv[2], hosts_text='h', resume=True)\n"
-    program += "path = node.checkpoints_path / sys.argv[2]; path.mkdir(parents=True)\n"
-    program += "import os; os.utime(path, (0, 0)); node.finish(int(sys.argv[3]))"  # the clock was set back
+    program += "node.finish(int(sys.argv[3]))"
     for config, status in (("first", 75), ("second", 0)):
         subprocess.run([sys.executable, "-c", program, str(tmp_path / "run"), config, str(status)], check=True)
     assert (tmp_path / "run/nodes/n1/config.toml").read_text() == "second"

@@ -65,6 +65,9 @@ Checkpoint = Annotated[
         show_default=False,
     ),
 ]
+Trust = Annotated[
+    bool, typer.Option("--trust", help="Execute the code that the run names, even if you have not trained it on this machine.")
+]
 Json = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
 Over = Enum("Over", {"env_steps": "env_steps", "env_steps_per_node": "env_steps_per_node", "minutes": "minutes"})
 
@@ -135,21 +138,24 @@ def launch(
         bool, typer.Option("--resume", help="Resume the run whose run directory is given instead of RUN.toml. Options change its settings.")
     ] = False,
     verbose: Annotated[bool, typer.Option("--verbose", "-v", help="Show all columns and every log line of the nodes.")] = False,
+    trust: Trust = False,
     *,
     overrides: dict[str, object],
 ) -> None:
     """Train with several nodes on this machine."""
     from zpala.cluster.launch import launch as launch_nodes
     from zpala.cluster.launch import nodes_before, preload_nodes, run_to_resume
+    from zpala.runs.trust import settings_for_resuming
     from zpala.system.signals import end_on_signals
 
-    if resume:
-        run = run_to_resume(run_file, overrides)
-        run_file, overrides = run / "config.toml", {**overrides, "run.directory": str(run)}
-        nodes = nodes or nodes_before(run)
     end_on_signals((signal.SIGTERM, signal.SIGUSR1))  # until it has nodes; Ctrl-C restores the terminal
     preload_nodes()  # the fork server imports PyTorch while this process reads the settings, which takes as long
-    settings = load_config(run_file, overrides, os.environ)
+    if resume:
+        run = run_to_resume(run_file, overrides)
+        settings = settings_for_resuming(run, {**overrides, "run.directory": str(run)}, os.environ, trust=trust)
+        nodes = nodes or nodes_before(run)
+    else:
+        settings = load_config(run_file, overrides, os.environ)
     raise typer.Exit(launch_nodes(settings, nodes=nodes or 4, resume=resume, verbose=verbose))
 
 
@@ -171,6 +177,7 @@ def evaluate(
     ] = 0,
     device: Annotated[str, typer.Option("--device", metavar="TEXT", help="cpu, cuda or cuda:1.")] = "cpu",
     as_json: Json = False,
+    trust: Trust = False,
 ) -> None:
     """Evaluate the final agents and their average."""
     from zpala.system.tables_and_progress import progress
@@ -179,7 +186,15 @@ def evaluate(
     with progress("loading PyTorch"):
         from zpala.results.evaluate import evaluate_runs
     evaluation = evaluate_runs(
-        runs, episodes=episodes, node=node, checkpoint=checkpoint, overrides=overrides, stochastic=stochastic, seed=seed, device=device
+        runs,
+        episodes=episodes,
+        node=node,
+        checkpoint=checkpoint,
+        overrides=overrides,
+        stochastic=stochastic,
+        seed=seed,
+        device=device,
+        trust=trust,
     )
     print_result(evaluation.json() if as_json else evaluation.table())
 
@@ -232,6 +247,7 @@ def video(
     stochastic: Annotated[bool, typer.Option("--stochastic", help="Sample actions instead of taking the best one.")] = False,
     checkpoint: Checkpoint = None,
     env_arg: OtherArguments = None,
+    trust: Trust = False,
 ) -> None:
     """Film the trained agent with its score."""
     from zpala.system.tables_and_progress import progress
@@ -250,6 +266,7 @@ def video(
             seed=seed,
             stochastic=stochastic,
             overrides=overrides,
+            trust=trust,
         )
     )
 
@@ -264,6 +281,7 @@ def export(
         ),
     ] = None,
     checkpoint: Checkpoint = None,
+    trust: Trust = False,
 ) -> None:
     """Write the trained policy as an ONNX file, which needs neither zpala nor PyTorch."""
     from zpala.system.tables_and_progress import progress
@@ -272,7 +290,7 @@ def export(
         from zpala.results.export import export as write
         from zpala.runs.checkpoints import result_path
 
-        text = write(run, out or result_path(run, "policy.onnx"), checkpoint)
+        text = write(run, out or result_path(run, "policy.onnx"), checkpoint, trust=trust)
     print_result(text)
 
 

@@ -32,10 +32,13 @@ from zpala.network.discovery import read_hosts
 from zpala.network.topology_files import load_topology
 from zpala.node.console import FOLLOWED_VARIABLE
 from zpala.node.start import check_wandb
-from zpala.runs.directory import default_run_directory, lock, node_path, write_atomically, write_run_files
+from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint
+from zpala.runs.directory import default_run_directory, lock, node_path, write_run_files
 from zpala.runs.follower import NodeFollower
 from zpala.runs.log_file import parse_log_line
 from zpala.runs.metrics_log import read_rows
+from zpala.runs.record import make_record
+from zpala.runs.trust import note_as_trusted
 from zpala.system.child_process import ChildProcess, StartMethod, run_command, start_fork_server
 from zpala.system.line_buffer import PIPE_BYTES, ProcessOutput
 from zpala.system.signals import SAME_SIGNAL_S, ending_signals, signal_name, status_after
@@ -108,8 +111,6 @@ def launch(
     start_method = preload_nodes()  # the fork server prepares while the settings are checked
     with progress("loading PyTorch"):
         spaces = _check_parts(config, nodes, resume)
-    shared = [config.run.directory / name for name in ("config.toml", "hosts.txt")] if resume and config.run.directory else []
-    before = {file: file.read_text(encoding="utf-8") for file in shared if file.exists()}
     run, names = _create_run(config, nodes, resume)
     display = Display(config, run, names, output or own_stdout(), spaces=spaces, verbose=verbose)
     if resume:
@@ -134,11 +135,7 @@ def launch(
             assert process.stderr is not None  # noqa: S101  # it is a pipe
             os.set_blocking(process.stderr.fileno(), False)
             selector.register(process.stderr, selectors.EVENT_READ, child)
-        status = _watch(children, selector, received, display, limit_s)
-    if status in SETUP_FAILURES and not any(state.rows for state in display.states.values()):
-        for file, text in before.items():  # the new settings don't fit the checkpoints
-            write_atomically(file, text)
-    return status
+        return _watch(children, selector, received, display, limit_s)
 
 
 def _counts_before(run: Path, node: str) -> dict[str, object]:
@@ -179,6 +176,7 @@ def _check_parts(config: Config, nodes: int, resume: bool) -> str:
     from zpala.node.build import check_evaluation, check_memory, check_parts, specification, with_own_environments
     from zpala.node.callbacks import find_callback
     from zpala.node.init_from import weights
+    from zpala.node.save_and_restore import check_resumable
     from zpala.system.memory import free_bytes
 
     spec = specification(config.environment)
@@ -188,6 +186,12 @@ def _check_parts(config: Config, nodes: int, resume: bool) -> str:
         weights(config.run.init_from).chosen(network, config.run.init_parts)
     for callback in config.run.callbacks:
         find_callback(callback)
+    record = make_record(config, spec)
+    if resume and config.run.directory is not None:  # before config.toml gets settings that the nodes would refuse
+        first_node = node_path(config.run.directory, "n0")
+        if checkpoint_paths(first_node / "checkpoints"):
+            check_resumable(load_checkpoint(first_node), record, network)
+    note_as_trusted(record)
     for line in range(nodes):
         check_memory(with_own_environments(config, line, nodes), spec, nodes, free_bytes())
     return f"observations {'images ' if spec.images else ''}{spec.observation()}, actions {spec.actions.describe()}"

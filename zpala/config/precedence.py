@@ -30,11 +30,11 @@ _log = logging.getLogger(__name__)
 TUNED = ("network.hidden_sizes", "network.activation", "network.separate_critic", "network.dueling", "network.squash_actions")
 
 
-def load_config(run_file: Path | None, overrides: Mapping[str, object], environ: Mapping[str, str]) -> Config:
+def load_config(run_file: Path | Source | None, overrides: Mapping[str, object], environ: Mapping[str, str]) -> Config:
     """Merge all sources into one Config. ``overrides`` is the command line: dotted name -> value. Raises ConfigError."""
     sources = [command_line_source(overrides), variables_source(environ)]
     if run_file is not None:
-        sources.append(file_source(run_file))
+        sources.append(run_file if isinstance(run_file, Source) else file_source(run_file))
     for source in sources:
         check_keys(source)
         check_values(source)

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field, SerializeAsAny, field_validator, model_validator
 
-from zpala.config.toml_files import toml_document
+from zpala.config.toml_files import toml_document, toml_source
 from zpala.gossip.messages import METRICS_MAX
 from zpala.gossip.settings import GossipSettings
 from zpala.rl.learning.hyperparameters import AlgorithmSettings
@@ -363,8 +363,13 @@ class Config(Section):
         of_algorithm = [value for value in dict(self.algorithm).values() if isinstance(value, str) and ":" in value]
         return [self.environment.id, self.network.name, *of_algorithm, *called]
 
+    def values(self) -> dict[str, object]:
+        """All settings by dotted name, with the types that they have in a run file."""
+        names = [name for name, _ in fields(type(self.algorithm))]
+        return dict.fromkeys(names) | dict(toml_source(self.to_toml(), "").values)
+
     def to_toml(self, *, everything: bool = True) -> str:
-        """A run file that loads to this configuration. Fields that are None are left out.
+        """A run file that loads to this configuration. It has a None only where a source has set it, so that no preset replaces it.
 
         Args:
             everything: also the settings that no source has set, except for those of the algorithm, which are always there.
@@ -378,7 +383,7 @@ class Config(Section):
                 values = dict(section)
             else:
                 values = {field: value for field, value in section if field in section.model_fields_set or f"{name}.{field}" in _ALWAYS}
-            if table := {field: value for field, value in values.items() if value is not None}:
+            if table := {field: value for field, value in values.items() if value is not None or field in section.model_fields_set}:
                 tables[name] = table
         comment = "# All settings of a zpala run." if everything else "# Settings of this run. All others have their defaults."
         return f"{comment}\n\n{toml_document(tables)}"

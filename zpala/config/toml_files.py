@@ -67,9 +67,14 @@ def key_lines(text: str) -> dict[str, int]:
     return lines
 
 
-def toml_document(tables: Mapping[str, object]) -> str:
+def toml_document(tables: Mapping[str, object], *, multiline_strings: bool = False) -> str:
     """``tables`` as a TOML document, from which ``toml_source`` reads the same values. Raises ValueError if TOML can't represent them."""
-    return tomli_w.dumps(_storable(tables))
+    return tomli_w.dumps(_storable(tables), multiline_strings=multiline_strings)
+
+
+def toml_tables(text: str) -> Any:
+    """The reverse of ``toml_document``. Raises ``tomllib.TOMLDecodeError``."""
+    return restore_none(tomllib.loads(text))
 
 
 def toml_value(value: object) -> str:

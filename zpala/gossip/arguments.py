@@ -38,12 +38,14 @@ class Cluster:
     Attributes:
         agreement: The settings that must be equal on all nodes, as strings by name. The fields "hosts" (``HostList.agreed`` of all lines)
             and "topology graph" (its digest) follow when hosts.txt grows.
+        versions: The versions of Python and packages on this node. A peer with other versions gives a warning.
     """
 
     hosts: HostList
     topology: Topology
     settings: GossipSettings
     agreement: Mapping[str, str]
+    versions: str = ""
 
 
 @dataclass(frozen=True, slots=True)

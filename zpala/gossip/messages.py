@@ -185,6 +185,7 @@ class Hello:
     incarnation: Count
     nonce: Nonce = b""  # 8 bytes; empty while the node waits at the start barrier
     agreement: dict[Word, Text] = field(default_factory=dict)  # every value must be equal
+    versions: Text = ""  # of Python and packages; a difference gives a warning
     condition: Condition
 
 

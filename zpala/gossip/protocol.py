@@ -78,7 +78,12 @@ class Protocol:
         self._met_at = now  # the last time when a peer connected, or this process continued after a long pause
         self._topology_name = cluster.topology.name
         self._sessions = Sessions(
-            self._node, cluster.agreement, self._name, self._on_renewed, lambda nonce, now: self._startup.gives_way(nonce, now)
+            self._node,
+            cluster.agreement,
+            cluster.versions,
+            self._name,
+            self._on_renewed,
+            lambda nonce, now: self._startup.gives_way(nonce, now),
         )
         self._pool = BufferPool(memory.buffers)
         self._shadow = Shadow(self._pool)

@@ -36,6 +36,7 @@ class Sessions:
 
     Args:
         agreement: settings that must be equal on all nodes, field -> value as text.
+        versions: See ``Cluster``.
         name: of this node, for texts.
         renewed: called when a rank has a new process, before its first message is used.
         gives_way: see ``Startup``.
@@ -45,6 +46,7 @@ class Sessions:
         self,
         node: NodeState,
         agreement: Mapping[str, str],
+        versions: str,
         name: str,
         renewed: Callable[[Member, float], None],
         gives_way: Callable[[str, float], bool],
@@ -54,6 +56,7 @@ class Sessions:
         self._members = node.members
         self._rank_of_key = _by_key(node.hosts)
         self.agreement = dict(agreement)
+        self._versions = versions
         self._settings = node.settings
         self._name = name
         self._renewed = renewed
@@ -110,6 +113,7 @@ class Sessions:
             incarnation=self._node.incarnation,
             nonce=self._node.nonce,
             agreement=self.agreement,
+            versions=self._versions,
             condition=self._node.condition(),
         )
         self._node.out.append(SendUp(member.rank, hello))
@@ -170,6 +174,9 @@ class Sessions:
             if member.link == link:  # it has agreed before, when one of the lists was shorter
                 self._members.unbind(member)
             return None
+        if hello.versions != self._versions:
+            text = f"{self._host(member.rank)} has other versions ({hello.versions}) than this node ({self._versions})"
+            self._once(member.rank, "versions", f"{text}, so its environments may behave differently")
         self._hear_of_longer(hello)
         if self.of_another_run(hello.condition.phase, hello.nonce, now):
             mine, theirs = self._node.nonce.hex(), hello.nonce.hex()

@@ -288,6 +288,7 @@ def agreement(config: Config, spec: EnvironmentSpec, parts: Parts, hosts: HostLi
     own = sorted(type(a).model_fields.keys() - inherited)  # settings that the user's algorithm adds
     fields = {
         **spec.agreement(),
+        "spaces": "; ".join(spec.spaces.values()),
         "network": parts.network,
         "frozen parameters": " ".join(sorted(config.network.freeze)),
         "layout": parts.schema.fingerprint,

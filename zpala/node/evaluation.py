@@ -20,10 +20,9 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 
 from zpala.config.sections import RunConfig
-from zpala.config.toml_files import toml_source, toml_value
-from zpala.errors import RunDirectoryError
+from zpala.config.toml_files import toml_value
 from zpala.node.metrics import Row
-from zpala.runs.checkpoints import EVALUATION, CheckpointFolder, Content, best_checkpoint, evaluated_return, load_checkpoint
+from zpala.runs.checkpoints import EVALUATION, CheckpointFolder, Content, best_checkpoint, evaluated_return, task_of
 from zpala.runs.metrics_log import EVAL_ENV_STEPS, EVAL_RETURN, format_return
 from zpala.system.child_process import ChildProcess, run_command
 
@@ -146,7 +145,7 @@ class Evaluations:
             if found is None:
                 raise RuntimeError(f"no result in {path / EVALUATION}")
             best = best_checkpoint(self._node.parent.iterdir())  # that of another node, if this one has replaced it
-            before = None if best is None or self._others(best) else evaluated_return(best)
+            before = None if best is None or task_of(best) != content.state.get("task") else evaluated_return(best)
             better = before is None or found > before
             if better:
                 self._folder.keep_as_best(path)
@@ -169,18 +168,10 @@ class Evaluations:
             if path is not None:
                 shutil.rmtree(path, ignore_errors=True)
 
-    def _others(self, best: Path) -> bool:
-        """Whether ``best`` was evaluated with other ``run.eval_args``, before the run was resumed: its return can't be compared."""
-        try:
-            settings = toml_source(str(load_checkpoint(best).state["config"]), "").values
-        except (RunDirectoryError, KeyError):
-            return False
-        return settings.get("run.eval_args", {}) != self._run.eval_args
-
     def _play(self, path: Path) -> None:
         """Evaluates the checkpoint ``path``; the result is in its ``EVALUATION``. Raises RuntimeError."""
         arguments = [f"{name}={toml_value(value)}" for name, value in self._run.eval_args.items()]
-        options = ["--seed", str(SEED), "--json", "--episodes", str(self._run.eval_episodes)]
+        options = ["--trust", "--seed", str(SEED), "--json", "--episodes", str(self._run.eval_episodes)]
         options += [word for argument in arguments for word in ("--env-arg", argument)]
         output = self._node / "evaluation.txt"
         with (path / EVALUATION).open("wb") as result, output.open("wb") as errors:

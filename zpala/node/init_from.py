@@ -17,11 +17,13 @@ from zpala.rl.models.flat_parameters import matching
 from zpala.rl.models.networks import Network
 from zpala.rl.models.normalizer import STATISTICS
 from zpala.runs.checkpoints import names_best
+from zpala.runs.record import Record, refuse_other_parts, warn_of_changes
 from zpala.runs.trained_models import (
     agents,
     learned_of,
     load_checkpoints,
     mean_parameters,
+    record_of,
 )
 
 
@@ -34,12 +36,20 @@ class Weights:
         network: ``Network.describe()`` of that time; "" if it is unknown.
         parameters: f32 by name, with the statistics of observations.
         learned: by the wrappers of its environments.
+        record: The record of the earlier run.
     """
 
     source: Path
     network: str
     parameters: Mapping[str, NDArray[np.float32]]
     learned: Sequence[Learned]
+    record: Record
+
+    def compare(self, now: Record, parts: Sequence[str]) -> None:
+        """Logs what has changed in the new run. Raises ConfigError if it takes the whole network for another kind of observation."""
+        if not parts:
+            refuse_other_parts(self.record, now, f"run.init_from: {self.source}")
+        warn_of_changes(self.record, now, str(self.source))
 
     def chosen(self, network: Network, parts: Sequence[str]) -> dict[str, torch.Tensor]:
         """The parameters that a new network takes over.
@@ -110,4 +120,4 @@ def weights(run: Path) -> Weights:
     except Error as error:
         raise ConfigError(f"run.init_from: {error}") from None
     network = str(checkpoints[0].state.get("network", ""))
-    return Weights(run, network, mean_parameters(checkpoints), learned_of(checkpoints))
+    return Weights(run, network, mean_parameters(checkpoints), learned_of(checkpoints), record_of(*checkpoints))

@@ -80,6 +80,10 @@ class Report:
         for return_, length, *metrics in state["episodes"]:  # older checkpoints have no metrics
             self._episodes.append((float(return_), int(length), self._filter(metrics[0] if metrics else {})))
 
+    def forget_episodes(self) -> None:
+        """Forgets the episodes so far, because their returns are those of another task."""
+        self._episodes.clear()
+
     def episodes(self, ended: Iterable[Episode]) -> None:
         """Adds episodes that ended."""
         ended = list(ended)

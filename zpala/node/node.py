@@ -23,6 +23,7 @@ from zpala.averaging.connection import JOIN_MARGIN_S, Connection, LiveModel, Pro
 from zpala.config.sections import Config
 from zpala.errors import EnvironmentFailed, Error, ExitCode, Interrupted
 from zpala.gossip.arguments import Cluster, Goal, History
+from zpala.gossip.codec import shortened
 from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.messages import EndReason
 from zpala.gossip.settings import DRAIN_S
@@ -62,6 +63,8 @@ from zpala.rl.rollout import Rollout
 from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, Content, checkpoint_paths
 from zpala.runs.directory import NodeDirectory, Resume, create_node_directory, default_run_directory, node_path
 from zpala.runs.metrics_log import MetricsLog
+from zpala.runs.record import Record, add_revision, make_record
+from zpala.runs.trust import note_as_trusted
 from zpala.runs.wandb_upload import WandbUpload
 from zpala.system.logging_guard import restore_loggers
 from zpala.system.memory import MemoryLimit, available_bytes, free_bytes
@@ -129,6 +132,7 @@ class _Built:
     """
 
     config: Config
+    record: Record
     run: Path
     resumes: bool
     finished: bytes
@@ -199,13 +203,16 @@ def _build(
         extra=parts.algorithm.per_step(),
         device=device,
     )
+    record = make_record(config, spec)
     weights: Weights | None = None
     initial: Mapping[str, Tensor] = {}
     if read_weights is not None and (resume is Resume.NEVER or not any(map(checkpoint_paths, run.glob("nodes/*/checkpoints")))):
         weights = read_weights()
         initial = weights.chosen(parts.algorithm.network, config.run.init_parts)
+        weights.compare(record, config.run.init_parts)
     return _Built(
         config=config,
+        record=record,
         run=run,
         resumes=resume is not Resume.NEVER,
         finished=finished,
@@ -255,7 +262,9 @@ class _Node:
         if self._config.run.wandb is not None:  # closes before that timeout starts, because it has a longer one of its own
             stack.callback(WandbUpload(directory.path, self._config.run.wandb).close)
         stack.push(ending.take)
-        history = History() if earlier is None else restore(earlier, self._config, parts, self._report)
+        history = History() if earlier is None else restore(earlier, built.record, parts, self._report)
+        note_as_trusted(built.record)
+        self._record = add_revision(directory.path, built.record)
         if earlier is not None and history.resumed is not None:
             self._callbacks.load_state(earlier.state.get("callbacks", {}), history.resumed.decision.args)
         self._start_environments(0)
@@ -268,9 +277,10 @@ class _Node:
             _log.info("starting with the weights of %s", weights.source)
         run = self._config.run
         metric_targets = [value for name, value in run.targets.items() if name != "return"]
+        versions = ", ".join(f"{package} {version}" for package, version in built.record.versions.items())
         self._connection = Connection(
             built.claim,
-            Cluster(hosts, topology, self._config.gossip, agreement(self._config, built.spec, parts, hosts, topology)),
+            Cluster(hosts, topology, self._config.gossip, agreement(self._config, built.spec, parts, hosts, topology), shortened(versions)),
             Goal(run.total_env_steps, run.target_return, metric_targets),
             replace(history, finished=built.finished),
             LiveModel(parts.schema, parts.vectors, parts.flat.averaged),
@@ -426,7 +436,7 @@ class _Node:
         self._learned = learned_by(self._actors, self._config.environment.timeout_s if reason is None else STOP_LIMIT_S)
         parts, callbacks = self._built.parts, self._callbacks.state
         return content_of(
-            self._config, parts, self._connection, self._report, self._progress, reason, self._learned, callbacks, complete=complete
+            self._record, parts, self._connection, self._report, self._progress, reason, self._learned, callbacks, complete=complete
         )
 
     # ---- the end ----------------------------------------------------------------------------------------------------------------------

@@ -9,14 +9,15 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from zpala.config.sections import Config
+from zpala.config.toml_files import toml_source
 from zpala.errors import RunDirectoryError
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.gossip.messages import FINISH_REASONS
 from zpala.network.keys import SecretKey
 from zpala.network.status_client import ask
-from zpala.node.save_and_restore import changed_settings
 from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint
 from zpala.runs.directory import default_run_directory, node_path
+from zpala.runs.record import learning_settings
 
 ANSWER_S = 1.0
 
@@ -80,7 +81,8 @@ def _is_same(run: Path, path: Path, config: Config, hosts: HostList) -> bool:
     """Whether the node in ``path`` had the same settings and the same nodes, perhaps fewer of them."""
     try:
         before = parse_hosts((run / "hosts.txt").read_text(encoding="utf-8"), "hosts.txt")
-        changed = set(changed_settings((path / "config.toml").read_text(encoding="utf-8"), config))
+        old = learning_settings(toml_source((path / "config.toml").read_text(encoding="utf-8"), "").values)
+        changed = {name for name, value in learning_settings(config.values()).items() if value != old.get(name)}
         if config.environment.cluster_envs is not None:
             changed -= {"environment.num_envs"}  # it follows the number of lines
         return before.discontinued(hosts, "") is None and not changed

@@ -19,8 +19,6 @@ import torch
 from torch import Tensor
 
 from zpala.averaging.connection import Connection, Progress
-from zpala.config.sections import Config
-from zpala.config.toml_files import toml_source
 from zpala.errors import ConfigError
 from zpala.gossip.arguments import History
 from zpala.gossip.events import RunRecord
@@ -28,21 +26,14 @@ from zpala.gossip.messages import Decision, EndReason
 from zpala.node.build import Parts
 from zpala.node.metrics import Report
 from zpala.rl.environments.wrapper_state import Learned
+from zpala.rl.models.networks import Network
 from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, Content, checkpoint_paths, load_checkpoint
 from zpala.runs.directory import Resume, node_path
+from zpala.runs.record import Differences, Record, describe_differences, refuse_other_parts, warn_of_changes
+from zpala.runs.trained_models import record_of
 from zpala.system.user_code.files import file_label
-from zpala.system.user_code.objects import is_stored_object
 
 WRITE_LIMIT_S = 12.0  # timeout of the last checkpoint
-_LOCAL_SETTINGS = (
-    "run.directory",
-    "run.checkpoint_",
-    "run.eval_",
-    "run.log_interval_s",
-    "node.",
-    "gossip.wait_for",
-    "gossip.start_timeout_s",
-)  # they don't affect learning
 
 _log = logging.getLogger(__name__)
 
@@ -133,7 +124,7 @@ class Saver:
 
 
 def content_of(
-    config: Config,
+    record: Record,
     parts: Parts,
     connection: Connection,
     report: Report,
@@ -152,10 +143,10 @@ def content_of(
         callbacks: their states, as JSON.
         complete: false: without what only resuming needs.
     """
-    record = connection.record
-    counts = [] if record is None else [list(count) for count in record.counts if count[:2] != (record.rank, record.incarnation)]
-    if record is not None:  # the proxy knows this process's env_steps as of the last snapshot; here they are exact
-        counts.append([record.rank, record.incarnation, progress.env_steps])
+    run = connection.record
+    counts = [] if run is None else [list(count) for count in run.counts if count[:2] != (run.rank, run.incarnation)]
+    if run is not None:  # the proxy knows this process's env_steps as of the last snapshot; here they are exact
+        counts.append([run.rank, run.incarnation, progress.env_steps])
     state = {
         "finish_reason": reason or "running",
         "env_steps": report.env_steps(progress.env_steps),
@@ -165,14 +156,14 @@ def content_of(
         "optimizer_steps": connection.optimizer_steps,
         "drained": connection.drained or "",
         "report": report.state(time.monotonic()),
-        "run": {"nonce": "" if record is None else record.nonce.hex(), "counts": counts, "decision": connection.decision},
+        "run": {"nonce": "" if run is None else run.nonce.hex(), "counts": counts, "decision": connection.decision},
         "callbacks": callbacks,
         "network": parts.network,
-        "config": config.to_toml(),
+        "task": record.task,
     }
     model = {name: _copied(view) for name, view in parts.flat.named_parameters().items()}
     if not complete:
-        return Content(model, {}, state, learned=learned)
+        return Content(model, {}, state, learned=learned, record=record.to_toml())
     local = parts.algorithm.local_state()
     return Content(
         model=model,
@@ -180,6 +171,7 @@ def content_of(
         state=state,
         local={name: _copied(tensor) for name, tensor in local.items()},
         learned=learned,
+        record=record.to_toml(),
         replay={name: tensor.numpy() for name, tensor in parts.algorithm.replay_state().items()},
     )
 
@@ -200,17 +192,29 @@ def find_checkpoint(run: Path, node: str, resume: Resume) -> Checkpoint | None:
     return load_checkpoint(path, complete=True)
 
 
-def restore(checkpoint: Checkpoint, config: Config, parts: Parts, report: Report) -> History:
+def check_resumable(checkpoint: Checkpoint, record: Record, network: Network) -> None:
+    """Raises ConfigError if ``checkpoint`` has another algorithm, optimiser, network or kind of observation than ``record``."""
+    trained = record_of(checkpoint)
+    refuse_other_parts(trained, record, str(checkpoint.path))
+    for name in ("algorithm.name", "algorithm.optimizer"):
+        before, now = file_label(trained.settings[name]), file_label(record.settings[name])
+        if before != now:
+            raise ConfigError(f"{checkpoint.path}: {name} can't change when resuming: it was {before!r} and is now {now!r}.")
+    shapes = {name: tuple(parameter.shape) for name, parameter in network.named_parameters()}
+    if shapes != {name: array.shape for name, array in checkpoint.model.items()}:
+        raise ConfigError(f"{checkpoint.path}: the checkpoint doesn't match the network's parameters. {_list(trained.differences(record))}")
+
+
+def restore(checkpoint: Checkpoint, record: Record, parts: Parts, report: Report) -> History:
     """Loads ``checkpoint`` into a new node, and logs the settings that have changed.
 
     Raises:
         ConfigError: the checkpoint is of another network or algorithm.
     """
-    changed = changed_settings(str(checkpoint.state["config"]), config)
-    for name in ("algorithm.name", "algorithm.optimizer"):
-        if name in changed:
-            before, now = changed[name]
-            raise ConfigError(f"{checkpoint.path}: {name} can't change when resuming: it was {before!r} and is now {now!r}.")
+    check_resumable(checkpoint, record, parts.algorithm.network)
+    trained = record_of(checkpoint)
+    warn_of_changes(trained, record, str(checkpoint.path))
+    changed = trained.differences(record)
     try:
         parts.flat.load({name: torch.from_numpy(array) for name, array in checkpoint.model.items()})
         for slot, vector in parts.algorithm.optimizer.state.items():
@@ -219,11 +223,13 @@ def restore(checkpoint: Checkpoint, config: Config, parts: Parts, report: Report
         parts.algorithm.load_replay_state({name: torch.from_numpy(array) for name, array in checkpoint.replay.items()})
         parts.algorithm.optimizer.steps = int(checkpoint.state["optimizer_steps"])
         report.load_state(checkpoint.state["report"], int(checkpoint.state["env_steps"]), int(checkpoint.state["updates"]))
+        if trained.task != record.task:
+            report.forget_episodes()
         run = checkpoint.state["run"]
         counts = tuple((a, b, c) for a, b, c in run["counts"])
         decision = Decision(*run.get("decision", ()))
-        record = RunRecord(nonce=bytes.fromhex(run["nonce"]), rank=0, incarnation=0, counts=counts, decision=decision)
-        history = History(int(checkpoint.state["version"]), parts.algorithm.optimizer.steps, record)
+        resumed = RunRecord(nonce=bytes.fromhex(run["nonce"]), rank=0, incarnation=0, counts=counts, decision=decision)
+        history = History(int(checkpoint.state["version"]), parts.algorithm.optimizer.steps, resumed)
     except (ValueError, KeyError, TypeError, RuntimeError) as error:
         raise ConfigError(f"{checkpoint.path}: the checkpoint doesn't match the settings ({error}). {_list(changed)}") from error
     _log.info(
@@ -234,21 +240,6 @@ def restore(checkpoint: Checkpoint, config: Config, parts: Parts, report: Report
     return history
 
 
-def changed_settings(before: str, config: Config) -> dict[str, tuple[object, object]]:
-    """Settings of the run that differ between the checkpoint's configuration (TOML) and the present one: name -> (before, now)."""
-    old, new = (toml_source(text, "").values for text in (before, config.to_toml()))
-    names = sorted(name for name in old.keys() | new.keys() if _without_digest(old.get(name)) != _without_digest(new.get(name)))
-    return {name: (old.get(name), new.get(name)) for name in names if not name.startswith(_LOCAL_SETTINGS)}
-
-
-def _without_digest(value: object) -> object:
-    """Returns ``value`` with labels in place of the names of stored objects, because the same code can pickle to other bytes."""
-    if isinstance(value, list):
-        return [_without_digest(entry) for entry in value]
-    return file_label(value) if isinstance(value, str) and is_stored_object(value) else value
-
-
-def _list(changed: Mapping[str, tuple[object, object]]) -> str:
+def _list(changed: Differences) -> str:
     """One sentence."""
-    changes = ", ".join(f"{name} {before!r} -> {now!r}" for name, (before, now) in changed.items())
-    return f"Changed since the checkpoint: {changes}." if changes else "No setting has changed since the checkpoint."
+    return f"Changed since the checkpoint: {describe_differences(changed)}." if changed else "No setting has changed since the checkpoint."

@@ -20,6 +20,7 @@ from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import build_network
 from zpala.rl.registry import build_algorithm, find_algorithm
 from zpala.rl.rollout import Rollout
+from zpala.runs.record import Record, make_record, refuse_other_parts, warn_of_changes
 from zpala.runs.trained_models import Parameters
 
 
@@ -58,6 +59,15 @@ def specification_here(config: EnvironmentConfig) -> EnvironmentSpec:
     return specification(config, lambda create, limit_s: create())
 
 
+def checked_specification(config: Config, record: Record) -> EnvironmentSpec:
+    """As ``specification_here``, and compares spaces, code and versions with the ``record`` of training. Raises ConfigError."""
+    spec = specification_here(config.environment)
+    now = make_record(config, spec)
+    refuse_other_parts(record, now, "the model")
+    warn_of_changes(record, now, "the model")
+    return spec
+
+
 def load_agent(config: Config, spec: EnvironmentSpec, parameters: Parameters, device: torch.device) -> Algorithm:
     """The algorithm of the run with these parameters, to ask for actions only: its optimiser never steps."""
     heads = find_algorithm(config.algorithm.name).HEADS
@@ -67,7 +77,7 @@ def load_agent(config: Config, spec: EnvironmentSpec, parameters: Parameters, de
         flat = FlatParameters(network, device)
         flat.load({name: torch.from_numpy(np.ascontiguousarray(array)) for name, array in parameters.items()})
     except (RuntimeError, ValueError) as error:
-        raise RunDirectoryError(f"the checkpoint does not fit the network of its config.toml: {error}") from None
+        raise RunDirectoryError(f"the checkpoint does not fit the network of its record: {error}") from None
     optimizer = build_optimizer(OptimizerSettings(), flat.numel, device)
     try:
         return build_algorithm(config.algorithm, network, flat, optimizer, seed=0)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import csv
 import io
-import tomllib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -20,6 +19,7 @@ from numpy.typing import NDArray
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.runs.directory import node_directories
 from zpala.runs.metrics_log import EVAL_ENV_STEPS, EVAL_RETURN, read_rows
+from zpala.runs.record import Record, read_revisions
 from zpala.system.paths import decode_text
 from zpala.system.user_code.files import file_label
 
@@ -28,6 +28,7 @@ RESAMPLES = 2_000  # for a bootstrap interval
 SPEED_WINDOW = 100_000  # env_steps of one node at either end of its run
 COLUMNS = ("label", "run", "node", "time_s", "env_steps", "cluster_env_steps", "return", "return_count", "cluster_return", "sps")
 NEWER = {"label", "cluster_return"}  # columns that older files don't have
+_REPEATED = ("run.seed", "run.target", "run.target_return")  # these settings may differ between repetitions of an experiment
 
 Vector = NDArray[np.float64]
 
@@ -87,7 +88,7 @@ class RunCurves:
     Attributes:
         label: runs with the same label are repetitions of one experiment.
         facts: parts of the title.
-        settings: by dotted name, without those that may differ between repetitions; empty for a .csv.
+        settings: everything that affects learning, without the settings that may differ between repetitions; empty for a .csv.
         cluster: its hosts.txt and facts, to find the directories of one run on several machines; empty for a .csv.
     """
 
@@ -151,17 +152,22 @@ def read_run(run: Path, whole_path: bool = False) -> RunCurves:
     curves = tuple(curve(node, found) for node, found in rows.items() if found)
     if not curves:
         raise RunDirectoryError(f"{run}: no node of this run has logged a step yet. Wait for the first row of metrics.jsonl.")
-    config = _config(run)
-    facts = _facts(config)
+    records = [record for directory in node_directories(run) for record in read_revisions(directory)]
+    name = str(run) if whole_path else run.resolve().name
+    if not records:  # only the metrics were copied
+        return RunCurves(name, name, curves)
+    facts = _facts(records[-1].settings)
     hosts = (run / "hosts.txt").read_text(encoding="utf-8") if (run / "hosts.txt").exists() else ""
-    settings: dict[str, Any] = {
-        f"{section}.{name}" if name else section: file_label(value) if isinstance(value, str) else value  # folders may differ
-        for section, values in config.items()
-        for name, value in (values.items() if isinstance(values, dict) else [("", values)])
-        if section not in ("run", "node") or name == "total_env_steps"
-    }
+    settings = _experiment(records)
     settings["nodes"] = sum(bool(line.partition("#")[0].strip()) for line in hosts.splitlines()) or len(curves)
-    return RunCurves("", str(run) if whole_path else run.resolve().name, curves, facts, settings, (hosts, *facts) if hosts else ())
+    return RunCurves("", name, curves, facts, settings, (hosts, *facts) if hosts else ())
+
+
+def _experiment(records: Sequence[Record]) -> dict[str, Any]:
+    """The values that affect learning in one run, as texts by name. A value that differs between nodes or revisions lists all."""
+    revisions = [record.learning() for record in records]
+    names = dict.fromkeys(name for revision in revisions for name in revision if name not in _REPEATED)
+    return {name: " and ".join(dict.fromkeys(str(revision.get(name)) for revision in revisions)) for name in names}
 
 
 def _labels(runs: Sequence[Mapping[str, Any]]) -> list[str]:
@@ -367,21 +373,9 @@ def _column(rows: Sequence[Mapping[str, Any]], key: str) -> Vector:
     return np.array([value if isinstance(value, int | float) else np.nan for value in values], np.float64)
 
 
-def _config(run: Path) -> dict[str, Any]:
-    """The run's settings without validation, so that runs of older versions can be plotted."""
-    try:
-        return tomllib.loads((run / "config.toml").read_text(encoding="utf-8"))
-    except (OSError, tomllib.TOMLDecodeError) as error:
-        raise RunDirectoryError(f"{run / 'config.toml'}: cannot be read ({error}). Name the directory that a run printed.") from None
-
-
-def _facts(config: Mapping[str, Any]) -> tuple[str, ...]:
-    environment, algorithm = config.get("environment", {}), config.get("algorithm", {})
-    name = str(algorithm.get("name", "?"))
-    facts = [file_label(str(environment.get("id", "?"))), file_label(name) if ":" in name else name.upper()]
-    if "preset" in config:
-        facts.append(f"preset {config['preset']}")
-    if "num_steps" in algorithm:
-        facts.append(f"{algorithm['num_steps']} steps per update")
-    facts.append(f"seed {config.get('run', {}).get('seed', '?')}")
-    return tuple(facts)
+def _facts(settings: Mapping[str, Any]) -> tuple[str, ...]:
+    algorithm = str(settings.get("algorithm.name"))
+    facts = [file_label(str(settings.get("environment.id"))), file_label(algorithm) if ":" in algorithm else algorithm.upper()]
+    if settings.get("preset"):
+        facts.append(f"preset {settings['preset']}")
+    return (*facts, f"{settings.get('algorithm.num_steps')} steps per update", f"seed {settings.get('run.seed')}")

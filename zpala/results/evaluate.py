@@ -23,7 +23,7 @@ from rich.table import Table
 
 from zpala.config.sections import Config, EnvironmentConfig
 from zpala.errors import ConfigError
-from zpala.results.agent import Turn, load_agent, specification_here, turns
+from zpala.results.agent import Turn, checked_specification, load_agent, specification_here, turns
 from zpala.rl.environments.episode_metrics import MetricFilter, metric_means
 from zpala.rl.environments.make import make_environments
 from zpala.rl.environments.names import AtariGame, resolve
@@ -38,8 +38,9 @@ from zpala.runs.trained_models import (
     learned_of,
     load_checkpoints,
     mean_parameters,
-    settings_of,
+    record_of,
 )
+from zpala.runs.trust import settings_for_playing
 from zpala.system.cgroups import available_cores
 from zpala.system.global_state import torch_threads
 from zpala.system.tables_and_progress import METRICS_SHOWN, progress, text_of
@@ -128,6 +129,7 @@ def evaluate_runs(
     seed: int = 0,
     device: str = "cpu",
     overrides: Mapping[str, object] = MappingProxyType({}),
+    trust: bool = False,
 ) -> Evaluation:
     """Plays ``episodes`` episodes with every node of ``runs`` that has a checkpoint, and with their mean parameters.
 
@@ -136,6 +138,7 @@ def evaluate_runs(
         node: only this node's agent, named as in hosts.txt or as its directory; distances are 0 then.
         stochastic: sample from the policy instead of taking its most probable action.
         overrides: settings that differ from the run's: dotted name -> value.
+        trust: See ``trained``.
 
     Raises:
         RunDirectoryError: no node has a checkpoint that can be read, or their networks differ.
@@ -148,7 +151,9 @@ def evaluate_runs(
     if wanted_device.type == "cuda" and (wanted_device.index or 0) >= torch.cuda.device_count():
         raise ConfigError(f"--device {device}: this machine shows {torch.cuda.device_count()} CUDA device(s). Use --device cpu.")
     checkpoints, missing = load_checkpoints(agents(runs, node, checkpoint))
-    config = settings_of(checkpoints[0], overrides)
+    record = record_of(*checkpoints)
+    config = settings_for_playing(record, runs[0], overrides, trust=trust)
+    spec = checked_specification(config, record)
     mean = mean_parameters(checkpoints)
     players: list[tuple[str, Parameters, Sequence[Learned]]] = [(each.node, each.model, each.learned) for each in checkpoints]
     if len(players) > 1:
@@ -165,7 +170,16 @@ def evaluate_runs(
                 advance((before + count) / total)
 
             games = play(
-                config, parameters, learned, episodes=episodes, limit=limit, stochastic=stochastic, seed=seed, device=device, played=played
+                config,
+                parameters,
+                learned,
+                episodes=episodes,
+                limit=limit,
+                stochastic=stochastic,
+                seed=seed,
+                device=device,
+                played=played,
+                spec=spec,
             )
             scores.append(_score(name, games, relative_distance(parameters, mean), finite))
             cut_off += len([game for game in games if game.length >= limit])
@@ -210,6 +224,7 @@ def play(
     seed: int = 0,
     device: str = "cpu",
     played: Callable[[int], None] = lambda count: None,
+    spec: EnvironmentSpec | None = None,
 ) -> list[Episode]:
     """Plays exactly ``episodes`` episodes with one agent, a fixed share of them in each environment.
 
@@ -217,9 +232,10 @@ def play(
         learned: by the wrappers of environments in training. Their running statistics stay as they are.
         limit: An episode is cut off after this many env_steps.
         played: called with the number of episodes that have ended.
+        spec: The environment's spec, if the caller has it already.
     """
     settings = config.environment
-    spec = specification_here(settings)
+    spec = spec or specification_here(settings)
     # Small networks gain nothing from a second thread, and would wait for it on a busy machine.
     threads = 1 if len(spec.observation_shape) <= 1 else min(torch.get_num_threads(), available_cores())
     with torch_threads(threads):

@@ -128,7 +128,7 @@ class Sample(NamedTuple):
 
 @torch.no_grad()
 @torch_threads(1)  # one observation at a time gains nothing from a second thread
-def export(run: Path, out: Path, checkpoint: str | None = None) -> str:
+def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool = False) -> str:
     """Writes the averaged agent of ``run``, or the agent of one node or checkpoint, to ``out``; returns the text to print.
 
     Raises:
@@ -140,17 +140,17 @@ def export(run: Path, out: Path, checkpoint: str | None = None) -> str:
         import onnxscript  # noqa: F401 - torch.onnx needs it
     except ImportError as error:
         raise ConfigError(f"zpala export needs onnxruntime and onnxscript ({error}). Install it: pip install 'zpala[onnx]'.") from None
-    config, parameters, learned = trained(run, checkpoint=checkpoint)
-    settings = config.environment
+    agent = trained(run, checkpoint=checkpoint, trust=trust)
+    settings = agent.config.environment
     spec = specification_here(settings)
-    masked, policy = spec.masked is not None, Policy(config, parameters, learned)
+    masked, policy = spec.masked is not None, Policy(agent)
     env: Any = plain_environment(settings.id, settings.args, settings.max_episode_steps, settings.wrappers)
     if env is None:
         env = vector_environment(settings.id, 1, args=settings.args, atari=settings.atari_settings())
     try:
         single = "single_" if isinstance(env, VectorEnv) else ""
         packing, space = Packing(getattr(env, f"{single}observation_space")), getattr(env, f"{single}action_space")
-        graph = Graph(load_agent(config, spec, parameters, torch.device("cpu")), packing, space, masked).eval()
+        graph = Graph(load_agent(agent.config, spec, agent.parameters, torch.device("cpu")), packing, space, masked).eval()
         policy.restore(env)
         steps = list(islice(_steps(env, policy, packing, masked), OBSERVATIONS))
     finally:

@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import re
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
 import torch
 
-from zpala.config.sections import Config
-from zpala.results.agent import load_agent, specification_here
+from zpala.results.agent import checked_specification, load_agent
 from zpala.rl.environments.make import make_environments
 from zpala.rl.environments.stepping import MASK
-from zpala.rl.environments.wrapper_state import Learned, load_learned
-from zpala.runs.trained_models import Parameters
+from zpala.rl.environments.wrapper_state import load_learned
+from zpala.runs.trained_models import Trained
 
 
 class Policy:
@@ -33,14 +32,13 @@ class Policy:
             ``restore``.
     """
 
-    def __init__(
-        self, config: Config, parameters: Parameters, learned: Sequence[Learned] = (), *, stochastic: bool = False, seed: int = 0
-    ) -> None:
+    def __init__(self, agent: Trained, *, stochastic: bool = False, seed: int = 0) -> None:
+        config, parameters, learned, record = agent
         self._learned = learned
         self.statistics = [name for name in (learned[0] if learned else ()) if not re.search("reward|return", name, re.IGNORECASE)]
         self._restored = not self.statistics
         settings = config.environment
-        spec = specification_here(settings)
+        spec = checked_specification(config, record)
         masked = spec.masked is not None
         self._environments = make_environments(settings.id, 1, seeds=[0], action_masks=masked, stepped=False, **settings.options())
         self._environments.close()

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from zpala.config.sections import Config
 from zpala.errors import ConfigError, RunDirectoryError
-from zpala.results.agent import load_agent, specification_here, turns
+from zpala.results.agent import checked_specification, load_agent, turns
 from zpala.rl.environments.atari import atari_vector
 from zpala.rl.environments.make import make_environments
 from zpala.rl.environments.names import AtariGame, Factory, resolve
@@ -47,10 +47,11 @@ def film(
     seed: int = 0,
     stochastic: bool = False,
     overrides: Mapping[str, object] = MappingProxyType({}),
+    trust: bool = False,
 ) -> str:
     """Writes ``episodes`` episodes, or as much of them as fits into ``seconds``, to ``out``.
 
-    ``checkpoint``, ``overrides``: see ``trained_models.trained``.
+    ``checkpoint``, ``overrides``, ``trust``: see ``trained_models.trained``.
 
     Returns: one line that says what the film shows.
 
@@ -65,8 +66,8 @@ def film(
         import PIL  # noqa: F401
     except ImportError as error:
         raise ConfigError(f"zpala video needs imageio-ffmpeg and Pillow ({error}). Install them: pip install 'zpala[video]'.") from None
-    config, parameters, learned = trained(run, checkpoint=checkpoint, overrides=overrides)
-    spec = specification_here(config.environment)
+    config, parameters, learned, record = trained(run, checkpoint=checkpoint, overrides=overrides, trust=trust)
+    spec = checked_specification(config, record)
     environments, render, rate = _open(config, spec, seed)
     is_gif = out.suffix.lower() == ".gif"
     limit = max(1, int(rate * min(seconds, GIF_SECONDS if is_gif else seconds)))

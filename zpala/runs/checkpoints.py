@@ -4,7 +4,8 @@
     checkpoints/final/      the last one of a process that ended in order
     checkpoints/best/       the model with the best evaluation during training (evaluation.json), without the files for resuming
         manifest.json       size and xxh3 digest of every other file
-        state.json          counters, episode statistics and the configuration
+        state.json          counters and episode statistics
+        record.toml         what the run was when the model was trained, see ``record``
         model.safetensors   the network's parameters by name
         learned.json        what wrappers of the environments have learned, such as NormalizeReward; missing if they learn nothing
         optimizer.safetensors, local.safetensors, replay.safetensors
@@ -47,6 +48,7 @@ KEPT = 3  # newest checkpoints; besides them, one is kept every few hours
 _NEXT_BEST = "next_best"  # holds the best model while the folder ``BEST`` is rewritten
 _UNFINISHED = "manifest.unfinished"  # the manifest's name while a checkpoint is written or removed
 _CHUNK = 1 << 22  # bytes per read when a file is verified
+_RECORD = "record.toml"
 _MANIFEST, _STATE, _MODEL, _LEARNED, _OPTIMIZER, _LOCAL, _REPLAY = (
     "manifest.json",
     "state.json",
@@ -69,10 +71,11 @@ class Content:
     Attributes:
         model: parameters by name, f32.
         optimizer: the optimiser's vectors by name, f32[numel].
-        state: must be JSON: counters, episode statistics, ``config`` as TOML.
+        state: must be JSON: counters, episode statistics, and the ``task`` of the record.
         local: other state of the algorithm: random generators, a target network.
         replay: the replay buffer; empty unless ``keep_replay`` is set.
         learned: JSON for each environment: what its wrappers have learned. Empty if they learn nothing.
+        record: The node's ``Record`` as TOML.
     """
 
     model: Tensors
@@ -81,6 +84,7 @@ class Content:
     local: Tensors = field(default_factory=dict)
     replay: Tensors = field(default_factory=dict)
     learned: Sequence[Any] = ()
+    record: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,10 +183,26 @@ def checkpoint_paths(folder: Path) -> list[Path]:
 
 
 def best_checkpoint(nodes: Iterable[Path]) -> Path | None:
-    """The model of ``nodes`` (their directories) with the highest return in evaluations during training; None if there were none."""
+    """The model of ``nodes`` (their directories) with the highest return in evaluations during training; None if there were none.
+
+    Returns of different tasks can't be compared, so only the models of the newest task count.
+    """
     folders = [node / "checkpoints" for node in nodes]
-    evaluated = {path: found for path in map(_best_in, folders) if is_checkpoint(path) and (found := evaluated_return(path)) is not None}
+    paths = _of_newest_task(path for folder in folders for path in (_best_in(folder), *checkpoint_paths(folder)))
+    evaluated = {path: found for path in paths if (found := evaluated_return(path)) is not None}
     return max(evaluated, key=lambda path: evaluated[path], default=None)
+
+
+def _of_newest_task(paths: Iterable[Path]) -> list[Path]:
+    """The complete checkpoints among ``paths`` that have the same task as the one with the most env_steps."""
+    states = {path: state for path in paths if (state := _read_state(path)) is not None}
+    newest = max(states.values(), key=lambda state: int(state.get("cluster_env_steps", 0)), default={})
+    return [path for path, state in states.items() if state.get("task") == newest.get("task")]
+
+
+def task_of(path: Path) -> str | None:
+    """The ``Record.task`` of the checkpoint ``path``; None if it can't be read."""
+    return (_read_state(path) or {}).get("task")
 
 
 def _best_in(folder: Path) -> Path:
@@ -255,7 +275,7 @@ def load_checkpoint(directory: Path, *, complete: bool = False) -> Checkpoint:
 def _read(path: Path, complete: bool) -> Checkpoint:
     """Reads one checkpoint and verifies its digests; raises RunDirectoryError."""
     file = path / _MANIFEST
-    needed = [_STATE, _MODEL, *([_LEARNED] if (path / _LEARNED).exists() else [])]  # if the disk was full, it is missing
+    needed = [_STATE, _RECORD, _MODEL, *([_LEARNED] if (path / _LEARNED).exists() else [])]  # if the disk was full, it is missing
     try:
         manifest = json.loads(file.read_text(encoding="utf-8"))
         if int(manifest["format_version"]) > FORMAT_VERSION:
@@ -270,7 +290,7 @@ def _read(path: Path, complete: bool) -> Checkpoint:
             file = path / name
             if _digest_of(file) != digest:
                 raise RunDirectoryError(f"{file}: damaged: its checksum differs from {_MANIFEST}")
-            parts[name] = json.loads(file.read_text(encoding="utf-8")) if name.endswith(".json") else load_file(file)
+            parts[name] = _load(file)
     except (OSError, ValueError, KeyError, TypeError, AttributeError, SafetensorError) as error:
         raise RunDirectoryError(f"{file}: can't be read ({error})") from None
     state = parts[_STATE]
@@ -281,6 +301,7 @@ def _read(path: Path, complete: bool) -> Checkpoint:
         local=parts.get(_LOCAL, {}),
         replay=parts.get(_REPLAY, {}),
         learned=parts.get(_LEARNED, ()),
+        record=parts.get(_RECORD, ""),
         node=str(state.get("node", path.parent.parent.name)),
         path=path,
     )
@@ -350,6 +371,13 @@ def _files_in(path: Path) -> list[Path]:
         return []
 
 
+def _load(file: Path) -> Any:
+    if file.suffix == ".safetensors":
+        return load_file(file)
+    text = file.read_text(encoding="utf-8")
+    return json.loads(text) if file.suffix == ".json" else text
+
+
 def _write_files(folder: Path, content: Content, node: str, *, allow_partial: bool) -> None:
     """Writes the most useful files first, in case the disk is full."""
     digests: dict[str, str] = {}
@@ -357,7 +385,7 @@ def _write_files(folder: Path, content: Content, node: str, *, allow_partial: bo
         digests.update(_write_replay(folder, content.replay))
     document = {"node": node, "zpala_version": __version__, "saved_at": time.time(), **content.state}  # noqa: TID251
     lines = ",\n".join(f"{json.dumps(name)}: {json.dumps(value, allow_nan=False)}" for name, value in document.items())
-    files = {_STATE: f"{{\n{lines}\n}}\n".encode(), _MODEL: _packed(content.model)}
+    files = {_STATE: f"{{\n{lines}\n}}\n".encode(), _RECORD: content.record.encode(), _MODEL: _packed(content.model)}
     if content.learned:
         files[_LEARNED] = json.dumps(content.learned).encode()
     files |= {_OPTIMIZER: _packed(content.optimizer), _LOCAL: _packed(content.local)}
@@ -370,7 +398,7 @@ def _write_files(folder: Path, content: Content, node: str, *, allow_partial: bo
             flush_to_disk(file)
         except OSError as error:
             file.unlink(missing_ok=True)
-            if not allow_partial or name in (_UNFINISHED, _STATE, _MODEL):
+            if not allow_partial or name in (_UNFINISHED, _STATE, _RECORD, _MODEL):
                 raise
             _log.error(
                 "%s can't be written (%s): this checkpoint contains only the model: zpala eval works, resuming doesn't",

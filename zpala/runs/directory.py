@@ -4,6 +4,7 @@ RUN/
   run.json config.toml hosts.txt      written by the first node (or by launch)
   nodes/<name>/
     run.json config.toml              this node's command, versions, host, start and end (see ``node_state``); its resolved configuration
+    records/                          see ``zpala.runs.record``
     metrics.jsonl  tb/  log.txt
     checkpoints/                      see ``zpala.runs.checkpoints``
 
@@ -54,16 +55,11 @@ class Resume(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class NodeDirectory:
-    """The directory of one node of one run, created by ``create_node_directory``.
-
-    ``earlier_config``, ``earlier_checkpoints``: of the process before, if resumed.
-    """
+    """The directory of one node of one run, created by ``create_node_directory``."""
 
     run: Path
     path: Path
     node: str
-    earlier_config: str | None = None
-    earlier_checkpoints: frozenset[str] = frozenset()
 
     @property
     def log_path(self) -> Path:
@@ -88,8 +84,6 @@ class NodeDirectory:
     def finish(self, exit_code: int) -> None:
         """Records the end time and exit status in this node's run.json. Never raises."""
         try:
-            if self.earlier_config is not None and _checkpoint_names(self.path) == self.earlier_checkpoints:
-                write_atomically(self.path / "config.toml", self.earlier_config)  # all checkpoints have these settings
             self._record(finished=_now(), exit_code=int(exit_code))
         except (OSError, ValueError) as error:
             _log.warning("%s: can't record the end of this node (%s)", self.path / "run.json", error)
@@ -124,13 +118,10 @@ def create_node_directory(
     run = run.resolve()  # an environment may change the working directory, and a new run changes runs/latest
     path = node_path(run, node)
     facts: dict[str, object] = {"node": node, **process_facts(command)}
-    config = path / "config.toml"
-    earlier_config, earlier_checkpoints = None, _checkpoint_names(path)
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         if resume and path.is_dir():
             facts["earlier"] = _earlier(path / "run.json")
-            earlier_config = config.read_text(encoding="utf-8") if config.exists() else None
         else:
             path.mkdir()  # fails for the second of two nodes with the same name
             if resume and (others := sorted({found.parts[-3] for found in path.parent.glob("*/checkpoints/*")})):
@@ -146,7 +137,7 @@ def create_node_directory(
         before = (run / "hosts.txt").read_text(encoding="utf-8")
         if not before.startswith(hosts_text) and (resume or hosts_text.startswith(before)):
             write_atomically(run / "hosts.txt", hosts_text)
-        write_atomically(config, config_toml)
+        write_atomically(path / "config.toml", config_toml)
         write_atomically(path / "run.json", json.dumps(facts, indent=2) + "\n")
     except FileExistsError:
         raise RunDirectoryError(
@@ -157,12 +148,7 @@ def create_node_directory(
         raise RunDirectoryError(
             f"{error.filename or path}: can't write the run directory ({error.strerror}). Solve this, or start anew with another --run-dir."
         ) from None
-    return NodeDirectory(run, path, node, earlier_config, earlier_checkpoints)
-
-
-def _checkpoint_names(path: Path) -> frozenset[str]:
-    """The checkpoints in the directory of a node. Each new one changes them: it gets the next number, or the last ``final`` does."""
-    return frozenset(found.name for found in (path / "checkpoints").glob("[!.]*"))
+    return NodeDirectory(run, path, node)
 
 
 def node_path(run: Path, node: str) -> Path:
@@ -307,13 +293,18 @@ def process_facts(command: list[str] | None = None) -> dict[str, object]:
         "format_version": FORMAT_VERSION,
         "command": sys.orig_argv if command is None else command,
         "commit": _commit(),
-        "versions": {"zpala": __version__, "python": platform.python_version(), **{name: _version(name) for name in _PACKAGES}},
+        "versions": package_versions(),
         "host": platform.node(),
         "platform": platform.platform(),
         "cores": os.cpu_count(),
         "variables": {name: os.environ[name] for name in RECORDED_VARIABLES if name in os.environ},
         "started": _now(),
     }
+
+
+def package_versions() -> dict[str, str]:
+    """The versions of zpala, Python and the packages that training depends on."""
+    return {"zpala": __version__, "python": platform.python_version(), **{name: _version(name) for name in _PACKAGES}}
 
 
 def _version(package: str) -> str:

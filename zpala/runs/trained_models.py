@@ -6,13 +6,12 @@ import logging
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from zpala.config.precedence import load_config
 from zpala.config.sections import Config, RunConfig
-from zpala.config.toml_files import toml_source
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.messages import FINISH_REASONS
 from zpala.network.discovery import read_hosts
@@ -28,6 +27,8 @@ from zpala.runs.checkpoints import (
     names_best,
 )
 from zpala.runs.directory import directory_name, node_directories
+from zpala.runs.record import Record, parse_record
+from zpala.runs.trust import settings_for_playing
 
 LATE_S = 600.0  # running nodes write their checkpoints at most this much later than planned
 Parameters = Mapping[str, NDArray[np.float32]]
@@ -113,25 +114,38 @@ def _agents_in(folder: Path) -> list[tuple[str, Path]]:
     return [(directory.name, directory) for directory in node_directories(folder)]
 
 
+class Trained(NamedTuple):
+    """A trained agent: its settings, its parameters, what the wrappers of its environments have learned, and the record of its run."""
+
+    config: Config
+    parameters: dict[str, NDArray[np.float32]]
+    learned: list[Learned]
+    record: Record
+
+
 def trained(
     run: Path,
     node: str | None = None,
     checkpoint: str | None = None,
     overrides: Mapping[str, object] = MappingProxyType({}),
-) -> tuple[Config, dict[str, NDArray[np.float32]], list[Learned]]:
-    """The settings of ``run``, the mean parameters of its nodes, and what the wrappers of their environments have learned; without nodes
-    that have no checkpoint.
+    *,
+    trust: bool = False,
+) -> Trained:
+    """The average agent of the nodes of ``run`` that have a checkpoint.
 
     Args:
         run, node, checkpoint: see ``agents``.
         overrides: settings that differ from the run's: dotted name -> value.
+        trust: Whether the code that the run names may be executed, even if this user has not trained it here.
 
     Raises:
         ConfigError: ``run`` has no such node or checkpoint.
-        RunDirectoryError: ``run`` has no checkpoint.
+        RunDirectoryError: ``run`` has no checkpoint, or needs trust.
     """
     checkpoints, _ = load_checkpoints(agents([run], node, checkpoint))
-    return settings_of(checkpoints[0], overrides), mean_parameters(checkpoints), learned_of(checkpoints)
+    record = record_of(*checkpoints)
+    config = settings_for_playing(record, run, overrides, trust=trust)
+    return Trained(config, mean_parameters(checkpoints), learned_of(checkpoints), record)
 
 
 def load_checkpoints(directories: Sequence[Path]) -> tuple[list[Checkpoint], list[str]]:
@@ -155,9 +169,7 @@ def load_checkpoints(directories: Sequence[Path]) -> tuple[list[Checkpoint], lis
 
     finished_at = max((_cluster_env_steps(checkpoint) for checkpoint in checkpoints if _finished(checkpoint)), default=-1)
     newest = max(checkpoints, key=_cluster_env_steps)
-    file = _settings_file(newest)
-    text = str(newest.state.get("config", "")) if file is None else file.read_text(encoding="utf-8")
-    settings = toml_source(text, "").values  # without the user's modules, which may be missing
+    settings = record_of(newest).settings
     recent_s = float(str(settings.get("run.checkpoint_interval_s", RunConfig().checkpoint_interval_s))) + LATE_S
     trained_s = max(float(checkpoint.state.get("report", {}).get("time_s", 0.0)) for checkpoint in checkpoints)
     recent = []
@@ -199,17 +211,10 @@ def _node_names(directory: Path) -> list[str]:
     return [directory_name(host.name) for host in hosts]
 
 
-def settings_of(checkpoint: Checkpoint, overrides: Mapping[str, object]) -> Config:
-    """The settings of the node that wrote ``checkpoint``, with ``overrides``; if it was copied without its run, those in it."""
-    file = _settings_file(checkpoint)
-    own = {} if file else toml_source(str(checkpoint.state["config"]), "").values
-    return load_config(file, {**own, **overrides}, {})
-
-
-def _settings_file(checkpoint: Checkpoint) -> Path | None:
-    """That of the node; None if the checkpoint was copied without its run."""
-    folder = checkpoint.path.resolve().parent
-    return folder.parent / "config.toml" if folder.name == "checkpoints" else None
+def record_of(*checkpoints: Checkpoint) -> Record:
+    """The record in the newest of ``checkpoints``. Raises RunDirectoryError."""
+    newest = max(checkpoints, key=_cluster_env_steps)
+    return parse_record(newest.record, newest.path)
 
 
 def mean_parameters(checkpoints: Sequence[Checkpoint]) -> dict[str, NDArray[np.float32]]:

@@ -140,5 +140,6 @@ def starts(space: spaces.Space[Any]) -> NDArray[np.int64]:
 
 def in_words(numbers: ArrayLike) -> str:
     """``numbers`` as text that nodes compare; only one if all are equal."""
-    found = [f"{number:.7g}" for number in np.ravel(numbers)]
+    distinct = np.unique(numbers)  # the bounds of an image are many
+    found = [f"{number:.7g}" for number in (distinct if len(distinct) == 1 else np.ravel(numbers))]
     return found[0] if len(set(found)) == 1 else f"({', '.join(found)})"

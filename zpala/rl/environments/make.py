@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from typing import Any
 
@@ -17,7 +17,7 @@ from zpala.errors import UnsupportedEnvironment
 from zpala.rl.environments.action_spaces import CHOICES_MAX, action_space
 from zpala.rl.environments.atari import AtariEnvironments, AtariSettings
 from zpala.rl.environments.names import AtariGame, Factory, resolve
-from zpala.rl.environments.observations import ONE_HOT_MAX, Packing
+from zpala.rl.environments.observations import ONE_HOT_MAX, Packing, describe_spaces
 from zpala.rl.environments.simulators import plain_environment, vector_environment
 from zpala.rl.environments.stepping import (
     Environments,
@@ -76,7 +76,7 @@ def make_environments(
         words.append(f"max_episode_steps={max_episode_steps}")
     words += map(wrapper_label, wrappers)
 
-    def spec_of(observation: spaces.Space[Any], action: spaces.Space[Any]) -> EnvironmentSpec:
+    def spec_of(observation: spaces.Space[Any], action: spaces.Space[Any], unwrapped: spaces.Space[Any] | None = None) -> EnvironmentSpec:
         packing, actions = _packing(env_id, observation), action_space(action)
         if actions is None:
             raise UnsupportedEnvironment(
@@ -86,6 +86,7 @@ def make_environments(
         stored = packing.shape, packing.dtype
         frame_skip = atari.frame_skip if is_atari else 1
         spec = EnvironmentSpec(env_id, *stored, actions, frame_skip, is_atari, " ".join(words), packing.parts, packing.divisor)
+        spec = replace(spec, spaces=describe_spaces(observation, action, unwrapped))
         return spec.with_masks() if action_masks else spec
 
     making: dict[str, Any] = {"args": args, "max_episode_steps": max_episode_steps}
@@ -107,7 +108,8 @@ def make_environments(
                 with suppress(Exception):
                     env.close()
             raise
-        return PlainEnvironments(envs, spec_of(envs[0].observation_space, envs[0].action_space), seeds, alive)
+        unwrapped = getattr(envs[0].unwrapped, "observation_space", None)  # a wrapper may be the first to have one
+        return PlainEnvironments(envs, spec_of(envs[0].observation_space, envs[0].action_space, unwrapped), seeds, alive)
     alive()
     spec = spec_of(vector.single_observation_space, vector.single_action_space)
     if is_atari:

@@ -8,7 +8,7 @@ Box of other whole numbers         float32, each number divided by the largest a
 Box of floats                      float32, as it came; an image with finite bounds is divided by the largest
 MultiBinary                        float32, 0 or 1
 Discrete, MultiDiscrete            float32, 1 at the value's place and 0 elsewhere; of several numbers, one such block after the other
-Dict, Tuple                        uint8[row_bytes]: its parts one after the other, each as above, named by key or index ("camera.0")
+Dict, Tuple                        uint8[row_bytes]: its parts in the order of their keys, each as above, named by key or index ("camera.0")
 =================================  ====================================================================================================
 
 Bounds of 2^30 and more count as infinite, because Gymnasium uses them for missing bounds. Vectors of uint8 from 0 to 255 are not divided:
@@ -141,12 +141,23 @@ class Packing:
 
 
 def leaves(space: spaces.Space[Any], above: tuple[str | int, ...] = ()) -> Iterator[tuple[tuple[str | int, ...], spaces.Space[Any]]]:
-    """Every space inside ``space`` that is no ``Dict`` or ``Tuple``, with the keys and indices that lead there."""
-    if isinstance(space, spaces.Dict | spaces.Tuple):
-        for key, inner in space.spaces.items() if isinstance(space, spaces.Dict) else enumerate(space.spaces):
-            yield from leaves(inner, (*above, key))
+    """Every space inside ``space`` that is no ``Dict`` or ``Tuple``, with the keys and indices that lead there.
+
+    Keys are sorted, so that a network gets the same input whatever their order in the ``Dict``.
+    """
+    if isinstance(space, spaces.Dict):
+        for key in sorted(space.spaces, key=_key_order):
+            yield from leaves(space[key], (*above, key))
+    elif isinstance(space, spaces.Tuple):
+        for index, inner in enumerate(space.spaces):
+            yield from leaves(inner, (*above, index))
     else:
         yield above, space
+
+
+def _key_order(key: str | int) -> tuple[bool, str | int]:
+    """Sorts integers before strings, because a ``Dict`` may have both."""
+    return isinstance(key, str), key
 
 
 class Leaf(ABC):
@@ -250,6 +261,32 @@ class Choices(Leaf):
         if np.count_nonzero(marks) != values.size:
             raise UnsupportedEnvironment(f"{self.called} has the value {values.tolist()}, which its space does not have")
         into[...] = marks
+
+
+def describe_spaces(observation: spaces.Space[Any], action: spaces.Space[Any], unwrapped: spaces.Space[Any] | None) -> dict[str, str]:
+    """Describes the action space and every part of the observation space. ``unwrapped`` is the observation space without wrappers."""
+    described = {"action space": _describe(action)}
+    for path, leaf in leaves(observation):
+        name = " ".join(["observation space", *map(str, path)])
+        described[name] = _describe(leaf)
+    if isinstance(unwrapped, spaces.Dict) and isinstance(observation, spaces.Box):
+        described["observation space"] += f", made of {_key_list(unwrapped)}"  # FlattenObservation follows the order of the keys
+    return described
+
+
+def _describe(space: spaces.Space[Any]) -> str:
+    """Describes a space that is no ``Dict`` or ``Tuple``. Unlike its ``repr``, the text is equal in all versions of NumPy and Gymnasium."""
+    if isinstance(space, spaces.Box):
+        return f"Box{list(space.shape)} from {in_words(space.low)} to {in_words(space.high)}"
+    return f"Discrete{list(sizes(space))} from {in_words(starts(space))}"
+
+
+def _key_list(space: spaces.Space[Any]) -> str:
+    """The keys of nested ``Dict`` spaces in their own order, such as ``(goal, agent(x, y))``."""
+    if not isinstance(space, spaces.Dict):
+        return ""
+    keys = [f"{key}{_key_list(inner)}" for key, inner in space.spaces.items()]
+    return f"({', '.join(keys)})"
 
 
 def _stored(path: tuple[str | int, ...], space: spaces.Space[Any]) -> Leaf:

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from inspect import getattr_static
 from itertools import cycle
 from typing import Any, NamedTuple, NoReturn
@@ -63,6 +63,7 @@ class EnvironmentSpec:
         parts: of a packed row of bytes, see ``observations``; empty where an observation is one array.
         divisor: numbers of an observation are divided by it before they are stored; empty: by nothing.
         masked: of an environment with action masks. Each stored observation is then such a row.
+        spaces: The simulator's own spaces with their bounds, as text by the name of each part.
     """
 
     id: str
@@ -75,6 +76,7 @@ class EnvironmentSpec:
     parts: tuple[ObservationPart, ...] = ()
     divisor: str = ""
     masked: MaskedRow | None = None
+    spaces: Mapping[str, str] = field(default_factory=dict, compare=False)
 
     def with_masks(self) -> EnvironmentSpec:
         """The same environment with action masks beside its observations."""

@@ -1,0 +1,154 @@
+"""Stored settings run code only if the command names it, this user has trained with it, or the user gives ``--trust``."""
+
+from __future__ import annotations
+
+import pickle
+import shutil
+import sys
+from base64 import b64encode
+from pathlib import Path
+
+import pytest
+
+import zpala
+from tests.results.test_evaluate import change_record
+from tests.runs.test_record import SOURCE, untrained
+from zpala.config.toml_files import toml_document
+from zpala.errors import ExitCode, RunDirectoryError
+from zpala.node.init_from import weights
+from zpala.runs import trust
+from zpala.runs.record import SourceFile
+from zpala.runs.trained_models import trained
+from zpala.runs.trust import settings_for_resuming
+from zpala.system.user_code.objects import name_of
+
+# Each of these settings needs trust. The file leaves a marker when it is imported.
+PLAYING: list[tuple[str, object]] = [
+    ("environment.id", "sent.py:make"),
+    ("environment.id", "sent:CartPole-v1"),
+    ("environment.args", {"xml_file": "/etc/passwd"}),
+    ("environment.args.entry_point", "sent:make"),
+    ("environment.wrappers", ["NormalizeReward", "sent.py:Wrapper"]),
+    ("environment.wrappers", ["RecordVideo('folder')"]),
+    ("network.name", "sent:Network"),
+    ("algorithm.name", "sent.py:Algorithm"),
+    ("algorithm.lr", "sent.py:schedule"),
+]
+TRAINING: list[tuple[str, object]] = [
+    ("run.callbacks", ["sent.py:Callback"]),
+    ("run.eval_args", {"xml_file": "/etc/passwd"}),
+    ("run.wandb", "project"),
+    ("gossip.topology", "sent.py"),
+    ("node.listen", "0.0.0.0:5670"),
+]
+
+
+@pytest.fixture(autouse=True)
+def _another_user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setattr(trust, "_noted", set())
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    monkeypatch.chdir(tmp_path)
+    Path("sent.py").write_text("open('marker', 'w').close()\n")
+
+
+def forget_notes() -> None:
+    trust._noted.clear()
+    shutil.rmtree("state", ignore_errors=True)
+
+
+def sent(settings: dict[str, object]) -> Path:
+    run = untrained(Path("run"))
+    change_record(run, settings={**trained(run).record.settings, **settings})
+    return run
+
+
+@pytest.mark.parametrize(("name", "value"), PLAYING)
+def test_a_sent_run_executes_nothing(name: str, value: object) -> None:
+    run = sent({name: value})
+    for read in (zpala.evaluate, zpala.load_policy, lambda run: zpala.video(run, "film.gif")):
+        with pytest.raises(RunDirectoryError, match=f"{name}.*--trust") as raised:
+            read(run)
+        assert raised.value.exit_code == ExitCode.USAGE
+    assert weights(run).parameters
+    assert not Path("marker").exists()
+
+
+@pytest.mark.parametrize(("name", "value"), [*PLAYING, *TRAINING])
+def test_a_sent_run_is_not_resumed(name: str, value: object) -> None:
+    run = untrained(Path("run"))
+    section, _, field = name.partition(".")
+    (run / "config.toml").write_text(toml_document({section: {field: value}}))
+    with pytest.raises(RunDirectoryError, match=f"{name}.*--trust"):
+        settings_for_resuming(run, {}, {}, trust=False)
+    assert not Path("marker").exists()
+
+
+def test_a_run_of_shipped_parts_needs_no_trust_and_its_code_is_not_used() -> None:
+    run = sent({"environment.wrappers": ["ClipReward(-1, max_reward=1.0)"], **dict(TRAINING)})
+    change_record(run, sources={"pygame.py": SourceFile(path="/missing/pygame.py", checksum="", text="")})
+    paths = list(sys.path)
+    assert zpala.evaluate(run, episodes=1).scores[0].episodes == 1
+    assert sys.path == paths
+    assert not Path("marker").exists()
+
+
+def test_a_command_trusts_exactly_the_settings_that_it_gives() -> None:
+    run = sent({"environment.id": "sent.py:make", "environment.args": {"sutton_barto_reward": True}})
+    with pytest.raises(RunDirectoryError, match="sutton_barto_reward"):
+        zpala.evaluate(run, env="CartPole-v1")
+    assert zpala.evaluate(run, episodes=1, env="CartPole-v1", env_args={"sutton_barto_reward": True}).scores[0].mean == -1
+    assert not Path("marker").exists()
+
+
+def test_an_own_run_needs_no_trust_in_a_later_process() -> None:
+    run = untrained(Path("run"), environment__args={"sutton_barto_reward": True})
+    trust._noted.clear()
+    zpala.load_policy(run)
+    assert settings_for_resuming(run, {}, {}, trust=False).environment.args == {"sutton_barto_reward": True}
+    forget_notes()
+    with pytest.raises(RunDirectoryError, match="--trust"):
+        zpala.load_policy(run)
+    zpala.load_policy(run, trust=True)
+
+
+def test_a_program_without_a_folder_for_notes_trusts_its_own_run() -> None:
+    Path("state").write_text("")
+    zpala.load_policy(untrained(Path("run"), environment__args={"sutton_barto_reward": True}))
+
+
+def test_a_replaced_pickle_needs_trust() -> None:
+    name = name_of(lambda progress: 0.1)
+    run = untrained(Path("run"), algorithm__lr=name)
+    assert list(trained(run).record.objects) == [name]
+    change_record(run, objects={name: b64encode(pickle.dumps(print)).decode()})
+    with pytest.raises(RunDirectoryError, match="--trust"):
+        zpala.load_policy(run)
+
+
+def test_the_recorded_copy_of_a_missing_file_runs_unless_it_was_replaced(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    file = tmp_path / "project" / "moved_away.py"
+    file.parent.mkdir()
+    file.write_text(SOURCE)
+    run = untrained(Path("run"), environment__id=f"{file}:make")
+    shutil.rmtree(file.parent)
+    copy = trained(run).config.environment.id.removesuffix(":make")
+    assert Path(copy).read_text() == SOURCE
+    assert str(file) in caplog.text
+    zpala.load_policy(run)
+    change_record(run, sources={file.name: SourceFile(path=str(file), checksum="", text=Path("sent.py").read_text())})
+    with pytest.raises(RunDirectoryError, match="--trust"):
+        zpala.load_policy(run)
+    change_record(run, sources={"../outside.py": SourceFile(path=str(file), checksum="", text="")})
+    with pytest.raises(RunDirectoryError, match="outside"):
+        zpala.load_policy(run, trust=True)
+    assert not Path("marker").exists()
+
+
+def test_a_changed_file_runs_and_is_named(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    file = tmp_path / "corrected.py"
+    file.write_text(SOURCE)
+    run = untrained(Path("run"), environment__id=f"{file}:make")
+    change_record(run, sources={file.name: SourceFile(path=str(file), checksum="of an earlier version", text="")})
+    zpala.load_policy(run)
+    assert str(file) in caplog.text

@@ -1,0 +1,222 @@
+"""The record of what a run is: its resolved settings, its spaces, the user's code, and the versions of packages.
+
+A node keeps the revisions of its record in ``records/``, and adds one whenever it resumes with a change. Every checkpoint contains the
+revision that it was trained with, so it can be copied without its run. Reading a record executes nothing; ``trust`` decides whether the
+code that it names may run.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import logging
+import os
+from base64 import b64encode
+from collections.abc import Mapping
+from importlib.util import decode_source
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from pydantic import BaseModel
+
+from zpala.config.sections import Config
+from zpala.config.toml_files import toml_document, toml_tables
+from zpala.errors import ConfigError, RunDirectoryError
+from zpala.gossip.codec import shortened
+from zpala.runs.directory import package_versions, write_atomically
+from zpala.system.user_code.objects import is_stored_object, pickle_of
+from zpala.system.user_code.sources import checksum, source_files
+
+if TYPE_CHECKING:
+    from zpala.rl.environments.stepping import EnvironmentSpec
+
+Differences = dict[str, tuple[object, object]]  # name -> (before, now)
+
+_RECORDS = "records"  # the folder in a node's directory
+# The settings whose names begin like these don't affect learning.
+_LOCAL_SETTINGS = (
+    "run.directory",
+    "run.checkpoint_",
+    "run.eval_",
+    "run.log_interval_s",
+    "run.wandb",
+    "node.",
+    "gossip.wait_for",
+    "gossip.start_timeout_s",
+)
+# These settings of the environment don't affect the return of a policy.
+_STEPPING_SETTINGS = ("environment.num_envs", "environment.cluster_envs", "environment.workers", "environment.timeout_s")
+
+_log = logging.getLogger(__name__)
+
+
+class SourceFile(BaseModel, frozen=True):
+    """One of the user's Python files, with its place on the machine that trained."""
+
+    path: str
+    checksum: str
+    text: str
+
+
+class Record(BaseModel, frozen=True):
+    """One revision of the record of a node.
+
+    Attributes:
+        revision: Its number in the node's directory, from 1; 0 before it is written.
+        task: A checksum of everything that decides the return of a policy: the environment with its arguments, wrappers and code.
+        settings: All settings by dotted name, also those that are None.
+        spaces: See ``EnvironmentSpec.spaces``.
+        versions: The versions of Python and of packages.
+        sources: The user's files that the run imports, by a name that is equal on all machines.
+        objects: The pickles of the functions and objects that no file holds, in Base64, by their names in the settings.
+    """
+
+    revision: int = 0
+    task: str
+    settings: dict[str, Any]
+    spaces: dict[str, str]
+    versions: dict[str, str]
+    sources: dict[str, SourceFile]
+    objects: dict[str, str]
+
+    def learning(self) -> dict[str, object]:
+        """Everything that affects learning, by name and without the folders of this machine: settings, spaces and checksums of files."""
+        checksums = {name: file.checksum for name, file in self.sources.items()}
+        return {**learning_settings(self.settings), **self.spaces, **checksums}
+
+    def differences(self, now: Record) -> Differences:
+        """The entries of ``learning`` that differ in ``now``. A missing entry is None."""
+        return _differences(self.learning(), now.learning())
+
+    def to_toml(self) -> str:
+        """The document that ``parse_record`` reads."""
+        return toml_document(self.model_dump(), multiline_strings=True)
+
+
+def make_record(config: Config, spec: EnvironmentSpec) -> Record:
+    """The record of a run with ``config`` in this process. Call it after the user's code was imported."""
+    names = config.own_names()
+    return Record(
+        task=_task(config),
+        settings=config.values(),
+        spaces={name: shortened(space) for name, space in spec.spaces.items()},
+        versions=package_versions(),
+        sources={name: _source_file(path) for name, path in source_files(names).items()},
+        objects={name: b64encode(pickle_of(name)).decode() for name in names if is_stored_object(name)},
+    )
+
+
+def learning_settings(settings: Mapping[str, object]) -> dict[str, object]:
+    """The ``settings`` that affect learning, without the folders of this machine."""
+    return {name: _without_folders(value) for name, value in settings.items() if not name.startswith(_LOCAL_SETTINGS)}
+
+
+def parse_record(text: str, place: Path) -> Record:
+    """Reads a record from ``text``. Raises RunDirectoryError, which names ``place``."""
+    try:
+        return Record.model_validate(toml_tables(text))
+    except ValueError as error:
+        reason = str(error).partition("\n")[0]
+        raise RunDirectoryError(f"{place}: the record of the run is missing or damaged ({reason}). Copy the run again.") from None
+
+
+def read_revisions(node: Path) -> list[Record]:
+    """All revisions in the directory of a node, oldest first. Raises RunDirectoryError."""
+    return [_read(file) for file in _revision_files(node)]
+
+
+def newest_record(node: Path) -> Record | None:
+    """The newest revision in the directory of a node; None if it has none. Raises RunDirectoryError."""
+    files = _revision_files(node)
+    return _read(files[-1]) if files else None
+
+
+def add_revision(node: Path, record: Record) -> Record:
+    """Writes ``record`` into the directory of a node, unless the newest revision equals it. Returns it with its number.
+
+    Raises:
+        RunDirectoryError: The record can't be read or written.
+    """
+    newest = newest_record(node)
+    number = 0 if newest is None else newest.revision
+    if newest is not None and newest.to_toml() == record.model_copy(update={"revision": number}).to_toml():
+        return newest
+    added = record.model_copy(update={"revision": number + 1})
+    file = node / _RECORDS / f"{added.revision:06d}.toml"
+    try:
+        file.parent.mkdir(exist_ok=True)
+        write_atomically(file, added.to_toml())
+    except OSError as error:
+        raise RunDirectoryError(f"{file}: can't write the record ({error.strerror}). Solve this, or give another --run-dir.") from None
+    return added
+
+
+def refuse_other_parts(trained: Record, now: Record, model: str) -> None:
+    """Raises ConfigError if the observation has other parts than when ``model`` was trained: it would take one part for another."""
+    if trained.spaces.keys() != now.spaces.keys():
+        raise ConfigError(
+            f"{model} was trained with other parts of the observation: {describe_differences(_differences(trained.spaces, now.spaces))}. "
+            "Give the environment the spaces that it had then, or train a new model."
+        )
+
+
+def warn_of_changes(trained: Record, now: Record, model: str) -> None:
+    """Logs warnings for the spaces, the user's files and the versions that have changed since ``model`` was trained."""
+    if changed := _differences(trained.spaces, now.spaces):
+        _log.warning("%s was trained with other spaces, so it may act wrongly: %s", model, describe_differences(changed))
+    for name, file in now.sources.items():
+        if name in trained.sources and trained.sources[name].checksum != file.checksum:
+            _log.warning("%s has changed since %s was trained. The current version runs; the record has the earlier one", file.path, model)
+    if changed := _differences(trained.versions, now.versions):
+        _log.warning("%s was trained with other versions: %s", model, describe_differences(changed))
+
+
+def describe_differences(differences: Differences) -> str:
+    """The differences in one line, such as ``algorithm.gamma 0.99 -> 0.9``."""
+    return ", ".join(f"{name} {before!r} -> {now!r}" for name, (before, now) in differences.items())
+
+
+def digest(value: object) -> str:
+    """The SHA-256 of settings or other plain values."""
+    return hashlib.sha256(json.dumps(value, sort_keys=True, default=repr).encode()).hexdigest()
+
+
+def _task(config: Config) -> str:
+    settings = {
+        name: _without_folders(value)
+        for name, value in config.values().items()
+        if name.startswith(("environment.", "run.eval_args")) and name not in _STEPPING_SETTINGS
+    }
+    wrappers = [text.partition("(")[0] for text in config.environment.wrappers]
+    files = source_files([config.environment.id, *wrappers])
+    return digest([settings, {name: checksum(path) for name, path in files.items()}])
+
+
+def _source_file(path: Path) -> SourceFile:
+    return SourceFile(path=str(path), checksum=checksum(path), text=decode_source(path.read_bytes()))
+
+
+def _without_folders(value: object) -> object:
+    """``value`` with ``file.py:Class(1)`` for ``/path/to/file.py:Class(1)``, also in a list."""
+    if isinstance(value, list):
+        return [_without_folders(entry) for entry in value]
+    if not isinstance(value, str):
+        return value
+    file, separator, attribute = value.partition(".py:")
+    return os.path.basename(file) + separator + attribute if separator else value
+
+
+def _differences(before: Mapping[str, object], now: Mapping[str, object]) -> Differences:
+    pairs = {name: (before.get(name), now.get(name)) for name in sorted(before.keys() | now.keys())}
+    return {name: (old, new) for name, (old, new) in pairs.items() if old != new and digest(old) != digest(new)}  # NaN != NaN
+
+
+def _revision_files(node: Path) -> list[Path]:
+    return sorted((node / _RECORDS).glob("[0-9]*.toml"))
+
+
+def _read(file: Path) -> Record:
+    try:
+        return parse_record(file.read_text(encoding="utf-8", errors="replace"), file)
+    except OSError as error:
+        raise RunDirectoryError(f"{file}: can't read the record ({error.strerror}).") from None

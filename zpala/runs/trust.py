@@ -1,0 +1,220 @@
+"""Loads the settings that a run directory has stored, and decides first whether they may run code.
+
+Settings can name any function and its arguments, so loading those of a stranger's run could execute anything. Such a setting is loaded only
+if the present command gives it itself, if the user gives ``--trust``, or if this user has trained with it here. For that, training notes
+checksums outside the run directory, as empty files in ``$XDG_STATE_HOME/zpala/trusted``.
+"""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import shutil
+import sys
+import tempfile
+from base64 import b64decode
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from zpala.config.options_and_variables import TABLES, table_of, variables_source
+from zpala.config.precedence import load_config
+from zpala.config.sections import NETWORK_NAMES, Config
+from zpala.config.source import Source
+from zpala.config.toml_files import file_source
+from zpala.errors import RunDirectoryError
+from zpala.network.topology_files import shipped_topologies
+from zpala.runs.record import Record, digest, newest_record
+from zpala.system.user_code.files import absolute_file
+from zpala.system.user_code.imports import parse_call
+from zpala.system.user_code.objects import add_pickles
+
+_PLAYING_SETTINGS = ("environment.", "network.", "algorithm.", "run.seed")  # a trained agent needs no others
+
+_noted: set[str] = set()  # by this process, which may have no folder for its notes
+_log = logging.getLogger(__name__)
+
+
+def note_as_trusted(record: Record) -> None:
+    """Notes that this user trains with ``record``, so that reading it later needs no ``--trust``. Never raises."""
+    if not _needing_trust(record.settings):
+        return
+    checksums = {_settings_checksum(record.settings), *_object_checksums(record), *_source_checksums(record)}
+    _noted.update(checksums)
+    try:
+        folder = _notes_folder()
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        for checksum in checksums:
+            (folder / checksum).touch()
+    except OSError as error:
+        _log.info("can't note this run as your own (%s), so zpala eval will need --trust. XDG_STATE_HOME chooses another folder", error)
+
+
+def settings_for_playing(record: Record, place: Path, overrides: Mapping[str, object], *, trust: bool) -> Config:
+    """The environment, network and algorithm of ``record``, which is from ``place``, with ``overrides``.
+
+    Raises:
+        RunDirectoryError: The settings need trust.
+        ConfigError: They are invalid.
+    """
+    trusted = trust or _is_own(record.settings, record)
+    settings = {name: value for name, value in record.settings.items() if name.startswith(_PLAYING_SETTINGS)}
+    if trusted:
+        settings = _with_recorded_code(settings, record, place, trust=trust)
+    else:
+        _refuse_code(settings, overrides, place)
+    return load_config(Source(f"the record of {place}", settings, {}), overrides, {})
+
+
+def settings_for_resuming(run: Path, overrides: Mapping[str, object], environ: Mapping[str, str], *, trust: bool) -> Config:
+    """The settings in the config.toml of ``run``, with the command's options and variables. The code comes from the nodes' records.
+
+    Raises:
+        RunDirectoryError: The settings need trust.
+        ConfigError: They are invalid.
+    """
+    source = file_source(run / "config.toml")
+    settings = dict(source.values)
+    records = [record for node in sorted(run.glob("nodes/*")) if (record := newest_record(node)) is not None]
+    if trust or _is_own(settings, *records):
+        for record in records:
+            settings = _with_recorded_code(settings, record, run, trust=trust)
+    else:
+        _refuse_code(settings, {**variables_source(environ).values, **overrides}, run)
+    return load_config(Source(source.name, settings, source.places), overrides, environ)
+
+
+def _refuse_code(settings: Mapping[str, Any], given: Mapping[str, object], place: Path) -> None:
+    """Raises RunDirectoryError if one of ``settings`` needs trust, and the command has not ``given`` a value in its place."""
+    replaced = _entries(given)
+    listed = [f"{name} = {value!r}" for name, value in _needing_trust(settings).items() if name not in replaced]
+    if listed:
+        raise RunDirectoryError(
+            f"{place}: these settings can run any code, and you have not trained with them on this machine: {'; '.join(listed)}. "
+            "If you trust the run and its files, add --trust, or trust=True in Python."
+        )
+
+
+def _needing_trust(settings: Mapping[str, Any]) -> dict[str, object]:
+    return {name: value for name, value in _entries(settings).items() if _needs_trust(name, value)}
+
+
+def _entries(settings: Mapping[str, object]) -> dict[str, object]:
+    """``settings`` with each entry of a table under a name of its own, such as ``environment.args.size``."""
+    entries: dict[str, object] = {}
+    for name, value in settings.items():
+        if name in TABLES and isinstance(value, Mapping):
+            entries |= {f"{name}.{key}": entry for key, entry in value.items()}
+        else:
+            entries[name] = value
+    return entries
+
+
+def _needs_trust(name: str, value: object) -> bool:
+    """Whether the setting makes zpala import something, pass something to an environment, or use the network. It may have any type."""
+    if table_of(name) is not None:
+        return table_of(name) != "run.target"
+    if name == "environment.id" or name.startswith("algorithm."):
+        return ":" in str(value)
+    if name == "environment.wrappers":
+        return not isinstance(value, list) or not all(map(_is_harmless_wrapper, value))
+    if name == "network.name":
+        return value not in NETWORK_NAMES
+    if name == "gossip.topology":
+        return str(value) not in shipped_topologies()
+    return name in ("run.callbacks", "run.wandb", "node.listen") and bool(value)
+
+
+def _is_harmless_wrapper(text: object) -> bool:
+    """Whether ``text`` names a wrapper of Gymnasium without a string among its arguments, which could be a path."""
+    try:
+        name, args, kwargs = parse_call(str(text))
+    except ValueError:
+        return False
+    return name.isidentifier() and _has_only_numbers([*args, *kwargs.values()])
+
+
+def _has_only_numbers(value: object) -> bool:
+    if isinstance(value, list | tuple):
+        return all(map(_has_only_numbers, value))
+    return value is None or isinstance(value, int | float)
+
+
+def _is_own(settings: Mapping[str, Any], *records: Record) -> bool:
+    """Whether this user has trained here with ``settings`` and with the pickles of ``records``."""
+    pickles = [checksum for record in records for checksum in _object_checksums(record)]
+    return all(map(_is_noted, [_settings_checksum(settings), *pickles]))
+
+
+def _is_noted(checksum: str) -> bool:
+    try:
+        return checksum in _noted or (_notes_folder() / checksum).exists()
+    except OSError:
+        return False
+
+
+def _notes_folder() -> Path:
+    """Raises OSError if there is no home folder."""
+    for state in (os.environ.get("XDG_STATE_HOME", ""), os.path.expanduser("~/.local/state")):
+        if os.path.isabs(state):
+            return Path(state, "zpala", "trusted")
+    raise FileNotFoundError("there is no home folder")
+
+
+def _settings_checksum(settings: Mapping[str, Any]) -> str:
+    return digest(_needing_trust(settings))
+
+
+def _object_checksums(record: Record) -> list[str]:
+    return [digest(["object", name, pickle]) for name, pickle in record.objects.items()]
+
+
+def _source_checksums(record: Record) -> list[str]:
+    return [digest(["source", name, file.text]) for name, file in record.sources.items()]
+
+
+def _with_recorded_code(settings: Mapping[str, Any], record: Record, place: Path, *, trust: bool) -> dict[str, Any]:
+    """Makes the objects of a trusted record available, and copies of its missing files. Returns ``settings`` with the paths of those."""
+    add_pickles({name: b64decode(pickle) for name, pickle in record.objects.items()})
+    if all(os.path.exists(file.path) for file in record.sources.values()):
+        return dict(settings)
+    if not trust and not all(map(_is_noted, _source_checksums(record))):
+        raise RunDirectoryError(
+            f"{place}: files of this run are missing, and you have not trained with their recorded copies on this machine. "
+            "If you trust the run and its files, add --trust, or trust=True in Python."
+        )
+    copies = _write_copies(record, place)
+    return {name: _with_copies(value, copies) for name, value in settings.items()}
+
+
+def _write_copies(record: Record, place: Path) -> dict[str, Path]:
+    """Writes the recorded files into a temporary folder, where imports search last. Returns the copies by the paths of their originals."""
+    copies = {}
+    try:
+        folder = Path(tempfile.mkdtemp(prefix="zpala-sources-")).resolve()
+        atexit.register(shutil.rmtree, folder, ignore_errors=True)
+        for name, file in record.sources.items():
+            copy = (folder / name).resolve()
+            if not copy.is_relative_to(folder):
+                raise RunDirectoryError(f"{place}: the record is damaged: {name!r} is not the name of a source file. Copy the run again.")
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            copy.write_text(file.text, encoding="utf-8")
+            copies[file.path] = copy
+    except OSError as error:
+        raise RunDirectoryError(f"{place}: can't write the recorded copies of missing files ({error}). Set TMPDIR to a folder.") from None
+    sys.path.append(str(folder))
+    missing = ", ".join(path for path in copies if not os.path.exists(path))
+    _log.warning("this machine doesn't have %s: unless the working directory has them, the copies in the record of %s run", missing, place)
+    return copies
+
+
+def _with_copies(value: object, copies: Mapping[str, Path]) -> object:
+    """``value``, such as ``/path/to/file.py:Class(1)`` or a list of those, with the path of the copy if the file can't be found."""
+    if isinstance(value, list):
+        return [_with_copies(entry, copies) for entry in value]
+    for original, copy in copies.items():
+        if isinstance(value, str) and value.startswith(f"{original}:"):
+            nearby = absolute_file(f"{original}:").removesuffix(":")
+            return value.replace(original, nearby if os.path.exists(nearby) else str(copy), 1)
+    return value
