@@ -26,6 +26,7 @@ from zpala.results.curves import read_runs
 from zpala.rl.environments.observations import Packing
 from zpala.runs.checkpoints import EVALUATION, CheckpointFolder, Content, best_checkpoint
 from zpala.runs.record import Record, add_revision, make_record, newest_record, parse_record, read_revisions
+from zpala.system.user_code.objects import names_of
 
 NUMBER = Box(-1.0, 1.0, (1,), np.float32)
 SOURCE = "import gymnasium\n\ndef make():\n    return gymnasium.make('CartPole-v1')\n"
@@ -65,6 +66,17 @@ def test_a_record_keeps_every_kind_of_value() -> None:
     assert read == record
     assert read.settings["environment.args"] == args
     assert read.settings["run.target_return"] is None
+
+
+def test_a_stored_object_changes_with_its_values_and_not_with_its_pickle() -> None:
+    def trained(limit: int, rate: float) -> Record:
+        code = {"environment.id": lambda: gymnasium.make("CartPole-v1", max_episode_steps=limit), "algorithm.lr": lambda progress: rate}
+        return record_with(**names_of(code))
+
+    first, slower, longer = trained(5, 0.1), trained(5, 0.01), trained(9, 0.1)
+    assert first.settings["environment.id"] != slower.settings["environment.id"]
+    assert list(first.differences(slower)) == ["algorithm.lr"]
+    assert first.task == slower.task != longer.task
 
 
 def test_only_a_change_adds_a_revision(tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ from zpala.errors import ConfigError
 from zpala.system.user_code import objects
 from zpala.system.user_code.files import file_label
 from zpala.system.user_code.imports import load
-from zpala.system.user_code.objects import add_pickles, is_stored_object, name_of, names_of, pickle_of
+from zpala.system.user_code.objects import add_pickles, comparable_name, is_stored_object, name_of, names_of, pickle_of
 
 NOTEBOOK = """
 LEVEL = 1
@@ -29,6 +29,15 @@ def advance(game):
     global LEVEL
     LEVEL += 1
     return isinstance(game, Game)
+"""
+ALGORITHM = """
+import torch, zpala
+WEIGHTS = torch.ones(2)
+class Mine(zpala.A2C):
+    class Settings(zpala.A2CSettings):
+        bonus: float = 1.0
+    def rate(self):
+        return RATE * WEIGHTS
 """
 
 
@@ -91,6 +100,19 @@ def test_a_module_that_trains_during_its_import_does_not_run_again(tmp_path: Pat
     assert [load(name)().level() for name in names] == [1, 1]
 
 
+def test_names_are_comparable_by_what_the_code_does() -> None:
+    def stored(cell: str, file: str) -> str:
+        variables: dict[str, Any] = {"__name__": "__main__", "__file__": file}
+        exec(compile(f"{ALGORITHM}{cell}", file, "exec"), variables)  # noqa: S102
+        return names_of({"algorithm": variables["Mine"], "callback": lambda: file})["algorithm"]
+
+    first, moved = stored("RATE = 1", "first.py"), stored("RATE = 1", "moved.py")
+    assert first != moved
+    assert comparable_name(first) == comparable_name(moved)
+    for change in ("RATE = 2", "RATE = 1; WEIGHTS[0] = 5", "RATE = 1; Mine.rate = lambda self: -RATE"):
+        assert comparable_name(stored(change, "first.py")) != comparable_name(first)
+
+
 def test_the_objects_of_one_call_share_their_classes_and_variables() -> None:
     variables = notebook()
     names = names_of({"env": variables["Game"], "callback": variables["advance"]})
@@ -132,7 +154,7 @@ def test_a_pickle_of_another_python_is_not_loaded(monkeypatch: pytest.MonkeyPatc
 
 
 def test_a_name_needs_its_own_pickle() -> None:
-    name = "object:function_00000000"
+    name = "object:function_0000000000000000"
     with pytest.raises(ConfigError, match=name):
         load(name)
     add_pickles({name: pickle_of(name_of(lambda: None))})

@@ -24,7 +24,7 @@ from zpala.config.toml_files import toml_document, toml_tables
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.codec import shortened
 from zpala.runs.directory import package_versions, write_atomically
-from zpala.system.user_code.objects import is_stored_object, pickle_of
+from zpala.system.user_code.objects import comparable_name, is_stored_object, pickle_of
 from zpala.system.user_code.sources import checksum, source_files
 
 if TYPE_CHECKING:
@@ -108,7 +108,7 @@ def make_record(config: Config, spec: EnvironmentSpec) -> Record:
 
 def learning_settings(settings: Mapping[str, object]) -> dict[str, object]:
     """The ``settings`` that affect learning, without the folders of this machine."""
-    return {name: _without_folders(value) for name, value in settings.items() if not name.startswith(_LOCAL_SETTINGS)}
+    return {name: _comparable(value) for name, value in settings.items() if not name.startswith(_LOCAL_SETTINGS)}
 
 
 def parse_record(text: str, place: Path) -> Record:
@@ -183,7 +183,7 @@ def digest(value: object) -> str:
 
 def _task(config: Config) -> str:
     settings = {
-        name: _without_folders(value)
+        name: _comparable(value)
         for name, value in config.values().items()
         if name.startswith(("environment.", "run.eval_args")) and name not in _STEPPING_SETTINGS
     }
@@ -196,14 +196,14 @@ def _source_file(path: Path) -> SourceFile:
     return SourceFile(path=str(path), checksum=checksum(path), text=decode_source(path.read_bytes()))
 
 
-def _without_folders(value: object) -> object:
-    """``value`` with ``file.py:Class(1)`` for ``/path/to/file.py:Class(1)``, also in a list."""
+def _comparable(value: object) -> object:
+    """``value`` with ``file.py:Class(1)`` for ``/path/to/file.py:Class(1)`` and the ``comparable_name`` of an object, also in a list."""
     if isinstance(value, list):
-        return [_without_folders(entry) for entry in value]
+        return [_comparable(entry) for entry in value]
     if not isinstance(value, str):
         return value
     file, separator, attribute = value.partition(".py:")
-    return os.path.basename(file) + separator + attribute if separator else value
+    return os.path.basename(file) + separator + attribute if separator else comparable_name(value)
 
 
 def _differences(before: Mapping[str, object], now: Mapping[str, object]) -> Differences:

@@ -26,7 +26,7 @@ from typing import Any
 from zpala.errors import ConfigError
 from zpala.system.paths import user_path
 
-STORED_NAME = re.compile(r"object:(\w+)_[0-9a-f]{8}")  # see ``objects``
+STORED_NAME = re.compile(r"object:(\w+)_[0-9a-f]{16}")  # see ``objects``
 SCRIPT = sys.modules["__main__"]  # of the program that imports zpala
 PACKAGE = Path(__file__).resolve().parents[2]
 

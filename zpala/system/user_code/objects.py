@@ -2,7 +2,8 @@
 
 A function or class of an importable file becomes ``path/to/file.py:attribute`` or ``module:attribute``. All other objects are stored by
 value with cloudpickle: lambdas, closures, instances, and everything of the calling script or notebook, whose variables can be rebound and
-which must not run again. Their names, such as ``object:schedule_1f0c2b3a``, end with a digest of the pickle, so a name has one meaning.
+which must not run again. A name such as ``object:schedule_1f0c2b3a9d2e77c1`` has a label, eight digits of the object's fingerprint, which
+is equal for equal code and values, and eight digits of a digest of the pickle. So a name has only one meaning.
 
 The objects of one call share one pickle, so that they still share their classes and global variables when another process loads them.
 A pickle begins with a line of JSON, the ``Header``, which can be read without running any code.
@@ -32,6 +33,7 @@ import cloudpickle
 
 from zpala.errors import ConfigError
 from zpala.system.user_code.files import STORED_NAME, file_label, is_users, script_attribute, searched_first
+from zpala.system.user_code.fingerprints import essence
 
 if TYPE_CHECKING:
     from gymnasium.envs.registration import EnvSpec
@@ -49,13 +51,13 @@ class Header:
 
     Attributes:
         python: The version of Python that wrote it.
-        labels: The readable part of each object's name.
+        stems: The label and the fingerprint of each object, with which its name begins.
         modules: The modules that the objects import.
         folders: The user's folders in which the program looked for modules.
     """
 
     python: str
-    labels: list[str]
+    stems: list[str]
     modules: list[str]
     folders: list[str]
 
@@ -81,6 +83,11 @@ def names_of(values: Mapping[str, Any]) -> dict[str, str]:
 def is_stored_object(name: str) -> bool:
     """Returns whether ``name`` stands for an object that is stored by value."""
     return STORED_NAME.fullmatch(name) is not None
+
+
+def comparable_name(name: str) -> str:
+    """Returns the name of a stored object without the digest of its pickle, which can differ for equal code; other names unchanged."""
+    return name[:-8] if is_stored_object(name) else name
 
 
 def pickle_of(name: str) -> bytes:
@@ -183,9 +190,9 @@ def _label(value: Any) -> str:
 def _names_in(pickled: bytes) -> list[str]:
     digest = hashlib.sha256(pickled).hexdigest()
     names = []
-    for index, label in enumerate(_header(pickled).labels):
+    for index, stem in enumerate(_header(pickled).stems):
         suffix = hashlib.sha256(f"{digest} {index}".encode()).hexdigest()[:8]
-        names.append(f"object:{label}_{suffix}")
+        names.append(f"object:{stem}{suffix}")
     return names
 
 
@@ -199,10 +206,11 @@ def _header(pickled: bytes) -> Header:
 def _pickle(values: Mapping[str, Any]) -> bytes:
     """Returns the header and the pickle of ``values``, with the registered environments that they mention."""
     registrations: dict[str, EnvSpec] = {}
+    stems = []
     for setting, value in values.items():
         try:
             mentioned = _registrations(_dump(value)[0])
-            _dump(mentioned)
+            stems.append(f"{_label(value)}_{_fingerprint((value, mentioned))}")
         except Exception as error:  # of any type: an object can define how it is pickled
             raise ConfigError(
                 f"{setting}: {_label(value)} can't be pickled for the nodes: {type(error).__name__}: {error}. It includes its attributes "
@@ -214,7 +222,7 @@ def _pickle(values: Mapping[str, Any]) -> bytes:
     modules.update(entry_point.partition(":")[0] for entry_point in entry_points if isinstance(entry_point, str))
     searched = dict.fromkeys(os.path.abspath(folder) for folder in [*sys.path, os.curdir])
     folders = [folder for folder in searched if is_users(Path(folder)) and os.path.isdir(folder)]
-    header = Header(_PYTHON, [_label(value) for value in values.values()], sorted(modules), folders)
+    header = Header(_PYTHON, stems, sorted(modules), folders)
     return json.dumps(dataclasses.asdict(header)).encode() + b"\n" + body
 
 
@@ -257,6 +265,13 @@ def _dump(value: Any) -> tuple[bytes, set[str]]:
     return file.getvalue(), pickler.modules
 
 
+def _fingerprint(value: Any) -> str:
+    file = io.BytesIO()
+    with _scripts_by_value():
+        _EssencePickler(file).dump(value)
+    return hashlib.sha256(file.getbuffer()).hexdigest()[:8]
+
+
 @contextmanager
 def _scripts_by_value() -> Iterator[None]:
     """Within the block, cloudpickle treats all ``_scripts`` as it always treats ``__main__``."""
@@ -293,6 +308,13 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             create, arguments, *state = reduced
             return create, _without_id(arguments), *state
         return reduced
+
+
+class _EssencePickler(_Pickler):
+    """Writes bytes for a fingerprint, which can't be loaded."""
+
+    def persistent_id(self, value: Any) -> Any:
+        return essence(value)
 
 
 def _without_id(arguments: Sequence[Any]) -> tuple[Any, ...]:

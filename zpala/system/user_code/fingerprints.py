@@ -1,0 +1,40 @@
+"""Reduces objects to what they do, so that equal code gets an equal fingerprint in every program.
+
+The bytes of a pickle also depend on the names of files and cells, on line numbers, on the order of sets, and on addresses in memory.
+"""
+
+from __future__ import annotations
+
+import sys
+from types import CodeType
+from typing import Any
+
+# These attributes of modules and classes hold places or addresses. Pydantic derives its own from the fields, which remain.
+_INCIDENTAL = {
+    "__file__",
+    "__firstlineno__",
+    "__pydantic_core_schema__",
+    "__pydantic_decorators__",
+    "__pydantic_parent_namespace__",
+    "__pydantic_serializer__",
+    "__pydantic_setattr_handlers__",
+    "__pydantic_validator__",
+    "__signature__",
+    "__slotnames__",
+}
+
+
+def essence(value: Any) -> Any:
+    """Returns what a fingerprint contains in place of ``value``, or None for ``value`` itself, as ``Pickler.persistent_id`` does."""
+    if isinstance(value, str):  # a pickle shows whether two equal strings are one object
+        return value.encode(errors="surrogatepass")
+    if isinstance(value, CodeType):
+        return [value.co_code, value.co_consts, value.co_names, value.co_varnames, value.co_freevars]
+    if isinstance(value, set | frozenset):
+        return sorted(value, key=repr)
+    if isinstance(value, dict) and not _INCIDENTAL.isdisjoint(value):
+        return {key: entry for key, entry in value.items() if key not in _INCIDENTAL}
+    torch = sys.modules.get("torch")
+    if torch is not None and isinstance(value, torch.Tensor):
+        return value.detach().to_dense().tolist()
+    return None
