@@ -68,7 +68,7 @@ def settings_for_playing(record: Record, place: Path, overrides: Mapping[str, ob
 
 
 def settings_for_resuming(run: Path, overrides: Mapping[str, object], environ: Mapping[str, str], *, trust: bool) -> Config:
-    """The settings in the config.toml of ``run``, with the command's options and variables. The code comes from the nodes' records.
+    """The settings in the config.toml of ``run``, with the command's options and variables. The code comes from a node's record.
 
     Raises:
         RunDirectoryError: The settings need trust.
@@ -76,12 +76,11 @@ def settings_for_resuming(run: Path, overrides: Mapping[str, object], environ: M
     """
     source = file_source(run / "config.toml")
     settings = dict(source.values)
-    records = [record for node in sorted(run.glob("nodes/*")) if (record := newest_record(node)) is not None]
-    if trust or _is_own(settings, *records):
-        for record in records:
-            settings = _with_recorded_code(settings, record, run, trust=trust)
-    else:
+    record = next(filter(None, map(newest_record, sorted(run.glob("nodes/*")))), None)  # all nodes have the same code
+    if not trust and not _is_own(settings, record):
         _refuse_code(settings, {**variables_source(environ).values, **overrides}, run)
+    elif record is not None:
+        settings = _with_recorded_code(settings, record, run, trust=trust)
     return load_config(Source(source.name, settings, source.places), overrides, environ)
 
 
@@ -141,9 +140,9 @@ def _has_only_numbers(value: object) -> bool:
     return value is None or isinstance(value, int | float)
 
 
-def _is_own(settings: Mapping[str, Any], *records: Record) -> bool:
-    """Whether this user has trained here with ``settings`` and with the pickles of ``records``."""
-    pickles = [checksum for record in records for checksum in _object_checksums(record)]
+def _is_own(settings: Mapping[str, Any], record: Record | None) -> bool:
+    """Whether this user has trained here with ``settings`` and with the pickles of ``record``."""
+    pickles = [] if record is None else _object_checksums(record)
     return all(map(_is_noted, [_settings_checksum(settings), *pickles]))
 
 
