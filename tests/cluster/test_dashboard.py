@@ -27,7 +27,7 @@ from zpala.network.binding import free_ports
 from zpala.network.status_client import Answer, NoAnswer
 from zpala.node import prometheus
 from zpala.results.curves import RunCurves, curve
-from zpala.runs.node_state import NodeRecord, State
+from zpala.runs.node_state import ProcessFacts, State
 
 
 def ask(port: int, path: str, method: str = "GET", **headers: str) -> tuple[int, str, Any]:
@@ -83,13 +83,13 @@ SILENT, CLOSED = Answer(HOST, problem=NoAnswer.SILENT), Answer(HOST, problem=NoA
 
 
 @pytest.mark.parametrize(
-    ("answer", "record", "facts", "expected"),
+    ("answer", "process", "facts", "expected"),
     [
         (RUNNING, None, {"hears": ["dead", "unknown"]}, State.SEPARATED),
         (RUNNING, None, {"hears": ["dead", "suspect"]}, Phase.RUNNING),
-        (SILENT, NodeRecord(exit_code=75), {}, State.INTERRUPTED),
-        (CLOSED, NodeRecord(alive=True), {}, State.STARTING),
-        (CLOSED, NodeRecord(alive=True), {"before": Phase.RUNNING}, State.ENDING),
+        (SILENT, ProcessFacts(exit_code=75), {}, State.INTERRUPTED),
+        (CLOSED, ProcessFacts(alive=True), {}, State.STARTING),
+        (CLOSED, ProcessFacts(alive=True), {"before": Phase.RUNNING}, State.ENDING),
         (CLOSED, None, {"before": Phase.RUNNING, "seen": ["left"]}, State.ENDED),
         (CLOSED, None, {"before": Phase.RUNNING, "seen": ["suspect"]}, State.KILLED),
         (CLOSED, None, {"before": Phase.RUNNING}, State.GONE),
@@ -98,8 +98,8 @@ SILENT, CLOSED = Answer(HOST, problem=NoAnswer.SILENT), Answer(HOST, problem=NoA
         (SILENT, None, {"trained_s": 1.0}, State.STOPPED),
     ],
 )
-def test_the_state_of_a_watched_node(answer: Answer, record: NodeRecord | None, facts: dict[str, Any], expected: State | Phase) -> None:
-    report = NodeReport(answer, record, *node_state(answer, record))
+def test_the_state_of_a_watched_node(answer: Answer, process: ProcessFacts | None, facts: dict[str, Any], expected: State | Phase) -> None:
+    report = NodeReport(answer, process, *node_state(answer, process))
     known: dict[str, Any] = {"before": State.NOT_STARTED, "trained_s": 0.0, "seen": [], "hears": [], **facts}
     assert watched_state(report, **known)[0] is expected
 

@@ -26,7 +26,7 @@ from zpala.network.binding import free_ports
 from zpala.network.keys import new_key
 from zpala.network.status_client import Answer, NoAnswer
 from zpala.runs.directory import create_node_directory
-from zpala.runs.node_state import NodeRecord, State
+from zpala.runs.node_state import ProcessFacts, State
 
 pytestmark = pytest.mark.timeout(60)
 
@@ -111,20 +111,20 @@ def test_a_run_directory_tells_how_its_nodes_ended(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("problem", "record", "expected", "has_advice"),
+    ("problem", "process", "expected", "has_advice"),
     [
         (NoAnswer.PORT_CLOSED, None, NoAnswer.PORT_CLOSED, True),
-        (NoAnswer.PORT_CLOSED, NodeRecord(exit_code=10), State.FINISHED, False),
-        (NoAnswer.PORT_CLOSED, NodeRecord(exit_code=7), State.FAILED, True),
-        (NoAnswer.PORT_CLOSED, NodeRecord(), State.KILLED, True),
-        (NoAnswer.PORT_CLOSED, NodeRecord(host="another machine"), NoAnswer.UNREACHABLE, True),
-        (NoAnswer.SILENT, NodeRecord(exit_code=75), NoAnswer.SILENT, True),  # it is being resumed
+        (NoAnswer.PORT_CLOSED, ProcessFacts(exit_code=10), State.FINISHED, False),
+        (NoAnswer.PORT_CLOSED, ProcessFacts(exit_code=7), State.FAILED, True),
+        (NoAnswer.PORT_CLOSED, ProcessFacts(), State.KILLED, True),
+        (NoAnswer.PORT_CLOSED, ProcessFacts(host="another machine"), NoAnswer.UNREACHABLE, True),
+        (NoAnswer.SILENT, ProcessFacts(exit_code=75), NoAnswer.SILENT, True),  # it is being resumed
     ],
 )
 def test_files_tell_the_state_only_if_the_port_is_closed(
-    problem: NoAnswer, record: NodeRecord | None, expected: State | NoAnswer, has_advice: bool
+    problem: NoAnswer, process: ProcessFacts | None, expected: State | NoAnswer, has_advice: bool
 ) -> None:
-    state, advice = node_state(Answer(HOST, problem=problem, advice="start it"), record)
+    state, advice = node_state(Answer(HOST, problem=problem, advice="start it"), process)
     assert state is expected
     assert bool(advice) == has_advice
 

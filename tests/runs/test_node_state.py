@@ -12,26 +12,26 @@ import pytest
 
 from zpala.gossip.messages import EndReason
 from zpala.runs.directory import create_node_directory, is_locked, lock
-from zpala.runs.node_state import NodeRecord, read_record
+from zpala.runs.node_state import ProcessFacts, read_process_facts
 
 
-def test_the_record_has_the_start_and_the_end_of_a_node(tmp_path: Path) -> None:
+def test_the_facts_have_the_start_and_the_end_of_a_node(tmp_path: Path) -> None:
     directory = create_node_directory(tmp_path, "n0", config_toml="", hosts_text="", command=[])
-    running = read_record(directory.path)
+    running = read_process_facts(directory.path)
     assert running is not None
-    assert running == NodeRecord(host=platform.node(), started=running.started, alive=True)
+    assert running == ProcessFacts(host=platform.node(), started=running.started, alive=True)
     directory.record_training(EndReason.BUDGET, directory.checkpoints_path / "final")
     directory.finish(7)
-    ended = read_record(directory.path)
+    ended = read_process_facts(directory.path)
     assert ended is not None
     assert (ended.exit_code, ended.reason, ended.checkpoint) == (7, EndReason.BUDGET, directory.checkpoints_path / "final")
     assert (ended.finished or "") >= ended.started > ""
 
 
 @pytest.mark.parametrize("content", [b"", b"[]", b'{"exit_code": "none"}', b"\xff"])
-def test_a_damaged_file_is_no_record(tmp_path: Path, content: bytes) -> None:
+def test_a_damaged_file_has_no_facts(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "run.json").write_bytes(content)
-    assert read_record(tmp_path) is None
+    assert read_process_facts(tmp_path) is None
 
 
 def test_a_probe_of_the_lock_is_not_taken_for_a_node(tmp_path: Path) -> None:

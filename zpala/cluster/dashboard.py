@@ -236,8 +236,8 @@ def watched_state(
         seen: Its ``Liveness`` according to the peers that answer.
         hears: The ``Liveness`` of those peers according to the node.
     """
-    if report.record is not None and report.record.exit_code is not None:
-        return exit_state(report.record.exit_code)
+    if report.process is not None and report.process.exit_code is not None:
+        return exit_state(report.process.exit_code)
     live = {Liveness.ALIVE, Liveness.SUSPECT}
     running = report.answer.status is not None and report.answer.status.condition.phase == Phase.RUNNING
     if running and hears and live.isdisjoint(hears):

@@ -290,8 +290,8 @@ def _take_end(child: NodeProcess, selector: selectors.BaseSelector, display: Dis
                 selector.unregister(key.fileobj)
     _show_stderr(child, child.output.take(b"", time.monotonic()), display)
     _read_files(child, display)
-    if (record := child.files.record()) is not None:
-        child.state.take_record(record)
+    if (facts := child.files.facts()) is not None:
+        child.state.take_facts(facts)
     child.process.close()  # ends the processes that its environments have left
     exit_code = child.process.poll()
     assert exit_code is not None  # noqa: S101  # it has ended

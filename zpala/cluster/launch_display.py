@@ -31,7 +31,7 @@ from zpala.gossip.messages import EndReason
 from zpala.runs.checkpoints import checkpoint_paths
 from zpala.runs.log_file import LogLine
 from zpala.runs.metrics_log import format_number, format_percent, format_return
-from zpala.runs.node_state import NodeRecord, State
+from zpala.runs.node_state import ProcessFacts, State
 from zpala.system.stdio import discard_output
 from zpala.system.tables_and_progress import console_for, in_notebook
 
@@ -62,11 +62,11 @@ class ShownNode:
         """Whether it ended with an error. Its last row is out of date while the others continue."""
         return self.exit_code is not None and State.after_exit(self.exit_code) is State.FAILED
 
-    def take_record(self, record: NodeRecord) -> None:
-        """Takes the record of the node's process, which has ended."""
-        self.reason = record.reason
+    def take_facts(self, facts: ProcessFacts) -> None:
+        """Takes the facts of the node's process, which has ended."""
+        self.reason = facts.reason
         time_s = _value(self.row, "time_s")
-        if record.reason is not None and time_s > 0:  # the last interval says little about its speed
+        if facts.reason is not None and time_s > 0:  # the last interval says little about its speed
             self.row["charts/SPS"] = _value(self.row, "env_steps") / time_s
 
 

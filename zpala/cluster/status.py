@@ -27,7 +27,7 @@ from zpala.network.status_client import ANSWER_S, Answer, NoAnswer, ask
 from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint
 from zpala.runs.directory import node_path
 from zpala.runs.metrics_log import format_return
-from zpala.runs.node_state import NodeRecord, State, read_record
+from zpala.runs.node_state import ProcessFacts, State, read_process_facts
 from zpala.system.stdio import own_stdout, print_result
 from zpala.system.tables_and_progress import text_of
 
@@ -39,13 +39,13 @@ class NodeReport:
     """All that is known of one node.
 
     Attributes:
-        record: What its files say. None if they are not on this machine.
+        process: What its files say. None if they are not on this machine.
         advice: What is wrong, and what to do about it. Empty if nothing is wrong.
         setting: The setting that differs, in the state ``OTHER_SETTING``.
     """
 
     answer: Answer
-    record: NodeRecord | None
+    process: ProcessFacts | None
     state: State | Phase | NoAnswer
     advice: str = ""
     setting: str = ""
@@ -71,13 +71,13 @@ def look(peers: Path, key: Path | None, answer_s: float = ANSWER_S, *, stop: boo
     if run is not None and not (run / "hosts.txt").is_file():
         raise RunDirectoryError(f"{run}: this is no run directory: it has no hosts.txt. Name the directory that the run printed.")
     _, hosts = read_hosts(peers if run is None else run / "hosts.txt")
-    records = [None if run is None else read_record(node_path(run, host.name)) for host in hosts]
-    if not stop and all(record is not None and record.exit_code is not None for record in records):
+    processes = [None if run is None else read_process_facts(node_path(run, host.name)) for host in hosts]
+    if not stop and all(process is not None and process.exit_code is not None for process in processes):
         answers = [Answer(host) for host in hosts]  # other programs may have their ports by now
     else:
         nonce = _nonce_of(run) if stop else None
         answers = ask(hosts, secret_keys(key) if hosts.keyed else (), answer_s, stop=nonce)
-    return compared([NodeReport(answer, record, *node_state(answer, record)) for answer, record in zip(answers, records, strict=True)])
+    return compared([NodeReport(answer, process, *node_state(answer, process)) for answer, process in zip(answers, processes, strict=True)])
 
 
 def _nonce_of(run: Path | None) -> bytes:
@@ -86,17 +86,17 @@ def _nonce_of(run: Path | None) -> bytes:
     return bytes.fromhex(load_checkpoint(nodes[0]).state["run"]["nonce"]) if nodes else b""
 
 
-def node_state(answer: Answer, record: NodeRecord | None) -> tuple[State | Phase | NoAnswer, str]:
+def node_state(answer: Answer, process: ProcessFacts | None) -> tuple[State | Phase | NoAnswer, str]:
     """The state of a node, and advice if anything is wrong. Its files count only if no program listens on its port."""
     if answer.status is not None:
         return Phase(answer.status.condition.phase), ""
-    if record is None or answer.problem not in (None, NoAnswer.PORT_CLOSED):
+    if process is None or answer.problem not in (None, NoAnswer.PORT_CLOSED):
         return answer.problem or State.NOT_STARTED, answer.advice
-    if record.exit_code is not None:
-        return exit_state(record.exit_code)
-    if record.host not in ("", platform.node()) and answer.host.address.startswith("127."):
-        return NoAnswer.UNREACHABLE, f"it was started on {record.host}, and only programs there can connect to it: run this command there"
-    if record.alive:
+    if process.exit_code is not None:
+        return exit_state(process.exit_code)
+    if process.host not in ("", platform.node()) and answer.host.address.startswith("127."):
+        return NoAnswer.UNREACHABLE, f"it was started on {process.host}, and only programs there can connect to it: run this command there"
+    if process.alive:
         return State.STARTING, ""
     return State.KILLED, "its process was killed. To continue, repeat its command, which is in its run.json"
 

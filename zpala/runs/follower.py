@@ -8,7 +8,7 @@ from typing import Any
 
 from zpala.runs.log_file import LogLine, parse_log_line
 from zpala.runs.metrics_log import parse_rows
-from zpala.runs.node_state import NodeRecord, read_record
+from zpala.runs.node_state import ProcessFacts, read_process_facts
 from zpala.system.line_buffer import Lines
 
 
@@ -20,7 +20,7 @@ class NodeFollower:
         self._metrics = _GrowingFile(directory / "metrics.jsonl")
         self._log = _GrowingFile(directory / "log.txt")
         self._level = logging.INFO  # of the newest message
-        self._earlier_record = read_record(directory)
+        self._earlier_facts = read_process_facts(directory)
 
     def take_rows(self) -> list[dict[str, Any]]:
         """Returns the rows of metrics that are new since the last call."""
@@ -35,10 +35,10 @@ class NodeFollower:
             lines.append(line)
         return lines
 
-    def record(self) -> NodeRecord | None:
-        """Returns the record of the process, or None if it has not written one."""
-        record = read_record(self._directory)
-        return None if record == self._earlier_record else record
+    def facts(self) -> ProcessFacts | None:
+        """Returns the facts of the process, or None if it has not written any."""
+        facts = read_process_facts(self._directory)
+        return None if facts == self._earlier_facts else facts
 
 
 class _GrowingFile:

@@ -46,7 +46,7 @@ class State(StrEnum):
         return State.FAILED
 
 
-class NodeRecord(BaseModel, frozen=True):
+class ProcessFacts(BaseModel, frozen=True):
     """The newest process of a node, as its run.json and the lock of its directory describe it.
 
     Attributes:
@@ -68,11 +68,11 @@ class NodeRecord(BaseModel, frozen=True):
     alive: bool = False
 
 
-def read_record(directory: Path) -> NodeRecord | None:
-    """Reads the record in the directory of a node. Returns None if run.json is missing or damaged."""
+def read_process_facts(directory: Path) -> ProcessFacts | None:
+    """Reads the facts in the directory of a node. Returns None if run.json is missing or damaged."""
     alive = is_locked(directory)  # in the other order, a node that ends between the two steps would seem killed
     try:
-        record = NodeRecord.model_validate_json((directory / "run.json").read_bytes())
+        facts = ProcessFacts.model_validate_json((directory / "run.json").read_bytes())
     except (OSError, ValidationError):
         return None
-    return record.model_copy(update={"alive": alive})
+    return facts.model_copy(update={"alive": alive})
