@@ -96,6 +96,8 @@ def test_records_differ_in_code_and_settings_of_learning_but_not_in_folders(tmp_
     assert (here.differences(there), here.task) == ({}, there.task)
     assert list(here.differences(edited)) == ["recorded.py"]
     assert here.task != edited.task
+    (tmp_path / "there/recorded.py").write_text("")
+    assert (here.edited_files(), there.edited_files()) == ([], [str(tmp_path / "there/recorded.py")])
     assert record_with().differences(record_with(algorithm__gamma=0.5)) == {"algorithm.gamma": (0.99, 0.5)}
 
 

@@ -295,7 +295,7 @@ class _Node:
             self._config.run,
             directory.path,
             folder,
-            lambda: self._capture(None, complete=False),
+            self._capture_for_evaluation,
             step_s=self._config.environment.timeout_s,
             env_steps=0 if earlier is None else int(earlier.state["cluster_env_steps"]),
         )
@@ -430,6 +430,12 @@ class _Node:
         self._start_environments(updates)
         self._built.rollout.restarted()
         self._built.parts.algorithm.restarted()
+
+    def _capture_for_evaluation(self) -> Content:
+        if edited := self._record.edited_files():
+            text = "%s changed during this run: this evaluation imports the current version, while training continues with the earlier one"
+            _log.warning(text, ", ".join(edited))
+        return self._capture(None, complete=False)
 
     def _capture(self, reason: EndReason | None, complete: bool = True) -> Content:
         """The state for a checkpoint. ``reason`` is None while training continues."""

@@ -88,6 +88,10 @@ class Record(BaseModel, frozen=True):
         """The entries of ``learning`` that differ in ``now``. A missing entry is None."""
         return _differences(self.learning(), now.learning())
 
+    def edited_files(self) -> list[str]:
+        """The paths of the user's files whose content is no longer the recorded one."""
+        return [file.path for file in self.sources.values() if os.path.isfile(file.path) and checksum(Path(file.path)) != file.checksum]
+
     def to_toml(self) -> str:
         """The document that ``parse_record`` reads."""
         return toml_document(self.model_dump(), multiline_strings=True)
