@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import signal
 import sys
 import tempfile
@@ -136,7 +137,7 @@ class Play:
             before = [node.exchanges for node in self.nodes]
             self.hold(BUSY_S)
             result["exchanges"] = [node.exchanges - count for node, count in zip(self.nodes, before, strict=True)]
-            result["exchange_s"] = [round(node.row["gossip/exchange_ms_p50"] / 1000, 3) for node in self.nodes]
+            result["exchange_s"] = [round(node.row.get("gossip/exchange_ms_p50", math.nan) / 1000, 3) for node in self.nodes]
             if min(result["exchange_s"]) < EXCHANGE_S:
                 self.violations.append(f"busy: an exchange takes {result['exchange_s']} s: the link is not busy")
         return result
@@ -202,7 +203,7 @@ class Play:
         result["env_steps"] = [node.env_steps - steps for node, (_, _, steps) in zip(self.nodes, before, strict=True)]
         result["deads"] = [node.deads - count for node, (count, _, _) in zip(self.nodes, before, strict=True)]
         result["restarts"] = [node.restarts - count for node, (_, count, _) in zip(self.nodes, before, strict=True)]
-        result["distance"] = [node.row["gossip/consensus_distance"] for node in self.nodes]
+        result["distance"] = [node.row.get("gossip/consensus_distance", math.nan) for node in self.nodes]
         if max(result["longest_still_s"]) > STILL_S:
             self.violations.append(f"{what}: a node stood still for {max(result['longest_still_s'])} s")
         if result["deads"] != [deads // 2, deads // 2]:
