@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
 import numpy as np
+import pytest
 
-from tests.sim.cluster import VirtualCluster
+from tests.sim.cluster import VirtualCluster, full, ring
 from zpala.errors import ExitCode
 from zpala.gossip.arguments import History, Identity
 from zpala.gossip.events import RunRecord
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.settings import GossipSettings
+from zpala.gossip.topology import Topology
 
 NONCE = b"the run."
 COUNTS = ((0, 1, 1_000), (1, 1, 2_000), (2, 1, 4_000))  # of the processes before
@@ -72,11 +75,45 @@ def test_a_node_does_not_join_a_run_that_it_has_finished() -> None:
             if identity.rank == 2:
                 history = History(version=500, resumed=RunRecord(nonce=NONCE, rank=2, incarnation=1, counts=COUNTS))
             else:
-                history = History(finished=NONCE)
+                history = History(starts_anew=True)
+                identity = replace(identity, incarnation=identity.incarnation + 10)  # ``COUNTS`` has the processes before
             super().__init__(identity=identity, history=history, **arguments)
 
     cluster = VirtualCluster(3, 1, protocol_class=Repeated, periods=0.05)
     cluster.run(10.0)
     assert [node.fatal is None for node in cluster.nodes] == [False, False, True]
     assert cluster.nodes[0].fatal is not None
-    assert "n2 continues a run that this node has finished" in cluster.nodes[0].fatal.text
+    assert "n2" in cluster.nodes[0].fatal.text
+
+
+class Anew(Protocol):
+    """A node that was started with ``--resume never``."""
+
+    def __init__(self, history: History, **arguments: Any) -> None:
+        super().__init__(history=History(starts_anew=True), **arguments)
+
+
+@pytest.mark.parametrize("topology", [full, ring])
+def test_a_node_that_starts_anew_joins_late_but_never_rejoins_its_old_run(topology: Callable[[int], Topology]) -> None:
+    late = [0.0, 0.0, 0.0, 5.0]
+    cluster = VirtualCluster(4, 1, protocol_class=Anew, topology=topology(4), settings=GossipSettings(wait_for=3), start_times=late)
+    cluster.run(10.0)
+    assert len(cluster.learning()) == 4
+    cluster.kill(0)
+    again = cluster.restart(0)
+    cluster.run(10.0)
+    assert again.fatal is not None
+    assert again.fatal.exit_code == ExitCode.NETWORK
+    assert "--resume" in again.fatal.text
+    assert again.learner.updates == 0
+    assert len(cluster.learning()) == 3
+
+
+def test_a_node_that_has_lost_its_files_rejoins_with_one_warning() -> None:
+    cluster = VirtualCluster(3, 1)
+    cluster.run(5.0)
+    cluster.kill(0)
+    again = cluster.restart(0)
+    cluster.run(10.0)
+    assert again.learner.updates > 0
+    assert len([log for log in again.logs if log.level == "warning" and "--resume never" in log.text]) == 1

@@ -72,13 +72,14 @@ class History:
         optimizer_steps: The number of steps that the model's optimiser has made.
         resumed: The record of the run that this node resumes. That run continues with its nonce and its counts, unless other nodes are
             already running it.
-        finished: The nonce of the last run that this node has finished. The node doesn't join that run again.
+        starts_anew: Whether this node is meant to start a new run. It then refuses a run in which an earlier process of its line has
+            trained: that is the old run, which an overlooked node has kept alive.
     """
 
     version: int = 0
     optimizer_steps: int = 0
     resumed: RunRecord | None = None
-    finished: bytes = b""
+    starts_anew: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -63,6 +63,7 @@ class KnownProcesses:
         self.budget = budget
         self.decision = UNDECIDED  # the newest of this run
         self.total = 0  # known env_steps of the cluster; never more than were really done
+        self.has_predecessor = False  # an earlier process of this node's line has trained in the run
         self._node = node
         self._resumed = resumed
         self._nonce = node.nonce  # of the run that the counts are about
@@ -88,6 +89,7 @@ class KnownProcesses:
             self._samples.clear()
             self.total = self._grown = 0
             self.decision = UNDECIDED
+            self.has_predecessor = False
         self._nonce = self._node.nonce
         if self._resumed is not None and self._resumed.nonce == self._nonce:
             self.decide(self._resumed.decision)
@@ -147,6 +149,8 @@ class KnownProcesses:
             self.total += growth
             self._grown += growth * process.counted  # the first known count is not growth
             process.counted = True
+            if env_steps and key[0] == self._node.rank and key != self._own:
+                self.has_predecessor = True
 
     def _hear(self, entry: ProcessEntry, heard_at: float) -> None:
         process = self._known((entry.rank, entry.incarnation))

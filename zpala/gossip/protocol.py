@@ -95,7 +95,7 @@ class Protocol:
         self._donor = Donor(self._node, memory.state_parts, self._known.entries)
         resumed = history.resumed
         own_nonce = identity.nonce if resumed is None else resumed.nonce
-        self._startup = Startup(self._node, self._known, self._joiner, self._donor, own_nonce, resumed is not None, history.finished)
+        self._startup = Startup(self._node, self._known, self._joiner, self._donor, own_nonce, resumed is not None, history.starts_anew)
         self._shutdown = Shutdown(self._node, self._known, self._exchanges, self._shadow, self._partners.drain, goal)
         self._heartbeats = Heartbeats(self._node, self._known, self._exchanges, now)
         self._counters = self._node.counters

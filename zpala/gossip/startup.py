@@ -54,11 +54,11 @@ class Startup:
     """Takes a node from WAITING to RUNNING.
 
     ``nonce`` becomes the run's if this node starts it. With ``resumed`` it has learned in that run before, and joins no other.
-    ``finished``: see ``Protocol``.
+    ``starts_anew``: see ``History``.
     """
 
     def __init__(
-        self, node: NodeState, known: KnownProcesses, joiner: Joiner, donor: Donor, nonce: bytes, resumed: bool, finished: bytes
+        self, node: NodeState, known: KnownProcesses, joiner: Joiner, donor: Donor, nonce: bytes, resumed: bool, starts_anew: bool
     ) -> None:
         self._node = node
         self._settings = node.settings
@@ -67,7 +67,8 @@ class Startup:
         self._donor = donor
         self._own_nonce = nonce
         self._resumed = resumed
-        self._finished = finished
+        self._starts_anew = starts_anew
+        self._predecessor_noticed = False
         self._source: Member | None = None  # the peer to copy when this node joins again; None: any
         self._failures = 0  # of the joiner, when ``rejoin`` was called
 
@@ -80,7 +81,8 @@ class Startup:
 
     def step(self, now: float) -> None:
         """Starts or joins a run if it is time, unless the learner is busy with a state."""
-        if self._joiner.installing or self._donor.capturing:
+        self._notice_predecessor()
+        if self._node.halted or self._joiner.installing or self._donor.capturing:
             return
         if self._node.rejoining:
             self._join_again(now)
@@ -98,13 +100,8 @@ class Startup:
             node.fail(
                 ExitCode.NETWORK,
                 f"the other nodes are in run {nonce.hex()}, and this node's checkpoint is of run {self._own_nonce.hex()}. Joining "
-                "would replace what it has learned. Stop the others and resume all together, or give this node another --run-dir.",
-            )
-        elif nonce and nonce == self._finished:
-            names = " and ".join(node.name(member) for member in self._donors_of(nonce)) or "another node"
-            node.fail(
-                ExitCode.NETWORK,
-                f"{names} continues a run that this node has finished. For a new run, stop that node, and start it with --resume never.",
+                "would replace what it has learned. Stop the others and resume all together. Or, to join them, start this node with "
+                "--resume never, and another --run-dir if it has one.",
             )
         elif nonce:
             node.out.log("info", f"joining run {nonce.hex()}")
@@ -165,15 +162,30 @@ class Startup:
         node.nonce = b""
         node.enter(Phase.WAITING, now)
 
-    def _donors(self) -> list[Member]:
-        return self._donors_of(self._node.nonce)
+    def _notice_predecessor(self) -> None:
+        """Refuses or warns, once, if this node's line has trained before in a run that this process doesn't resume."""
+        node = self._node
+        if self._predecessor_noticed or not self._known.has_predecessor or node.nonce in (b"", self._own_nonce):
+            return
+        self._predecessor_noticed = True
+        names = ", ".join(node.name(member) for member in self._donors()[:MISSING_SHOWN]) or "other nodes"
+        fact = f"run {node.nonce.hex()}, in which this node has trained before, is still running on {names}"
+        advice = "For a new run, stop all nodes (zpala stop HOSTS.txt), and start them with --resume never"
+        if self._starts_anew:
+            node.fail(ExitCode.NETWORK, f"{fact}. {advice}. To rejoin the old run, add --run-dir with its directory, and --resume auto.")
+        else:
+            node.out.log("warning", f"{fact}: this node continues with the model and the env_steps of that run. {advice}")
 
-    def _donors_of(self, nonce: bytes) -> list[Member]:
+    def _donors(self) -> list[Member]:
+        nonce = self._node.nonce
         of_run = [member for member in self._node.members if member.nonce == nonce and member.condition.phase in ACTIVE]
         return [member for member in of_run if member.live and member.established]
 
     def adopted(self, version: int, now: float) -> None:
         """The learner has installed the state of another node."""
+        self._notice_predecessor()
+        if self._node.halted:
+            return
         if self._node.rejoining:
             self._node.version = max(self._node.version, version)  # a version never falls while a process learns
             self._continue(now)
