@@ -109,6 +109,7 @@ def test_a_stopped_cluster_continues_in_another_order_with_other_settings_and_a_
     ]
     resumed[0].wait_for(r"model\.safetensors: damaged.*trying the previous checkpoint")
     resumed[0].wait_for(r"Changed since the checkpoint: environment\.num_envs 4 -> 6, run\.total_env_steps 100000000 -> ")
+    resumed[0].wait_for(r"algorithm\.lr jumps from")
     for node in resumed:
         node.wait_for("averaged with 1/1 peers")
         assert node.end() == ExitCode.FINISHED

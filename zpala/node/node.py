@@ -262,7 +262,7 @@ class _Node:
         if self._config.run.wandb is not None:  # closes before that timeout starts, because it has a longer one of its own
             stack.callback(WandbUpload(directory.path, self._config.run.wandb).close)
         stack.push(ending.take)
-        history = History() if earlier is None else restore(earlier, built.record, parts, self._report)
+        history = History() if earlier is None else restore(earlier, self._config, built.record, parts, self._report)
         note_as_trusted(built.record)
         self._record = add_revision(directory.path, built.record)
         if earlier is not None and history.resumed is not None:

@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 
 from zpala.averaging.connection import Connection, Progress
+from zpala.config.sections import Config
 from zpala.errors import ConfigError
 from zpala.gossip.arguments import History
 from zpala.gossip.events import RunRecord
@@ -26,6 +27,7 @@ from zpala.gossip.messages import Decision, EndReason
 from zpala.node.build import Parts
 from zpala.node.metrics import Report
 from zpala.rl.environments.wrapper_state import Learned
+from zpala.rl.learning.hyperparameters import schedules, value_at
 from zpala.rl.models.networks import Network
 from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, Content, checkpoint_paths, load_checkpoint
 from zpala.runs.directory import Resume, node_path
@@ -205,7 +207,7 @@ def check_resumable(checkpoint: Checkpoint, record: Record, network: Network) ->
         raise ConfigError(f"{checkpoint.path}: the checkpoint doesn't match the network's parameters. {_list(trained.differences(record))}")
 
 
-def restore(checkpoint: Checkpoint, record: Record, parts: Parts, report: Report) -> History:
+def restore(checkpoint: Checkpoint, config: Config, record: Record, parts: Parts, report: Report) -> History:
     """Loads ``checkpoint`` into a new node, and logs the settings that have changed.
 
     Raises:
@@ -237,7 +239,37 @@ def restore(checkpoint: Checkpoint, record: Record, parts: Parts, report: Report
     )
     if changed:
         _log.info("%s", _list(changed))
+    if "run.total_env_steps" in changed:
+        budget_before, _ = changed["run.total_env_steps"]
+        warn_of_jumps(config, int(str(budget_before)), int(checkpoint.state["cluster_env_steps"]))
     return history
+
+
+def warn_of_jumps(config: Config, budget_before: int, cluster_env_steps: int) -> None:
+    """Logs the schedules that get another value, because ``cluster_env_steps`` are another fraction of the new budget.
+
+    The progress is not held at its old value: a finished run would train on with the last learning rate, which is often 0.
+    """
+    budget = config.run.total_env_steps
+    before = min(cluster_env_steps / budget_before, 1.0)
+    now = min(cluster_env_steps / budget, 1.0)
+    jumps = []
+    for name, schedule in schedules(config.algorithm).items():
+        old, new = value_at(schedule, before), value_at(schedule, now)
+        if old != new:
+            jumps.append(f"algorithm.{name} jumps from {old:.3g} to {new:.3g}")
+    if config.run.callbacks and before != now:
+        jumps.append("callbacks see the new progress")
+    if jumps:
+        _log.warning(
+            "the budget is now %s env_steps instead of %s, so the progress of the run changes from %.0f %% to %.0f %%: %s. "
+            "To keep a value, set it to that number: --set algorithm.NAME=VALUE",
+            f"{budget:,}",
+            f"{budget_before:,}",
+            100 * before,
+            100 * now,
+            "; ".join(jumps),
+        )
 
 
 def _list(changed: Differences) -> str:

@@ -70,12 +70,17 @@ def _function(name: str) -> Any:
     return load(name)
 
 
+def schedules(settings: AlgorithmSettings) -> dict[str, Schedule]:
+    """The settings that may change with the progress of the run, by name."""
+    fields = type(settings).model_fields
+    return {name: getattr(settings, name) for name, field in fields.items() if field.annotation == get_args(Schedule)[0]}
+
+
 def check_functions(settings: AlgorithmSettings) -> None:
     """Calls the functions in ``settings`` for 101 points of the run. Raises ConfigError, which names the setting, if one fails."""
     _function.cache_clear()  # a notebook may have corrected the file
-    for name, field in type(settings).model_fields.items():
-        schedule = getattr(settings, name)
-        if field.annotation == get_args(Schedule)[0] and isinstance(schedule, str):
+    for name, schedule in schedules(settings).items():
+        if isinstance(schedule, str):
             for percent in range(101):
                 try:
                     value_at(schedule, percent / 100)
