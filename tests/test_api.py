@@ -155,13 +155,13 @@ def test_a_policy_takes_only_legal_actions(masks: str, tmp_path: Path) -> None:
 
 
 def test_ctrl_c_ends_a_loop_over_several_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zpala.api.launch", lambda *args, **kwargs: ExitCode.INTERRUPTED)
+    monkeypatch.setattr("zpala.api.launch", lambda *args, **kwargs: (tmp_path / "run", ExitCode.INTERRUPTED))
     with pytest.raises(KeyboardInterrupt):
         zpala.train(preset="cartpole", run_dir=tmp_path / "run")
 
 
 def test_a_failed_run_is_an_exception_that_other_processes_can_raise(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zpala.api.launch", lambda *args, **kwargs: ExitCode.ACTORS)
+    monkeypatch.setattr("zpala.api.launch", lambda *args, **kwargs: (tmp_path / "run", ExitCode.ACTORS))
     with pytest.raises(zpala.TrainingFailed) as caught:
         zpala.train(preset="cartpole", run_dir=tmp_path / "run")
     copy = pickle.loads(pickle.dumps(caught.value))  # noqa: S301  # it is our own

@@ -9,21 +9,21 @@ from operator import index
 from pathlib import Path
 from typing import Any
 
-from zpala.cluster.launch import launch, nodes_before, run_to_resume
+from zpala.cluster.launch import launch
 from zpala.config.options_and_variables import OPTION_FIELDS, OTHER_NAMES
 from zpala.config.precedence import load_config
 from zpala.config.python_values import as_settings, plain
 from zpala.config.validation import hint_for_option
 from zpala.errors import ConfigError, Error, ExitCode, describe_status
+from zpala.node.resume import resumed_launch
 from zpala.results.evaluate import Evaluation, evaluate_runs
 from zpala.results.plot import plot_runs
 from zpala.results.policy import Policy
 from zpala.results.video import film
 from zpala.runs.checkpoints import result_path
-from zpala.runs.directory import default_run_directory, node_directories
+from zpala.runs.directory import node_directories
 from zpala.runs.metrics_log import read_rows
 from zpala.runs.trained_models import trained
-from zpala.runs.trust import settings_for_resuming
 from zpala.system.user_code.files import forget_edited_files, stop_import
 
 __all__ = ["Policy", "Run", "TrainingFailed", "evaluate", "load_policy", "plot", "train", "video"]
@@ -126,7 +126,7 @@ def train(
     *,
     nodes: int | None = None,
     settings: Mapping[str, object] | None = None,
-    resume: bool = False,
+    resume: bool | None = None,
     trust: bool = False,
     **options: object,
 ) -> Run:
@@ -136,7 +136,8 @@ def train(
         run_file: a TOML file with settings; examples/settings.md lists them.
         nodes: 1 to 256 processes, which average their models; by default 1, or as before with ``resume``.
         settings: further settings, such as ``{"algorithm.lr": 1e-3}``.
-        resume: continue the run whose directory is given as ``run_file``.
+        resume: By default, the call continues the last run with the same settings, code and nodes, unless that has finished or is
+            still running. True continues the run whose directory is given as ``run_file``. False always starts a new run.
         trust: With ``resume``: see ``evaluate``.
         options: the options of ``zpala launch``, such as ``env="CartPole-v1"``, ``target_return=475``,
             ``target={"env/is_success": 0.9}`` and ``env_args={"gravity": 5.0}``. Environment, algorithm, network and wrappers can also be
@@ -162,14 +163,11 @@ def train(
     nodes = plain("nodes", nodes)
     file = None if run_file is None else Path(run_file)
     if resume:
-        run = run_to_resume(file, overrides)
-        config = settings_for_resuming(run, {**overrides, "run.directory": str(run)}, {}, trust=trust)
-        nodes = nodes or nodes_before(run)
+        config, nodes_before = resumed_launch(file, overrides, {}, trust=trust)
+        nodes = nodes or nodes_before
     else:
         config = load_config(file, overrides, {})
-    run = config.run.directory or default_run_directory(config.environment.label, config.preset, config.run.seed)
-    config = config.model_copy(update={"run": config.run.model_copy(update={"directory": run})})
-    status = launch(config, nodes=nodes or 1, resume=resume)
+    run, status = launch(config, nodes=nodes or 1, resume=resume)
     if status == ExitCode.INTERRUPTED:
         raise KeyboardInterrupt
     if status != ExitCode.FINISHED:

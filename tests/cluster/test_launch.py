@@ -13,14 +13,16 @@ from pathlib import Path
 import pytest
 
 from tests.cluster import fake_node
+from tests.node.test_resume import launch_command, start_run
 from tests.runs.test_record import untrained
 from zpala.cluster import launch as launching
-from zpala.cluster.launch import launch, run_to_resume
+from zpala.cluster.launch import launch
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.errors import ConfigError, ExitCode, RunDirectoryError
 from zpala.network.binding import PORTS, free_ports
-from zpala.runs.directory import lock
+from zpala.runs import directory
+from zpala.runs.directory import Resume, lock
 
 
 def configure(tmp_path: Path, **plan: int | str) -> Config:
@@ -32,7 +34,7 @@ def configure(tmp_path: Path, **plan: int | str) -> Config:
 
 def start(config: Config, *, verbose: bool = False) -> tuple[int, str]:
     output = io.StringIO()
-    status = launch(config, nodes=2, verbose=verbose, node_main=fake_node.main, output=output)
+    _, status = launch(config, nodes=2, verbose=verbose, node_main=fake_node.main, output=output)
     return status, output.getvalue()
 
 
@@ -114,19 +116,16 @@ def test_a_resumed_node_shows_what_it_had_reached(tmp_path: Path) -> None:
     assert launching._counts_before(tmp_path, "n0") == {"env_steps": 700}
 
 
-def test_a_run_is_resumed_with_as_many_nodes_as_it_had_last(tmp_path: Path) -> None:
-    for name in ("n0", "n1", "n2"):
-        (tmp_path / "nodes" / name).mkdir(parents=True)
-    (tmp_path / "hosts.txt").write_text("n0 127.0.0.1:5670\nn1 127.0.0.1:5671\n")
-    assert launching.nodes_before(tmp_path) == 2
-
-
-def test_a_run_of_several_machines_is_not_resumed_here(tmp_path: Path) -> None:
-    (tmp_path / "nodes/n0").mkdir(parents=True)  # as in a Slurm job
-    (tmp_path / "config.toml").write_text("")
-    (tmp_path / "hosts.txt").write_text("n0 10.0.0.11:5670\n")
-    with pytest.raises(ConfigError, match="zpala node of n0"):
-        run_to_resume(tmp_path, {})
+def test_a_run_that_another_launch_has_just_taken_is_left_to_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(directory, "LOCK_S", 0.0)
+    stopped = start_run(launch_command())
+    with (
+        launching._taken_run(launch_command(), Resume.UNFINISHED) as one,
+        launching._taken_run(launch_command(), Resume.UNFINISHED) as other,
+    ):
+        assert one == stopped
+        assert other != stopped
 
 
 def test_a_child_that_does_not_leave_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -163,7 +162,7 @@ def test_a_reader_that_has_gone_ends_nothing(tmp_path: Path) -> None:
     reading, writing = os.pipe()
     os.close(reading)
     with os.fdopen(writing, "w") as output:
-        assert launch(configure(tmp_path, n0=0, n1=0), nodes=2, node_main=fake_node.main, output=output) == 0
+        assert launch(configure(tmp_path, n0=0, n1=0), nodes=2, node_main=fake_node.main, output=output).status == 0
 
 
 def test_a_run_directory_in_use_is_rejected_before_anything_starts(tmp_path: Path) -> None:

@@ -1,112 +1,167 @@
-"""Which run a repeated command of ``zpala node`` continues."""
+"""Which run a command of ``zpala node`` or ``zpala launch`` belongs to."""
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pytest
 
 from zpala.config.precedence import load_config
-from zpala.config.sections import Config
-from zpala.errors import RunDirectoryError
-from zpala.gossip.hosts import HostList, parse_hosts
-from zpala.gossip.messages import Condition, Status
-from zpala.network.status_client import Answer
-from zpala.node import resume
-from zpala.node.resume import finished_run, run_to_continue
+from zpala.errors import ConfigError, RunDirectoryError
+from zpala.network.binding import free_ports
+from zpala.node.resume import LAUNCH_HEADER, Command, choose_run, resumed_launch, starts_anew
 from zpala.runs.checkpoints import CheckpointFolder, Content
-from zpala.runs.directory import create_node_directory, default_run_directory
+from zpala.runs.directory import Resume, lock, node_path, write_run_files
+from zpala.runs.record import Record, SourceFile, add_revision
 
-HOSTS = "n0 127.0.0.1:5670\nn1 127.0.0.1:5671\n"
-
-
-def settings(**overrides: object) -> Config:
-    return load_config(None, {"preset": "cartpole", **overrides}, {})
-
-
-def hosts(text: str = HOSTS) -> HostList:
-    return parse_hosts(text, "hosts.txt")
-
-
-def trained(run: Path, reason: str, config: Config | None = None) -> Path:
-    """The directory of a run in which n0 has written a checkpoint for ``reason``."""
-    directory = create_node_directory(run, "n0", config_toml=(config or settings()).to_toml(), hosts_text=HOSTS, command=[])
-    state = {"finish_reason": reason, "run": {"nonce": "01" * 8}}
-    CheckpointFolder(directory.checkpoints_path, "n0", 3600.0).write(Content({"x": np.zeros(1, np.float32)}, {}, state))
-    return run
+HOSTS = "n0 10.0.0.1:5670\nn1 10.0.0.2:5670\n"
+MORE_HOSTS = HOSTS + "n2 10.0.0.3:5670\n"
 
 
 @pytest.fixture(autouse=True)
-def alone(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """No other node answers."""
+def in_own_folder(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(resume, "ask", lambda hosts, keys, answer_s: [Answer(host) for host in hosts])
 
 
-def new_run() -> Path:
-    return default_run_directory("CartPole-v1", "cartpole", 1)
+def command(node: str | None = "n0", hosts: str = HOSTS, code: str = "first", **settings: object) -> Command:
+    config = load_config(None, {"preset": "cartpole", **{name.replace("__", "."): value for name, value in settings.items()}}, {})
+    sources = {"mine.py": SourceFile(path="/mine.py", checksum=code, text="")}
+    record = Record(task="", settings=config.values(), spaces={}, versions={}, sources=sources, objects={})
+    return Command(config, record, hosts, node)
+
+
+def launch_command(nodes: int = 2, **settings: object) -> Command:
+    addresses = "".join(f"n{rank} 127.0.0.1:{port}\n" for rank, port in enumerate(free_ports(nodes)))
+    return replace(command(None, code="first", hosts=HOSTS, **settings), hosts_text=LAUNCH_HEADER + addresses)
+
+
+def start_run(started: Command, reason: str = "signal", resume: Resume = Resume.UNFINISHED, steps: int = 100, **process: object) -> Path:
+    """Leaves the files of a node that has trained until ``reason``. ``process`` replaces entries of its run.json."""
+    run = choose_run(started, resume)
+    write_run_files(run, config_toml=started.config.to_toml(), hosts_text=started.hosts_text, command=[])
+    node = node_path(run, started.node or "n0")
+    node.mkdir(parents=True, exist_ok=True)
+    (node / "run.json").write_text(json.dumps({"exit_code": 0, **process}))
+    (node / "metrics.jsonl").write_text("{}\n")
+    add_revision(node, started.record)
+    content = Content({"x": np.zeros(1, np.float32)}, {}, {"finish_reason": reason, "cluster_env_steps": steps})
+    CheckpointFolder(node / "checkpoints", node.name, 3600.0).write(content)
+    return run
+
+
+def chosen(started: Command) -> Path:
+    return choose_run(started, Resume.UNFINISHED)
 
 
 @pytest.mark.parametrize("reason", ["running", "signal", "failure"])
 def test_an_unfinished_run_continues_with_the_same_settings_and_nodes(reason: str) -> None:
-    run = trained(new_run(), reason)
-    assert run_to_continue(settings(), hosts(), "n0") == run
-    assert run_to_continue(settings(), hosts(HOSTS + "n2 127.0.0.1:5672\n"), "n0") == run, "nodes may be added"
-    assert run_to_continue(settings(**{"node.device": "cuda"}), hosts(), "n0") == run, "it doesn't affect learning"
-    assert run_to_continue(settings(**{"algorithm.lr": 0.5}), hosts(), "n0") is None
-    assert run_to_continue(settings(), hosts("a 127.0.0.1:5670\nn0 127.0.0.1:5671\n"), "n0") is None
-    assert run_to_continue(settings(), hosts(), "n1") is None
+    run = start_run(command(), reason)
+    assert chosen(command()) == run
+    assert chosen(command(hosts=MORE_HOSTS)) == run, "nodes may be added"
+    assert chosen(command("n2", MORE_HOSTS)) == run
+    assert chosen(command(hosts=HOSTS.replace("10.0.0", "10.0.1"))) == run, "nodes with names may move"
+    assert chosen(command(node__device="cuda")) == run, "it doesn't affect learning"
+    assert chosen(command(algorithm__lr=0.5)) != run
+    assert chosen(command(hosts=HOSTS.replace("n1", "other"))) != run
+    assert choose_run(command(), Resume.NEVER) != run
+
+
+def test_launch_has_the_same_rule() -> None:
+    run = start_run(launch_command())
+    assert chosen(launch_command()) == run
+    assert chosen(launch_command(3)) != run
+    assert chosen(launch_command(algorithm__lr=0.5)) != run
+    start_run(launch_command(), "budget", steps=200)
+    assert chosen(launch_command()) != run
 
 
 def test_after_a_finished_run_a_new_one_begins_even_if_an_older_one_did_not_finish() -> None:
-    older = trained(Path("runs/CartPole-v1__cartpole__s1__20200101-000000__aaaaaa"), "running")
-    finished = trained(new_run(), "budget")
-    assert run_to_continue(settings(), hosts(), "n0") is None
+    older = start_run(command())
+    finished = start_run(command(), "budget", Resume.NEVER)
+    assert chosen(command()) not in (older, finished)
     shutil.rmtree(finished)
-    assert run_to_continue(settings(), hosts(), "n0") == older
+    assert chosen(command()) == older
 
 
-def test_a_new_run_begins_if_the_users_code_has_changed(tmp_path: Path) -> None:
-    file = tmp_path / "mine.py"
-    file.write_text("def make(): ...\n")
-    os.utime(file, (1.0, 1.0))
-    config = settings(**{"environment.id": f"{file}:make"})
-    run = trained(default_run_directory(config.environment.label, "cartpole", 1), "signal", config)
-    assert run_to_continue(config, hosts(), "n0") == run
-    os.utime(file)
-    os.utime(run / "nodes/n0/config.toml", (2.0, 2.0))
-    assert run_to_continue(config, hosts(), "n0") is None
+def test_a_node_that_was_killed_before_the_end_starts_the_next_run_with_the_others() -> None:
+    run = start_run(command("n1"), "running", steps=50)
+    assert start_run(command("n0"), "budget") == run
+    assert chosen(command("n1")) == chosen(command("n0")) != run
 
 
-def test_only_the_last_run_with_these_settings_is_a_finished_one() -> None:
-    trained(new_run(), "budget")
-    assert finished_run(settings(), hosts(), "n0") == b"\1" * 8
-    assert finished_run(settings(**{"algorithm.lr": 0.5}), hosts(), "n0") == b""
-    assert finished_run(settings(), hosts(), "n1") == b""
+def test_changed_code_starts_a_new_run_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    run = start_run(command())
+    assert chosen(command(code="second")) != run
+    assert "mine.py" in caplog.text
 
 
-def test_a_given_directory_continues_unless_its_run_has_finished() -> None:
-    unfinished, finished = trained(Path("a"), "signal"), trained(Path("b"), "target")
-    assert run_to_continue(settings(**{"run.directory": "a"}), hosts(), "n0") == unfinished
-    assert run_to_continue(settings(**{"run.directory": "new"}), hosts(), "n0") is None
-    with pytest.raises(RunDirectoryError, match=r"b: this run has finished.*another --run-dir"):
-        run_to_continue(settings(**{"run.directory": str(finished)}), hosts(), "n0")
+def test_a_run_that_may_be_running_is_not_taken_over() -> None:
+    run = start_run(command(), "running", exit_code=None, host=os.uname().nodename)
+    assert chosen(command()) == run, "it was killed"
+    descriptor = lock(run / "nodes/n0")
+    assert chosen(command()) != run
+    os.close(descriptor)
+    start_run(command(), "running", exit_code=None, host="a machine whose locks can't be seen")
+    assert chosen(command()) != run
 
 
-def test_a_node_whose_peers_have_begun_a_new_run_joins_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    run = trained(new_run(), "running")
+@pytest.mark.parametrize("resume", [Resume.UNFINISHED, Resume.NEVER])
+def test_nodes_that_share_a_folder_and_start_one_after_the_other_get_one_directory(resume: Resume) -> None:
+    old = start_run(command("n0"), "budget")
+    run = start_run(command("n0"), "running", resume, exit_code=None, host="first machine")
+    assert choose_run(command("n1", environment__num_envs=3), resume) == run != old
 
-    def answers(*nonces: bytes) -> Any:
-        condition = Condition(phase="running")
-        found = [Answer(hosts()[1], Status(node="", rank=1, nonce=nonce, agreement={}, condition=condition, peers=())) for nonce in nonces]
-        return lambda hosts, keys, answer_s: found
 
-    monkeypatch.setattr(resume, "ask", answers(b"\2" * 8))
-    assert run_to_continue(settings(), hosts(), "n0") is None
-    for waiting_or_same in (b"", b"\1" * 8):
-        monkeypatch.setattr(resume, "ask", answers(waiting_or_same))
-        assert run_to_continue(settings(), hosts(), "n0") == run
+def test_nodes_that_start_at_the_same_instant_get_one_directory_per_cluster() -> None:
+    clusters = [HOSTS.replace("5670", str(port)) for port in range(5670, 5674)]
+    commands = [command(node, hosts) for hosts in clusters for node in ("n0", "n1")] + [launch_command() for _ in range(4)]
+    barrier = threading.Barrier(len(commands))
+
+    def choose(started: Command) -> Path:
+        barrier.wait(10.0)
+        return chosen(started)
+
+    with ThreadPoolExecutor(len(commands)) as pool:
+        runs = list(pool.map(choose, commands))
+    assert runs[0:8:2] == runs[1:8:2]
+    assert len(set(runs)) == 4 + 4
+
+
+def test_a_named_directory_continues_only_by_the_rule() -> None:
+    unfinished = start_run(command(run__directory="a"))
+    start_run(command(run__directory="b"), "target")
+    assert chosen(command(run__directory="a")) == unfinished == Path("a")
+    with pytest.raises(RunDirectoryError, match=r"^a: .*algorithm\.lr"):
+        chosen(command(run__directory="a", algorithm__lr=0.5))
+    with pytest.raises(RunDirectoryError, match=r"^b: .*--total-env-steps"):
+        chosen(command(run__directory="b"))
+    assert choose_run(command(run__directory="b"), Resume.AUTO) == Path("b")
+
+
+def test_a_node_starts_anew_if_it_is_told_to_or_leaves_an_earlier_run() -> None:
+    first = chosen(command())
+    assert starts_anew(first, "n0", Resume.NEVER)
+    assert not starts_anew(first, "n0", Resume.UNFINISHED), "its machine may have been replaced"
+    assert start_run(command()) == first
+    second = chosen(command(algorithm__lr=0.5))
+    assert starts_anew(second, "n0", Resume.UNFINISHED)
+    assert start_run(command(algorithm__lr=0.5)) == second
+    assert not starts_anew(second, "n0", Resume.UNFINISHED), "it continues"
+
+
+def test_launch_resumes_with_as_many_nodes_as_the_run_had_last() -> None:
+    run = start_run(launch_command(3))
+    config, nodes = resumed_launch(Path("runs/latest"), {}, {}, trust=True)
+    assert (config.run.directory, nodes) == (run, 3)
+
+
+def test_launch_does_not_resume_a_run_of_several_machines() -> None:
+    with pytest.raises(ConfigError, match="zpala node of n0"):
+        resumed_launch(start_run(command()), {}, {}, trust=True)

@@ -18,7 +18,6 @@ from zpala.runs.directory import (
     NodeDirectory,
     create_folder_of,
     create_node_directory,
-    default_run_directory,
     directory_name,
     node_directories,
     write_atomically,
@@ -157,13 +156,6 @@ def test_the_newest_run_is_latest(tmp_path: Path) -> None:
     assert latest.resolve().name == "second"
     assert create(latest, "n1").path == tmp_path / "runs/second/nodes/n1"  # --run-dir runs/latest
     assert latest.resolve().name == "second"
-
-
-def test_default_names_never_collide_and_are_one_component() -> None:
-    one, other = (default_run_directory("ALE/Pong-v5", "pala", 1) for _ in range(2))
-    assert one != other
-    assert one.parent == Path("runs")
-    assert one.name.startswith("ALE_Pong-v5__pala__s1__")
 
 
 @pytest.mark.parametrize(

@@ -135,8 +135,14 @@ def launch(
         ),
     ] = None,
     resume: Annotated[
-        bool, typer.Option("--resume", help="Resume the run whose run directory is given instead of RUN.toml. Options change its settings.")
-    ] = False,
+        bool | None,
+        typer.Option(
+            "--resume/--no-resume",
+            help="Resume the run whose run directory is given instead of RUN.toml; options change its settings. --no-resume: start a new "
+            "run. By default the last run with the same settings continues, unless it has finished or is still running.",
+            show_default=False,
+        ),
+    ] = None,
     verbose: Annotated[bool, typer.Option("--verbose", "-v", help="Show all columns and every log line of the nodes.")] = False,
     trust: Trust = False,
     *,
@@ -144,19 +150,18 @@ def launch(
 ) -> None:
     """Train with several nodes on this machine."""
     from zpala.cluster.launch import launch as launch_nodes
-    from zpala.cluster.launch import nodes_before, preload_nodes, run_to_resume
-    from zpala.runs.trust import settings_for_resuming
+    from zpala.cluster.launch import preload_nodes
+    from zpala.node.resume import resumed_launch
     from zpala.system.signals import end_on_signals
 
     end_on_signals((signal.SIGTERM, signal.SIGUSR1))  # until it has nodes; Ctrl-C restores the terminal
     preload_nodes()  # the fork server imports PyTorch while this process reads the settings, which takes as long
     if resume:
-        run = run_to_resume(run_file, overrides)
-        settings = settings_for_resuming(run, {**overrides, "run.directory": str(run)}, os.environ, trust=trust)
-        nodes = nodes or nodes_before(run)
+        settings, nodes_before = resumed_launch(run_file, overrides, os.environ, trust=trust)
+        nodes = nodes or nodes_before
     else:
         settings = load_config(run_file, overrides, os.environ)
-    raise typer.Exit(launch_nodes(settings, nodes=nodes or 4, resume=resume, verbose=verbose))
+    raise typer.Exit(launch_nodes(settings, nodes=nodes or 4, resume=resume, verbose=verbose).status)
 
 
 @app.command("eval")

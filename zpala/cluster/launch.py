@@ -10,34 +10,33 @@ from __future__ import annotations
 import logging
 import os
 import selectors
-import shlex
 import signal
 import subprocess
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from multiprocessing.connection import Connection
 from pathlib import Path
 from types import FrameType
-from typing import IO
+from typing import IO, NamedTuple
 
 from zpala.cluster.launch_display import Display, ShownNode
 from zpala.config.sections import Config
-from zpala.errors import ConfigError, ExitCode, RunDirectoryError, describe_status
+from zpala.errors import ExitCode, RunDirectoryError, describe_status
 from zpala.network.binding import free_ports
-from zpala.network.discovery import read_hosts
 from zpala.network.topology_files import load_topology
 from zpala.node.console import FOLLOWED_VARIABLE
+from zpala.node.resume import LAUNCH_HEADER, Command, choose_run
 from zpala.node.start import check_wandb
 from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint
-from zpala.runs.directory import default_run_directory, lock, node_path, write_run_files
+from zpala.runs.directory import Resume, lock, node_path, reserve_run, unwritable, write_run_files
 from zpala.runs.follower import NodeFollower
 from zpala.runs.log_file import parse_log_line
 from zpala.runs.metrics_log import read_rows
-from zpala.runs.record import make_record
+from zpala.runs.record import Record, make_record
 from zpala.runs.trust import note_as_trusted
 from zpala.system.child_process import ChildProcess, StartMethod, run_command, start_fork_server
 from zpala.system.line_buffer import PIPE_BYTES, ProcessOutput
@@ -49,7 +48,7 @@ STOP_LIMIT_S = 25.0  # time for the children to save a checkpoint after a signal
 REPLAY_LIMIT_S = 600.0  # the same with a replay buffer
 TICK_S = 0.25
 SETUP_FAILURES = {ExitCode.USAGE, ExitCode.NETWORK, ExitCode.SECURITY}  # if a child ends with one of these, stop the others
-HOSTS_HEADER = "# Written by zpala launch: all nodes on this machine.\n"
+_RESUME = {None: Resume.UNFINISHED, True: Resume.AUTO, False: Resume.NEVER}
 NodeMain = Callable[[Connection, Sequence[str]], object]  # runs in a node's process, with the arguments of the command zpala
 
 
@@ -64,45 +63,31 @@ class NodeProcess:
     output: ProcessOutput = field(default_factory=ProcessOutput)
 
 
-def run_to_resume(argument: Path | None, overrides: Mapping[str, object]) -> Path:
-    """The run directory that ``--resume`` means: the argument, or ``--run-dir``. Raises ConfigError if it isn't one."""
-    run = argument or (Path(str(overrides["run.directory"])) if "run.directory" in overrides else None)
-    if "run.init_from" in overrides:
-        raise ConfigError("--init-from starts a new run, and --resume continues one: leave out one of them.")
-    if run is None:
-        raise ConfigError("--resume: name the run directory, for example zpala launch runs/latest --resume.")
-    if not (run / "config.toml").is_file():
-        raise ConfigError(f"{run}: this is no run directory: it has no config.toml. Name the directory that zpala launch printed.")
-    names = [path.name for path in (run / "nodes").glob("*")]
-    if names and not read_hosts(run / "hosts.txt")[0].startswith(HOSTS_HEADER):
-        raise ConfigError(f"{run}: zpala launch did not start this run. Repeat the command zpala node of {min(names)}.")
-    run = run.resolve()  # runs/latest may change
-    return run.relative_to(Path.cwd()) if run.is_relative_to(Path.cwd()) else run
+class Outcome(NamedTuple):
+    """The end of ``launch``. ``status`` is the exit status of the first child that failed, 130 or 75 after a signal, else 0."""
 
-
-def nodes_before(run: Path) -> int:
-    """How many nodes the run in ``run`` had last. Directories of earlier ones may be left."""
-    return len(read_hosts(run / "hosts.txt")[1])
+    run: Path
+    status: int
 
 
 def launch(
     config: Config,
     *,
     nodes: int,
-    resume: bool = False,
+    resume: bool | None = None,
     verbose: bool = False,
     node_main: NodeMain = run_command,
     output: IO[str] | None = None,
-) -> int:
+) -> Outcome:
     """Starts ``nodes`` nodes and stays until all of them have ended.
 
     Args:
         nodes: 1 to 256.
-        resume: resume the run in ``config.run.directory``; additional nodes join it.
+        resume: True resumes the run in ``config.run.directory``, and additional nodes join it. False starts a new run. None follows
+            the rule of ``zpala.node.resume``.
         verbose: show every column and the nodes' INFO lines, which are always in their log.txt.
         node_main: runs in the process of each node; tests replace it.
         output: where the display goes; stdout by default.
-    Returns: the exit status of the first child that failed, 130 or 75 after a signal, else 0.
 
     Raises: ConfigError, RunDirectoryError before anything is started.
     """
@@ -110,32 +95,38 @@ def launch(
     load_topology(config.gossip.topology, nodes)
     start_method = preload_nodes()  # the fork server prepares while the settings are checked
     with progress("loading PyTorch"):
-        spaces = _check_parts(config, nodes, resume)
-    run, names = _create_run(config, nodes, resume)
-    display = Display(config, run, names, output or own_stdout(), spaces=spaces, verbose=verbose)
-    if resume:
-        for state in display.states.values():
-            state.row.update(_counts_before(run, state.name))
+        spaces, record = _check_parts(config, nodes, bool(resume))
+    addresses = "".join(f"n{rank} 127.0.0.1:{port}\n" for rank, port in enumerate(free_ports(nodes)))
+    command = Command(config, record, LAUNCH_HEADER + addresses, node=None)
+    names = [host.name for host in command.hosts]
     limit_s = REPLAY_LIMIT_S if getattr(config.algorithm, "keep_replay", False) else STOP_LIMIT_S
-    with _signals() as received, display, selectors.DefaultSelector() as selector, ExitStack() as processes:
-        children = []
-        for rank, name in enumerate(names):
-            files = NodeFollower(node_path(run, name))
-            process = ChildProcess(
-                node_main,
-                _node_arguments(config, run, rank, name, resume),
-                start_method=start_method,
-                stdout=subprocess.DEVNULL,
-                stderr=subprocess.PIPE,
-                variables={FOLLOWED_VARIABLE: "1"},
-                grace_s=limit_s,
-            )
-            child = NodeProcess(processes.enter_context(process), files, display.states[name])
-            children.append(child)
-            assert process.stderr is not None  # noqa: S101  # it is a pipe
-            os.set_blocking(process.stderr.fileno(), False)
-            selector.register(process.stderr, selectors.EVENT_READ, child)
-        return _watch(children, selector, received, display, limit_s)
+    with _taken_run(command, _RESUME[resume]) as run:
+        repeated = resume is None and bool(command.own_directories(run))
+        resume = resume or repeated
+        _write_run(command, run, resume)
+        display = Display(config, run, names, output or own_stdout(), spaces=spaces, verbose=verbose, repeated=repeated)
+        if resume:
+            for state in display.states.values():
+                state.row.update(_counts_before(run, state.name))
+        with _signals() as received, display, selectors.DefaultSelector() as selector, ExitStack() as processes:
+            children = []
+            for rank, name in enumerate(names):
+                files = NodeFollower(node_path(run, name))
+                process = ChildProcess(
+                    node_main,
+                    _node_arguments(config, run, rank, name, resume),
+                    start_method=start_method,
+                    stdout=subprocess.DEVNULL,
+                    stderr=subprocess.PIPE,
+                    variables={FOLLOWED_VARIABLE: "1"},
+                    grace_s=limit_s,
+                )
+                child = NodeProcess(processes.enter_context(process), files, display.states[name])
+                children.append(child)
+                assert process.stderr is not None  # noqa: S101  # it is a pipe
+                os.set_blocking(process.stderr.fileno(), False)
+                selector.register(process.stderr, selectors.EVENT_READ, child)
+            return Outcome(run, _watch(children, selector, received, display, limit_s))
 
 
 def _counts_before(run: Path, node: str) -> dict[str, object]:
@@ -146,33 +137,43 @@ def _counts_before(run: Path, node: str) -> dict[str, object]:
     return {key: row[key] for row in last for key in shown if row.get(key) is not None}
 
 
-def _create_run(config: Config, nodes: int, resume: bool) -> tuple[Path, list[str]]:
-    """Writes the run directory's own files. Returns: its path, the nodes' names."""
-    names = [f"n{index}" for index in range(nodes)]
-    run = config.run.directory or default_run_directory(config.environment.label, config.preset, config.run.seed)
-    taken = [name for name in names if (run / "nodes" / name).exists()]
-    if taken and not resume:
-        raise RunDirectoryError(
-            f"{run / 'nodes' / taken[0]}: this run directory is in use. Continue its run with "
-            f"zpala launch {shlex.quote(str(run))} --resume, or give another --run-dir."
-        )
-    hosts = HOSTS_HEADER + "".join(f"{name} 127.0.0.1:{port}\n" for name, port in zip(names, free_ports(nodes), strict=True))
+@contextmanager
+def _taken_run(command: Command, resume: Resume) -> Iterator[Path]:
+    """The run directory of ``command``. It is locked against other launches, because the nodes take seconds to lock their own."""
+    run = choose_run(command, resume)
+    reserve_run(run, command.hosts_text)
     try:
-        for name in taken:
-            os.close(lock(node_path(run, name)))  # a running node would read the new hosts.txt
-        write_run_files(run, config_toml=config.to_toml(), hosts_text=hosts, resume=resume)
+        descriptor = lock(run)
+    except RunDirectoryError:
+        if command.config.run.directory is not None:
+            raise
+        run = choose_run(command, Resume.NEVER)  # an equal command has just begun to continue that run
+        descriptor = lock(run)
+    try:
+        yield run
+    finally:
+        os.close(descriptor)
+
+
+def _write_run(command: Command, run: Path, resume: bool) -> None:
+    """Writes the run directory's own files."""
+    taken = command.own_directories(run)
+    if taken and not resume:
+        raise RunDirectoryError(f"{taken[0]}: this run directory is in use. Give another --run-dir. {command.advice(run)}.")
+    config_toml = command.config.to_toml()
+    try:
+        for directory in taken:
+            os.close(lock(directory))  # a running node would read the new hosts.txt
+        write_run_files(run, config_toml=config_toml, hosts_text=command.hosts_text, resume=resume)
     except OSError as error:
-        raise RunDirectoryError(
-            f"{error.filename or run}: can't write the run directory ({error.strerror}). Solve this, or start anew with another --run-dir."
-        ) from None
-    for file, text in (("hosts.txt", hosts), ("config.toml", config.to_toml())):
+        raise unwritable(run, error) from None
+    for file, text in (("hosts.txt", command.hosts_text), ("config.toml", config_toml)):
         if (run / file).read_text(encoding="utf-8") != text:
             raise RunDirectoryError(f"{run / file}: this run directory belongs to another run. Give another --run-dir.")
-    return run, names
 
 
-def _check_parts(config: Config, nodes: int, resume: bool) -> str:
-    """Reports wrong settings once, where every node would report them. Returns how observations and actions are read."""
+def _check_parts(config: Config, nodes: int, resume: bool) -> tuple[str, Record]:
+    """Reports wrong settings once, where every node would report them. Returns how observations and actions are read, and the record."""
     from zpala.node.build import check_evaluation, check_memory, check_parts, specification, with_own_environments
     from zpala.node.callbacks import find_callback
     from zpala.node.init_from import weights
@@ -194,7 +195,7 @@ def _check_parts(config: Config, nodes: int, resume: bool) -> str:
     note_as_trusted(record)
     for line in range(nodes):
         check_memory(with_own_environments(config, line, nodes), spec, nodes, free_bytes())
-    return f"observations {'images ' if spec.images else ''}{spec.observation()}, actions {spec.actions.describe()}"
+    return f"observations {'images ' if spec.images else ''}{spec.observation()}, actions {spec.actions.describe()}", record
 
 
 def preload_nodes() -> StartMethod:

@@ -81,7 +81,17 @@ class Display:
         verbose: show every column.
     """
 
-    def __init__(self, config: Config, run: Path, names: list[str], output: IO[str], *, spaces: str = "", verbose: bool = False) -> None:
+    def __init__(
+        self,
+        config: Config,
+        run: Path,
+        names: list[str],
+        output: IO[str],
+        *,
+        spaces: str = "",
+        verbose: bool = False,
+        repeated: bool = False,
+    ) -> None:
         self.states = {name: ShownNode(name) for name in names}
         self._config = config
         self._run = run
@@ -90,6 +100,7 @@ class Display:
         self._gossips = config.gossip.enabled and len(names) > 1
         width = None if output.isatty() and not in_notebook() else PLAIN_WIDTH
         self._console = console_for(cast(IO[str], _Output(output)), highlight=False, width=width)
+        self._repeated = repeated  # the same command has started this run before
         self._started = time.monotonic()
         self._live: Live | None = None
         in_main = threading.current_thread() is threading.main_thread()
@@ -111,6 +122,8 @@ class Display:
         if self._spaces:
             self._line(self._spaces)
         self._line(f"run directory {self._run}")
+        if self._repeated:
+            self._line("continuing this run, which has not finished; --no-resume (in Python, resume=False) starts a new one")
         if self._live is not None:
             self._live.start(refresh=True)
         return self

@@ -6,11 +6,11 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from zpala.cluster.launch import HOSTS_HEADER
 from zpala.cluster.status import NodeReport, look
 from zpala.gossip.membership import ENDED
 from zpala.network.discovery import read_hosts
 from zpala.network.status_client import NoAnswer, wait_until_closed
+from zpala.node.resume import LAUNCH_HEADER
 from zpala.runs.directory import is_locked, node_path
 from zpala.runs.node_state import State
 
@@ -51,7 +51,7 @@ def _wait_for_start(peers: Path) -> None:
         file = node_path(peers, node) / "run.json"
         return file.exists() and file.stat().st_mtime_ns >= written_at  # else it is that of the process before --resume
 
-    while text.startswith(HOSTS_HEADER) and not all(started(host.name) for host in hosts) and time.monotonic() < deadline:
+    while text.startswith(LAUNCH_HEADER) and not all(started(host.name) for host in hosts) and time.monotonic() < deadline:
         time.sleep(0.1)
 
 

@@ -13,7 +13,6 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import islice
 from pathlib import Path
 
 import torch
@@ -52,7 +51,7 @@ from zpala.node.init_from import Weights, are_others
 from zpala.node.learner import train
 from zpala.node.metrics import Report, Row, gossip_row
 from zpala.node.prometheus import Monitor
-from zpala.node.resume import earlier_runs_of, finished_run, run_to_continue
+from zpala.node.resume import Command, choose_run, known_nodes, starts_anew
 from zpala.node.save_and_restore import Saver, content_of, find_checkpoint, restore
 from zpala.node.shutdown import Ending, exit_code_of, log_error
 from zpala.rl.environments.stepping import EnvironmentSpec
@@ -61,7 +60,7 @@ from zpala.rl.learning.algorithm import start_run
 from zpala.rl.learning.hyperparameters import warn_of_rising_functions
 from zpala.rl.rollout import Rollout
 from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, Content, checkpoint_paths
-from zpala.runs.directory import NodeDirectory, Resume, create_node_directory, default_run_directory, node_path
+from zpala.runs.directory import NodeDirectory, Resume, create_node_directory, node_path
 from zpala.runs.metrics_log import MetricsLog
 from zpala.runs.record import Record, add_revision, make_record
 from zpala.runs.trust import note_as_trusted
@@ -100,7 +99,7 @@ def run_node(
     topology = load_topology(config.gossip.topology, len(hosts))
     with Console(followed=FOLLOWED_VARIABLE in os.environ) as console, Ending() as ending, ExitStack() as stack:
         ending.preparing = True
-        built = _build(config, hosts, hosts_source, name, resume, read_weights, stack)
+        built = _build(config, hosts, hosts_text, hosts_source, name, resume, read_weights, stack)
         requested = config
         config, host, run = built.config, built.host, built.run
         directory = create_node_directory(run, host.name, config_toml=config.to_toml(), hosts_text=hosts_text, resume=built.resumes)
@@ -127,7 +126,7 @@ def run_node(
 class _Built:
     """What a node needs for training, before anything is written or started.
 
-    ``resumes``: ``run`` may have a directory of this node. ``finished``: see ``History``. ``initial``: parameters that a new run starts
+    ``resumes``: ``run`` may have a directory of this node. ``starts_anew``: see ``History``. ``initial``: parameters that a new run starts
     from.
     """
 
@@ -135,7 +134,7 @@ class _Built:
     record: Record
     run: Path
     resumes: bool
-    finished: bytes
+    starts_anew: bool
     spec: EnvironmentSpec
     claim: Claim
     host: Host
@@ -155,6 +154,7 @@ class _Built:
 def _build(
     config: Config,
     hosts: HostList,
+    hosts_text: str,
     hosts_source: Path,
     name: str | None,
     resume: Resume,
@@ -166,23 +166,10 @@ def _build(
     check_evaluation(config, spec)
     check_deterministic(config, len(hosts))
     machine = Machine()
-    run = config.run.directory
-    earlier_runs: list[Path] = []
-    if resume is not Resume.NEVER:
-        earlier_runs = [run] if run is not None else list(islice(earlier_runs_of(config), 1))
-    known = [other.name for other in hosts if any(node_path(earlier_run, other.name).exists() for earlier_run in earlier_runs)]
-    claim = _claim(config, hosts, hosts_source, name, machine, known)
+    claim = _claim(config, hosts, hosts_source, name, machine, known_nodes(config, hosts))
     stack.callback(claim.close)
     monitor = Monitor(config.node.metrics_port, claim.listener.getsockname()[0])
     config = with_own_environments(config, claim.rank, len(hosts))
-    finished = b""
-    if resume is Resume.UNFINISHED:
-        earlier_run = run_to_continue(config, hosts, hosts[claim.rank].name, [claim.key] if claim.key else [])
-        if earlier_run is None and run is None:
-            finished = finished_run(config, hosts, hosts[claim.rank].name)
-        run = earlier_run or run
-        resume = Resume.NEVER if earlier_run is None else Resume.AUTO
-    run = run or default_run_directory(config.environment.label, config.preset, config.run.seed)
     here = [other.rank for other, own in machine.own_addresses(hosts).items() if own]
     nodes_here = max(1, len(here))
     device = choose_device(config.node, sum(rank < claim.rank for rank in here))
@@ -204,6 +191,14 @@ def _build(
         device=device,
     )
     record = make_record(config, spec)
+    host = hosts[claim.rank]
+    run = choose_run(Command(config, record, hosts_text, host.name), resume)
+    anew = starts_anew(run, host.name, resume)
+    if resume is Resume.UNFINISHED and node_path(run, host.name).exists():
+        _log.info("%s: continuing the run in %s, which has not finished. To start a new one, add --resume never", host.name, run)
+        resume = Resume.AUTO
+    elif resume is Resume.UNFINISHED:
+        resume = Resume.NEVER
     weights: Weights | None = None
     initial: Mapping[str, Tensor] = {}
     if read_weights is not None and (resume is Resume.NEVER or not any(map(checkpoint_paths, run.glob("nodes/*/checkpoints")))):
@@ -215,10 +210,10 @@ def _build(
         record=record,
         run=run,
         resumes=resume is not Resume.NEVER,
-        finished=finished,
+        starts_anew=anew,
         spec=spec,
         claim=claim,
-        host=hosts[claim.rank],
+        host=host,
         monitor=monitor,
         device=device,
         threads=threads,
@@ -227,7 +222,7 @@ def _build(
         parts=parts,
         rollout=rollout,
         report=Report(spec.frame_skip, config.run.log_interval_s, time.monotonic(), targets=tuple(config.run.target)),
-        earlier=find_checkpoint(run, hosts[claim.rank].name, resume),
+        earlier=find_checkpoint(run, host.name, resume),
         weights=weights,
         initial=initial,
     )
@@ -282,7 +277,7 @@ class _Node:
             built.claim,
             Cluster(hosts, topology, self._config.gossip, agreement(self._config, built.spec, parts, hosts, topology), shortened(versions)),
             Goal(run.total_env_steps, run.target_return, metric_targets),
-            replace(history, finished=built.finished),
+            replace(history, starts_anew=built.starts_anew),
             LiveModel(parts.schema, parts.vectors, parts.flat.averaged),
             ProcessControl(self._supervisor, self._interrupted, partial(_terminate, built.claim.listener.fileno())),
             hosts_file=hosts_file,

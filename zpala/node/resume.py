@@ -1,102 +1,268 @@
-"""Finds the run that a repeated command continues: the last one of this node with the same settings, if it has not finished."""
+"""Decides which run a command belongs to, for ``zpala node``, ``zpala launch`` and ``zpala.train``.
+
+A command continues the last run with the same settings, code and nodes, unless that run has finished or is still running. Otherwise it
+starts a new run; only ``--resume`` with the directory continues a run that has finished or has other settings.
+
+Runs without ``--run-dir`` are numbered: ``runs/<environment>__<preset>__s<seed>__<origin>__<number>``. The origin is the first node of
+hosts.txt, or the machine of ``zpala launch``. So nodes that share a folder arrive at the same name, without clocks or locks.
+"""
 
 from __future__ import annotations
 
-import glob
 import logging
-import re
-from collections.abc import Iterator, Sequence
+import os
+import platform
+import shlex
+from collections.abc import Mapping
+from dataclasses import dataclass
 from pathlib import Path
 
 from zpala.config.sections import Config
-from zpala.config.toml_files import toml_source
-from zpala.errors import RunDirectoryError
+from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.gossip.messages import FINISH_REASONS
-from zpala.network.keys import SecretKey
-from zpala.network.status_client import ask
-from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint
-from zpala.runs.directory import default_run_directory, node_path
-from zpala.runs.record import learning_settings
+from zpala.network.discovery import read_hosts
+from zpala.runs.checkpoints import newest_state
+from zpala.runs.directory import Resume, directory_name, node_path, reserve_run
+from zpala.runs.node_state import read_process_facts
+from zpala.runs.record import Differences, Record, describe_differences, newest_record
+from zpala.runs.trust import settings_for_resuming
 
-ANSWER_S = 1.0
+RUNS = Path("runs")
+LAUNCH_HEADER = "# Written by zpala launch: all nodes on this machine.\n"  # the first line of its hosts.txt
 
 _log = logging.getLogger(__name__)
 
 
-def run_to_continue(config: Config, hosts: HostList, node: str, keys: Sequence[SecretKey] = ()) -> Path | None:
-    """The run directory in which ``node`` continues; None: it begins a new run.
+@dataclass(frozen=True, slots=True)
+class Command:
+    """A command that is about to train.
 
-    Args:
-        config: of the node. Without ``run.directory``, its last run in ``runs/`` counts.
-        keys: of this node, to ask the others which run they are in.
-    Raises:
-        RunDirectoryError: the run in ``run.directory`` has finished, or its checkpoints can't be read.
+    Attributes:
+        hosts_text: The content of its hosts.txt.
+        node: The name of the node that it runs. None stands for ``zpala launch``, which runs all nodes.
     """
-    given = config.run.directory
-    for run in earlier_runs_of(config) if given is None else [given]:
-        path = node_path(run, node)
-        if not _is_same(run, path, config, hosts):
+
+    config: Config
+    record: Record
+    hosts_text: str
+    node: str | None
+
+    @property
+    def hosts(self) -> HostList:
+        return parse_hosts(self.hosts_text, "hosts.txt")
+
+    def own_directories(self, run: Path) -> list[Path]:
+        """The directories that the nodes of this command already have in ``run``."""
+        if self.node is None:
+            return _node_directories(run)
+        path = node_path(run, self.node)
+        return [path] if path.exists() else []
+
+    def advice(self, run: Path) -> str:
+        """The sentence that tells how to continue ``run`` in any case."""
+        quoted = shlex.quote(str(run))
+        if self.node is None:
+            return f"To continue it anyway, use zpala launch {quoted} --resume, or zpala.train({str(run)!r}, resume=True)"
+        return f"To continue it anyway, add --run-dir {quoted} --resume auto"
+
+
+def choose_run(command: Command, resume: Resume) -> Path:
+    """Returns the run directory of ``command``. A new numbered one is created.
+
+    Raises:
+        RunDirectoryError: The command names a directory whose run it can't continue, or a new directory can't be written.
+    """
+    named = command.config.run.directory
+    if named is not None:
+        if resume is Resume.UNFINISHED and command.own_directories(named):
+            _check_named(command, named)
+        return named
+    stem = _stem(command.config, platform.node().partition(".")[0] if command.node is None else command.hosts[0].name)
+    runs = _numbered_runs(stem)
+    if resume is Resume.UNFINISHED and (unfinished := _unfinished_run(command, runs)):
+        return unfinished
+    return _new_run(command, stem, runs)
+
+
+def resumed_launch(
+    argument: Path | None, overrides: Mapping[str, object], environ: Mapping[str, str], *, trust: bool
+) -> tuple[Config, int]:
+    """The settings and the number of nodes of the run that ``zpala launch --resume`` names, as its argument or as ``--run-dir``.
+
+    Raises:
+        ConfigError: The command names no run of ``zpala launch``, or the settings are invalid.
+        RunDirectoryError: The settings need trust.
+    """
+    if "run.init_from" in overrides:
+        raise ConfigError("--init-from starts a new run, and --resume continues one: leave out one of them.")
+    if argument is None and "run.directory" not in overrides:
+        raise ConfigError("--resume: name the run directory, for example zpala launch runs/latest --resume.")
+    run = argument or Path(str(overrides["run.directory"]))
+    if not (run / "config.toml").is_file():
+        raise ConfigError(
+            f"{run}: this is no run directory: it has no config.toml. Name the directory that zpala launch printed, or start a new run "
+            "with --no-resume."
+        )
+    text, hosts = read_hosts(run / "hosts.txt")
+    if not text.startswith(LAUNCH_HEADER):
+        raise ConfigError(f"{run}: zpala launch did not start this run. Repeat the command zpala node of {hosts[0].name}.")
+    run = run.resolve()  # runs/latest may change
+    if run.is_relative_to(Path.cwd()):
+        run = run.relative_to(Path.cwd())
+    return settings_for_resuming(run, {**overrides, "run.directory": str(run)}, environ, trust=trust), len(hosts)
+
+
+def starts_anew(run: Path, node: str, resume: Resume) -> bool:
+    """Whether ``node`` is meant to start a new run in ``run``. A node that has no files of any run may only have lost them."""
+    if resume is not Resume.UNFINISHED:
+        return resume is Resume.NEVER
+    metrics = node_path(run, node) / "metrics.jsonl"
+    if metrics.exists() and metrics.stat().st_size:
+        return False
+    others = [other for folder in (RUNS, run.parent) for other in folder.glob("*") if other.resolve() != run.resolve()]
+    return any(os.path.exists(node_path(other, node)) for other in others)  # Path.exists raises for the folders of other users
+
+
+def known_nodes(config: Config, hosts: HostList) -> list[str]:
+    """The nodes that have a directory in the last run here. A node without ``--name`` tries their lines first."""
+    runs = [config.run.directory] if config.run.directory else _numbered_runs(_stem(config, hosts[0].name))[:1]
+    return [host.name for host in hosts for run in runs if node_path(run, host.name).exists()]
+
+
+def _check_named(command: Command, run: Path) -> None:
+    """Raises RunDirectoryError unless ``command`` continues ``run``, in which it has a directory."""
+    directory = command.own_directories(run)[0]
+    differences = _differences(command, directory)
+    if differences is None:
+        obstacle = f"has no record that can be read in {directory}"
+    elif not _has_same_nodes(command, run):
+        obstacle = "has other nodes"
+    elif differences:
+        obstacle = f"has other settings or code: {describe_differences(differences)}"
+    else:
+        obstacle = _obstacle(command, run)
+    if obstacle:
+        raise RunDirectoryError(f"{run}: this run {obstacle}. Start a new one with another --run-dir. {command.advice(run)}.")
+
+
+def _unfinished_run(command: Command, runs: list[Path]) -> Path | None:
+    """The last of ``runs`` with the same settings, code and nodes, if it can be continued."""
+    for run in runs:
+        directories = command.own_directories(run)
+        if not directories and _has_same_addresses(command, run):  # this node comes late
+            directories = _node_directories(run)
+        if not directories or not _has_same_nodes(command, run):
             continue
-        if not checkpoint_paths(path / "checkpoints"):
-            return given
-        state = load_checkpoint(path).state
-        if state["finish_reason"] in FINISH_REASONS:
-            if given is None:
-                return None
-            raise RunDirectoryError(
-                f"{run}: this run has finished. Start a new one with another --run-dir. To train this one further, add --resume auto and a "
-                "larger --total-env-steps."
-            )
-        if given is None and (edited := _edited_since(path / "config.toml")):
-            text = "%s: %s has changed since %s began, so this is a new run. To continue that one, add --run-dir %s --resume auto"
-            _log.warning(text, node, edited, run, run)
-            return None
-        if given is None and _others_are_elsewhere(hosts, keys, bytes.fromhex(state["run"]["nonce"])):
-            _log.info("%s: the other nodes have begun a new run, so this node doesn't continue that in %s", node, run)
-            return None
-        _log.info("%s: continuing the run in %s, which has not finished. To start a new one, add --resume never", node, run)
-        return run
+        differences = _differences(command, directories[0])
+        if differences is None:
+            continue
+        if not differences:
+            obstacle = _obstacle(command, run)
+            if obstacle and not _has_finished(run):
+                _log.info("%s %s, so this is a new run. %s", run, obstacle, command.advice(run))
+            return None if obstacle else run
+        if run == runs[0] and differences.keys() <= command.record.sources.keys() and not _has_finished(run):
+            _log.warning("%s is not continued, because %s has changed. %s", run, " and ".join(differences), command.advice(run))
     return None
 
 
-def finished_run(config: Config, hosts: HostList, node: str) -> bytes:
-    """The nonce of this node's last run with the same settings, if that has finished; else empty."""
-    for run in earlier_runs_of(config):
-        path = node_path(run, node)
-        if _is_same(run, path, config, hosts) and checkpoint_paths(path / "checkpoints"):
-            state = load_checkpoint(path).state
-            return bytes.fromhex(state["run"]["nonce"]) if state["finish_reason"] in FINISH_REASONS else b""
-    return b""
+def _new_run(command: Command, stem: str, runs: list[Path]) -> Path:
+    """The directory that the other nodes have just taken for a new run, or else the next free one."""
+    last = next((run for run in runs if _has_same_addresses(command, run)), None)
+    if last is not None and _awaits_node(command, last):
+        return last
+    number = _number(runs[0]) if runs else 0
+    while True:
+        number += 1
+        run = RUNS / f"{stem}__{number:03d}"
+        reserve_run(run, command.hosts_text)
+        if _has_same_addresses(command, run):  # else another command was faster
+            return run
 
 
-def earlier_runs_of(config: Config) -> Iterator[Path]:
-    """Runs of the same environment, preset and seed without a --run-dir, the newest first."""
-    name = default_run_directory(config.environment.label, config.preset, config.run.seed)
-    prefix = name.name.rsplit("__", 2)[0]
-    yield from sorted(name.parent.glob(f"{glob.escape(prefix)}__*"), reverse=True)
-
-
-def _is_same(run: Path, path: Path, config: Config, hosts: HostList) -> bool:
-    """Whether the node in ``path`` had the same settings and the same nodes, perhaps fewer of them."""
-    try:
-        before = parse_hosts((run / "hosts.txt").read_text(encoding="utf-8"), "hosts.txt")
-        old = learning_settings(toml_source((path / "config.toml").read_text(encoding="utf-8"), "").values)
-        changed = {name for name, value in learning_settings(config.values()).items() if value != old.get(name)}
-        if config.environment.cluster_envs is not None:
-            changed -= {"environment.num_envs"}  # it follows the number of lines
-        return before.discontinued(hosts, "") is None and not changed
-    except (OSError, ValueError):
+def _awaits_node(command: Command, run: Path) -> bool:
+    """Whether ``run`` is starting or running without the node of ``command``."""
+    if command.node is None or command.own_directories(run) or _has_finished(run):
         return False
+    others = _node_directories(run)
+    return not others or any(map(_may_be_running, others))
 
 
-def _edited_since(config: Path) -> str:
-    """The first file with the user's code that is newer than ``config``, which names it; empty if there is none."""
-    files = re.findall(r'"(/[^"]+\.py)[:"]', config.read_text(encoding="utf-8"))
-    return next((file for file in files if Path(file).exists() and Path(file).stat().st_mtime > config.stat().st_mtime), "")
+def _obstacle(command: Command, run: Path) -> str:
+    """Why ``command`` can't continue ``run``, as the predicate of a sentence; empty if it can."""
+    if _has_finished(run):
+        return "has finished, and trains further only with a larger --total-env-steps"
+    for directory in command.own_directories(run):
+        if _may_be_running(directory):
+            return f"is still running, or was killed on another machine ({directory.name} has no exit status)"
+    return ""
 
 
-def _others_are_elsewhere(hosts: HostList, keys: Sequence[SecretKey], run: bytes) -> bool:
-    """Whether other nodes run, but none in ``run``."""
-    runs = {answer.status.nonce for answer in ask(hosts, keys, ANSWER_S) if answer.status is not None} - {b""}
-    return bool(runs) and run not in runs
+def _has_finished(run: Path) -> bool:
+    """Whether no node has trained beyond an end of the run. A node that was killed before the end doesn't know of it."""
+    states = [state for state in map(newest_state, _node_directories(run)) if state is not None]
+    furthest = max((state["cluster_env_steps"] for state in states), default=0)
+    return any(state["finish_reason"] in FINISH_REASONS for state in states if state["cluster_env_steps"] == furthest)
+
+
+def _may_be_running(node: Path) -> bool:
+    """Whether a process may be running in the directory of a node. Locks tell that only for this machine."""
+    process = read_process_facts(node)
+    if process is None:  # it is creating its directory
+        return True
+    return process.alive or (process.exit_code is None and process.host != platform.node())
+
+
+def _differences(command: Command, node: Path) -> Differences | None:
+    """How ``command`` differs from the record in the directory of a node; None if that has no record that can be read."""
+    try:
+        record = newest_record(node)
+    except RunDirectoryError:
+        return None
+    if record is None:
+        return None
+    differences = record.differences(command.record)
+    if command.config.environment.cluster_envs is not None:
+        differences.pop("environment.num_envs", None)  # it follows the number of lines
+    return differences
+
+
+def _has_same_nodes(command: Command, run: Path) -> bool:
+    """Whether ``run`` has the nodes of ``command``, at any addresses. ``zpala node`` may have more lines by now."""
+    try:
+        text, before = read_hosts(run / "hosts.txt")
+    except ConfigError:
+        return False
+    if command.node is None:
+        return text.startswith(LAUNCH_HEADER) and len(before) == len(command.hosts)
+    return before.discontinued(command.hosts, "") is None
+
+
+def _has_same_addresses(command: Command, run: Path) -> bool:
+    """Whether the lines that both ``run`` and ``command`` have in their hosts.txt are equal."""
+    try:
+        _, before = read_hosts(run / "hosts.txt")
+    except ConfigError:
+        return False
+    return all((old.name, old.host_port) == (new.name, new.host_port) for old, new in zip(before, command.hosts, strict=False))
+
+
+def _node_directories(run: Path) -> list[Path]:
+    return sorted(run.glob("nodes/*/"))
+
+
+def _stem(config: Config, origin: str) -> str:
+    """The name of a numbered run without its number."""
+    parts = (config.environment.label, config.preset or "default", f"s{config.run.seed}", origin)
+    return "__".join(map(directory_name, parts))
+
+
+def _numbered_runs(stem: str) -> list[Path]:
+    """The runs of ``stem``, the last one first. A directory without hosts.txt doesn't count: another node is just creating it."""
+    runs = [file.parent for file in RUNS.glob(f"{stem}__*/hosts.txt")]
+    return sorted((run for run in runs if run.name.removeprefix(f"{stem}__").isdecimal()), key=_number, reverse=True)
+
+
+def _number(run: Path) -> int:
+    return int(run.name.rpartition("__")[2])

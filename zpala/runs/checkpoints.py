@@ -182,6 +182,12 @@ def checkpoint_paths(folder: Path) -> list[Path]:
     return [path for path in (*numbered, folder / FINAL) if path.is_dir() and not _is_unfinished(path)]
 
 
+def newest_state(node: Path) -> dict[str, Any] | None:
+    """The state in the newest complete checkpoint of a node, without reading its model; None if there is none."""
+    states = map(_read_state, reversed(checkpoint_paths(node / "checkpoints")))
+    return next((state for state in states if state is not None), None)
+
+
 def best_checkpoint(nodes: Iterable[Path]) -> Path | None:
     """The model of ``nodes`` (their directories) with the highest return in evaluations during training; None if there were none.
 

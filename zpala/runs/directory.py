@@ -47,7 +47,7 @@ _PACKAGES = ("torch", "numpy", "pyzmq", "msgpack", "gymnasium", "ale-py")
 class Resume(StrEnum):
     """Whether a node continues in an existing directory."""
 
-    UNFINISHED = "unfinished"  # if its last run with the same settings has not finished
+    UNFINISHED = "unfinished"  # the rule of ``zpala.node.resume``
     NEVER = "never"
     AUTO = "auto"  # from its newest checkpoint in the given run directory, if there is one
     MUST = "must"  # as AUTO, but a missing checkpoint is an error
@@ -93,16 +93,24 @@ class NodeDirectory:
         write_atomically(self.path / "run.json", json.dumps(document | facts, indent=2) + "\n")
 
 
-def default_run_directory(environment: str, preset: str | None, seed: int) -> Path:
-    """A new name: ``runs/<environment>__<preset>__s<seed>__<UTC time>__<6 hex digits>``."""
-    parts = [
-        directory_name(environment),
-        preset or "default",
-        f"s{seed}",
-        datetime.now(UTC).strftime("%Y%m%d-%H%M%S"),  # noqa: TID251
-        secrets.token_hex(3),
-    ]
-    return Path("runs") / "__".join(parts)
+def reserve_run(run: Path, hosts_text: str) -> None:
+    """Creates ``run`` with its hosts.txt. Of several commands that do so at once, also on different machines, one writes the file.
+
+    Raises:
+        RunDirectoryError: The directory can't be written.
+    """
+    try:
+        run.mkdir(parents=True, exist_ok=True)
+        _write_once(run / "hosts.txt", hosts_text)
+    except OSError as error:
+        raise unwritable(run, error) from None
+
+
+def unwritable(path: Path, error: OSError) -> RunDirectoryError:
+    """The error for a run directory that can't be written at ``path``."""
+    return RunDirectoryError(
+        f"{error.filename or path}: can't write the run directory ({error.strerror}). Solve this, or start anew with another --run-dir."
+    )
 
 
 def create_node_directory(
@@ -145,9 +153,7 @@ def create_node_directory(
             "--run-dir, or move it away."
         ) from None
     except OSError as error:
-        raise RunDirectoryError(
-            f"{error.filename or path}: can't write the run directory ({error.strerror}). Solve this, or start anew with another --run-dir."
-        ) from None
+        raise unwritable(path, error) from None
     return NodeDirectory(run, path, node)
 
 
@@ -157,17 +163,17 @@ def node_path(run: Path, node: str) -> Path:
 
 
 def lock(path: Path) -> int:
-    """Locks the directory of a node until the returned descriptor is closed. Does nothing if the file system has no locks.
+    """Locks the directory of a node or run until the returned descriptor is closed. Does nothing if the file system has no locks.
 
     Raises:
-        RunDirectoryError: a node is running in it.
+        RunDirectoryError: a process is running in it.
     """
     descriptor = os.open(path, os.O_RDONLY)
     deadline = time.monotonic() + LOCK_S
     while not _try_lock(descriptor, fcntl.LOCK_EX):  # ``is_locked`` in another process holds the lock for a moment
         if time.monotonic() > deadline:
             os.close(descriptor)
-            raise RunDirectoryError(f"{path}: this node is still running. Stop it, or choose another --run-dir.")
+            raise RunDirectoryError(f"{path}: its process is still running. Stop it, or choose another --run-dir.")
         time.sleep(0.01)
     return descriptor
 
