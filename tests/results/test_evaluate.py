@@ -27,7 +27,7 @@ from zpala.rl.models.networks import build_network
 from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, Content, load_checkpoint
 from zpala.runs.directory import create_node_directory, node_directories
 from zpala.runs.record import add_revision, make_record
-from zpala.runs.trained_models import mean_parameters, record_of, trained
+from zpala.runs.trained_models import load_agents, mean_parameters, record_of, trained
 from zpala.runs.trust import note_as_trusted
 
 LENGTHS = "tests.results.test_evaluate:Lengths"
@@ -70,7 +70,7 @@ def parameters_of(config: Config, seed: int) -> dict[str, NDArray[np.float32]]:
     return {name: parameter.detach().numpy().copy() for name, parameter in network.named_parameters()}
 
 
-def save(run: Path, node: str, config: Config, parameters: Mapping[str, NDArray[np.float32]], *learned: object, **state: object) -> None:
+def save(run: Path, /, node: str, config: Config, parameters: Mapping[str, NDArray[np.float32]], *learned: object, **state: object) -> None:
     directory = create_node_directory(run, node, config_toml=config.to_toml(), hosts_text="", command=[])
     record = add_revision(directory.path, make_record(config, specification_here(config.environment)))
     note_as_trusted(record)
@@ -181,6 +181,29 @@ def test_a_node_without_which_the_run_was_resumed_is_not_in_the_average(run: Pat
     assert [score.node for score in evaluation.scores] == ["n1"]
     assert "n0: the run's hosts.txt no longer has this node" in evaluation.missing[0]
     assert [score.node for score in evaluate_runs([run], episodes=1, node="n0").scores] == ["n0"]
+
+
+def test_nodes_whose_files_are_elsewhere_are_named(run: Path, caplog: pytest.LogCaptureFixture) -> None:
+    (run / "hosts.txt").write_text("n0 10.0.0.1:5670\nn1 10.0.0.2:5670\nfar 10.0.0.3:5670\n", encoding="utf-8")
+    (reason,) = evaluate_runs([run], episodes=1).missing
+    assert " far" in reason
+    for read in (trained, weights):
+        caplog.clear()
+        read(run)
+        assert reason in caplog.text
+    assert not load_agents([run], node="n0")[1]
+    assert not load_agents([run / "nodes/n0"])[1]
+    save(run.parent / "copied", "far", configure(), parameters_of(configure(), 2))
+    assert not load_agents([run, run.parent / "copied"])[1]
+
+
+def test_a_node_of_another_run_is_not_in_the_average(tmp_path: Path) -> None:
+    for node, steps, nonce in (("n0", 100, "01"), ("n1", 99, "02")):
+        state: dict[str, Any] = {"cluster_env_steps": steps, "run": {"nonce": nonce}}
+        save(tmp_path, node, configure(), parameters_of(configure(), 0), **state)
+    checkpoints, (reason,) = load_agents([tmp_path])
+    assert [checkpoint.node for checkpoint in checkpoints] == ["n0"]
+    assert "n1" in reason
 
 
 def test_runs_given_twice_count_once_and_different_runs_are_refused(run: Path) -> None:

@@ -58,6 +58,12 @@ def run(tmp_path: Path) -> Path:
     return make_run(tmp_path / "pair", {"n0": rows_of([100] * 6), "n1": rows_of([200] * 5)}, run__seed=3, environment__num_envs=8)
 
 
+def test_nodes_whose_metrics_are_elsewhere_are_named(run: Path, caplog: pytest.LogCaptureFixture) -> None:
+    (run / "hosts.txt").write_text("n0 10.0.0.1:5670\nn1 10.0.0.2:5670\nfar 10.0.0.3:5670\n")
+    read_runs([run])
+    assert "of far." in caplog.text
+
+
 def test_a_node_as_fast_at_the_end_as_at_the_beginning() -> None:
     found = speed(rows_of([500] * 40), window=100_000)
     assert found is not None

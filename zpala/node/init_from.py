@@ -19,9 +19,8 @@ from zpala.rl.models.normalizer import STATISTICS
 from zpala.runs.checkpoints import names_best
 from zpala.runs.record import Record, refuse_other_parts, warn_of_changes
 from zpala.runs.trained_models import (
-    agents,
     learned_of,
-    load_checkpoints,
+    load_with_warnings,
     mean_parameters,
     record_of,
 )
@@ -116,7 +115,7 @@ def weights(run: Path) -> Weights:
             "has the weights gives them to all others."
         )
     try:
-        checkpoints, _ = load_checkpoints(agents([run]))
+        checkpoints = load_with_warnings(run)
     except Error as error:
         raise ConfigError(f"run.init_from: {error}") from None
     network = str(checkpoints[0].state.get("network", ""))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import csv
 import io
+import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -17,7 +18,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from zpala.errors import ConfigError, RunDirectoryError
-from zpala.runs.directory import node_directories
+from zpala.gossip.hosts import parse_hosts
+from zpala.runs.directory import directory_name, node_directories
 from zpala.runs.metrics_log import EVAL_ENV_STEPS, EVAL_RETURN, read_rows
 from zpala.runs.record import Record, read_revisions
 from zpala.system.paths import decode_text
@@ -31,6 +33,8 @@ NEWER = {"label", "cluster_return"}  # columns that older files don't have
 _REPEATED = ("run.seed", "run.target", "run.target_return")  # these settings may differ between repetitions of an experiment
 
 Vector = NDArray[np.float64]
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,6 +119,8 @@ def read_runs(runs: Sequence[Path], labels: Sequence[str] = ()) -> list[RunCurve
     runs = list({run.resolve(): run for run in runs}.values())  # runs/latest may be one of the others
     alike = len({run.resolve().name for run in runs}) < len(runs)
     read = _joined([found for run in runs for found in (read_points(run) if run.suffix.lower() == ".csv" else [read_run(run, alike)])])
+    for run in read:
+        _warn_of_absent_nodes(run)
     found_labels = iter(_labels([run.settings for run in read if run.settings]))
     read = [replace(run, label=next(found_labels)) if run.settings else run for run in read]
     lines = list(dict.fromkeys(run.label for run in read))
@@ -124,6 +130,16 @@ def read_runs(runs: Sequence[Path], labels: Sequence[str] = ()) -> list[RunCurve
             "or none."
         )
     return [replace(run, label=labels[lines.index(run.label)]) for run in read] if labels else read
+
+
+def _warn_of_absent_nodes(run: RunCurves) -> None:
+    """Logs the nodes that the hosts.txt of ``run`` lists, and that have no curve."""
+    if not run.cluster:
+        return
+    drawn = {curve.node for curve in run.curves}
+    listed = [directory_name(host.name) for host in parse_hosts(run.cluster[0], f"{run.name}/hosts.txt")]
+    if absent := ", ".join(name for name in listed if name not in drawn):
+        _log.warning("%s has no metrics of %s. Also name the run directories of other machines, if they have trained", run.name, absent)
 
 
 def _joined(read: Sequence[RunCurves]) -> list[RunCurves]:

@@ -34,9 +34,8 @@ from zpala.runs.checkpoints import Checkpoint
 from zpala.runs.metrics_log import format_return
 from zpala.runs.trained_models import (
     Parameters,
-    agents,
     learned_of,
-    load_checkpoints,
+    load_agents,
     mean_parameters,
     record_of,
 )
@@ -150,7 +149,7 @@ def evaluate_runs(
         raise ConfigError(f"--device {device}: no such device. Use cpu, cuda or cuda:1.") from None
     if wanted_device.type == "cuda" and (wanted_device.index or 0) >= torch.cuda.device_count():
         raise ConfigError(f"--device {device}: this machine shows {torch.cuda.device_count()} CUDA device(s). Use --device cpu.")
-    checkpoints, missing = load_checkpoints(agents(runs, node, checkpoint))
+    checkpoints, missing = load_agents(runs, node, checkpoint)
     record = record_of(*checkpoints)
     config = settings_for_playing(record, runs[0], overrides, trust=trust)
     spec = checked_specification(config, record)

@@ -142,10 +142,34 @@ def trained(
         ConfigError: ``run`` has no such node or checkpoint.
         RunDirectoryError: ``run`` has no checkpoint, or needs trust.
     """
-    checkpoints, _ = load_checkpoints(agents([run], node, checkpoint))
+    checkpoints = load_with_warnings(run, node, checkpoint)
     record = record_of(*checkpoints)
     config = settings_for_playing(record, run, overrides, trust=trust)
     return Trained(config, mean_parameters(checkpoints), learned_of(checkpoints), record)
+
+
+def load_agents(runs: Sequence[Path], node: str | None = None, checkpoint: str | None = None) -> tuple[list[Checkpoint], list[str]]:
+    """The checkpoints of ``agents``, and why nodes of the run are missing among them. Raises as ``agents`` and ``load_checkpoints``."""
+    directories = agents(runs, node, checkpoint)
+    checkpoints, missing = load_checkpoints(directories)
+    whole_runs = [run for run in map(named_folder, runs) if (run / "nodes").is_dir()]
+    if node is not None or checkpoint == BEST or not whole_runs:
+        return checkpoints, missing
+    present = {name for directory in directories for name, _ in _agents_in(directory)}
+    listed = dict.fromkeys(name for run in whole_runs for name in _node_names(node_directories(run)[0]))
+    if absent := ", ".join(name for name in listed if name not in present):
+        files = "no files" if checkpoint is None else f"no checkpoint {checkpoint!r}"
+        run = whole_runs[0]
+        missing.append(f"{run} has {files} of {absent}. Copy the nodes of other machines into {run / 'nodes'}, if they have trained.")
+    return checkpoints, missing
+
+
+def load_with_warnings(run: Path, node: str | None = None, checkpoint: str | None = None) -> list[Checkpoint]:
+    """The checkpoints of ``load_agents``. Logs a warning for the nodes that are missing."""
+    checkpoints, missing = load_agents([run], node, checkpoint)
+    for reason in missing:
+        _log.warning("the model lacks a part of the run: %s", reason)
+    return checkpoints
 
 
 def load_checkpoints(directories: Sequence[Path]) -> tuple[list[Checkpoint], list[str]]:
@@ -175,7 +199,9 @@ def load_checkpoints(directories: Sequence[Path]) -> tuple[list[Checkpoint], lis
     recent = []
     for checkpoint in checkpoints:
         behind = _cluster_env_steps(newest) - _cluster_env_steps(checkpoint)
-        if not _finished(checkpoint) and _cluster_env_steps(checkpoint) <= finished_at:
+        if _run_id(checkpoint) != _run_id(newest):
+            missing.append(f"{checkpoint.path}: it belongs to another run than {newest.path}. --node {checkpoint.node} evaluates it.")
+        elif not _finished(checkpoint) and _cluster_env_steps(checkpoint) <= finished_at:
             missing.append(f"{checkpoint.path}: saved before the run was finished. --node {checkpoint.node} evaluates it.")
         elif behind * trained_s <= recent_s * _cluster_env_steps(newest):  # at the cluster's mean speed
             recent.append(checkpoint)
@@ -190,6 +216,10 @@ def load_checkpoints(directories: Sequence[Path]) -> tuple[list[Checkpoint], lis
 def _cluster_env_steps(checkpoint: Checkpoint) -> int:
     """How far the run was. The clocks of two machines may differ, so times can't tell this."""
     return int(checkpoint.state.get("cluster_env_steps", 0))
+
+
+def _run_id(checkpoint: Checkpoint) -> str:
+    return str(checkpoint.state.get("run", {}).get("nonce", ""))
 
 
 def _finished(checkpoint: Checkpoint) -> bool:
