@@ -30,7 +30,8 @@ STORED_NAME = re.compile(r"object:(\w+)_[0-9a-f]{16}")  # see ``objects``
 SCRIPT = sys.modules["__main__"]  # of the program that imports zpala
 PACKAGE = Path(__file__).resolve().parents[2]
 
-_NOT_THE_USERS = [PACKAGE, *(Path(sysconfig.get_path(kind)).resolve() for kind in ("stdlib", "purelib", "platlib"))]
+_TOPOLOGIES = PACKAGE.parent / "topologies"  # in a checkout, the shipped ones lie beside the package
+_NOT_THE_USERS = [PACKAGE, _TOPOLOGIES, *(Path(sysconfig.get_path(kind)).resolve() for kind in ("stdlib", "purelib", "platlib"))]
 _imported_texts: dict[str, tuple[Path, bytes]] = {}  # by module: its file, and the file's content at the import
 _importing = threading.local()
 _log = logging.getLogger(__name__)
