@@ -40,7 +40,7 @@ def test_node_and_launch_have_the_same_options(run: Run) -> None:
     def options(text: str) -> set[str]:
         return {word for word in text.split() if word.startswith("--")}
 
-    assert options(node) - {"--peers"} == options(launched) - {"--nodes", "--verbose", "--trust"}
+    assert options(node) - {"--peers"} == options(launched) - {"--nodes", "--verbose", "--trust", "--no-resume"}
     assert "--max-staleness" in node
 
 

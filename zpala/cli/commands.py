@@ -138,7 +138,7 @@ def launch(
         bool | None,
         typer.Option(
             "--resume/--no-resume",
-            help="Resume the run whose run directory is given instead of RUN.toml; options change its settings. --no-resume: start a new "
+            help="Resume the run whose run directory is given instead of RUN.toml; options change its settings. --no-resume starts a new "
             "run. By default the last run with the same settings continues, unless it has finished or is still running.",
             show_default=False,
         ),
