@@ -9,15 +9,21 @@ from base64 import b64encode
 from pathlib import Path
 
 import pytest
+import torch
 
 import zpala
 from tests.results.test_evaluate import change_record
-from tests.runs.test_record import SOURCE, untrained
+from tests.runs.test_record import SOURCE, configure, untrained
 from zpala.config.toml_files import toml_document
 from zpala.errors import ExitCode, RunDirectoryError
+from zpala.node.build import build_parts
 from zpala.node.init_from import weights
+from zpala.node.metrics import Report
+from zpala.node.save_and_restore import restore
+from zpala.results.agent import specification_here
 from zpala.runs import trust
-from zpala.runs.record import SourceFile
+from zpala.runs.checkpoints import Checkpoint
+from zpala.runs.record import SourceFile, make_record
 from zpala.runs.trained_models import trained
 from zpala.runs.trust import settings_for_resuming
 from zpala.system.user_code.objects import name_of
@@ -152,3 +158,23 @@ def test_a_changed_file_runs_and_is_named(tmp_path: Path, caplog: pytest.LogCapt
     change_record(run, sources={file.name: SourceFile(path=str(file), checksum="of an earlier version", text="")})
     zpala.load_policy(run)
     assert str(file) in caplog.text
+
+
+@pytest.mark.parametrize(("callbacks", "args"), [([], "{}"), (["zpala:Callback"], '{"xml_file": ["/etc/passwd", 0]}')])
+def test_a_checkpoint_sets_arguments_of_environments_only_in_a_run_with_callbacks(callbacks: list[str], args: str) -> None:
+    config = configure(run__callbacks=callbacks)
+    spec = specification_here(config.environment)
+    record, parts = make_record(config, spec), build_parts(config, spec, 0, torch.device("cpu"))
+    report = Report(1, 10.0, 0.0)
+    counts = dict.fromkeys(("env_steps", "cluster_env_steps", "updates", "optimizer_steps", "version"), 1)
+    run = {"nonce": "", "counts": [], "decision": [1, '{"xml_file": ["/etc/passwd", 0]}']}
+    checkpoint = Checkpoint(
+        model={name: view.detach().numpy() for name, view in parts.flat.named_parameters().items()},
+        optimizer={slot: vector.numpy() for slot, vector in parts.algorithm.optimizer.state.items()},
+        state={**counts, "report": {"time_s": 1.0, "episodes": []}, "run": run},
+        local={name: tensor.numpy() for name, tensor in parts.algorithm.local_state().items()},
+        record=record.to_toml(),
+    )
+    resumed = restore(checkpoint, config, record, parts, report).resumed
+    assert resumed is not None
+    assert resumed.decision.args == args

@@ -229,7 +229,8 @@ def restore(checkpoint: Checkpoint, config: Config, record: Record, parts: Parts
             report.forget_episodes()
         run = checkpoint.state["run"]
         counts = tuple((a, b, c) for a, b, c in run["counts"])
-        decision = Decision(*run.get("decision", ()))
+        # Only callbacks set these arguments of the environments. Without this condition, a run that needs no trust could pass some.
+        decision = Decision(*run.get("decision", ())) if config.run.callbacks else Decision()
         resumed = RunRecord(nonce=bytes.fromhex(run["nonce"]), rank=0, incarnation=0, counts=counts, decision=decision)
         history = History(int(checkpoint.state["version"]), parts.algorithm.optimizer.steps, resumed)
     except (ValueError, KeyError, TypeError, RuntimeError) as error:

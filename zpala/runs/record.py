@@ -81,8 +81,9 @@ class Record(BaseModel, frozen=True):
 
     def learning(self) -> dict[str, object]:
         """Everything that affects learning, by name and without the folders of this machine: settings, spaces and checksums of files."""
+        settings = {name: _comparable(value) for name, value in self.settings.items() if not name.startswith(_LOCAL_SETTINGS)}
         checksums = {name: file.checksum for name, file in self.sources.items()}
-        return {**learning_settings(self.settings), **self.spaces, **checksums}
+        return {**settings, **self.spaces, **checksums}
 
     def differences(self, now: Record) -> Differences:
         """The entries of ``learning`` that differ in ``now``. A missing entry is None."""
@@ -108,11 +109,6 @@ def make_record(config: Config, spec: EnvironmentSpec) -> Record:
         sources={name: _source_file(path) for name, path in source_files(names).items()},
         objects={name: b64encode(pickle_of(name)).decode() for name in names if is_stored_object(name)},
     )
-
-
-def learning_settings(settings: Mapping[str, object]) -> dict[str, object]:
-    """The ``settings`` that affect learning, without the folders of this machine."""
-    return {name: _comparable(value) for name, value in settings.items() if not name.startswith(_LOCAL_SETTINGS)}
 
 
 def parse_record(text: str, place: Path) -> Record:
