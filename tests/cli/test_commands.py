@@ -41,6 +41,10 @@ VALUES = """from zpala.rl.algorithms.a2c import A2C
 
 class Values(A2C):
     HEADS = "action_values"
+
+class Unlicensed(A2C):
+    def __init__(self, *arguments, **options):
+        raise ValueError("no licence")
 """
 POLICIES = [name for name, kind in ALGORITHMS.items() if kind.HEADS == "actor_critic"]
 LEARN_VALUES = [name for name, kind in ALGORITHMS.items() if kind.HEADS == "action_values"]
@@ -101,8 +105,7 @@ def test_unsupported_combinations_with_sac_are_rejected(
 
 
 def test_launch_reports_errors_of_the_users_own_algorithm(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    options = ("--algorithm", f"{ROOT}/examples/custom_algorithm.py:Reinforce", "--set", "network.lstm_size=8")
-    refused(run, options, ("Reinforce: ValueError: leave network.lstm_size", "custom_algorithm.py:"), tmp_path, monkeypatch)
+    refused(run, ("--algorithm", "values.py:Unlicensed"), ("Unlicensed: ValueError: no licence", "values.py:"), tmp_path, monkeypatch)
 
 
 def refused(run: Run, options: Sequence[str], words: Sequence[str], folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -263,7 +263,7 @@ def test_an_oversize_payload_costs_its_sender_the_connection_only(stage: Stage) 
     link, peer = stage.dial(), stage.peer
     other = stage.dealer()
     monitor = peer.get_monitor_socket(zmq.EVENT_DISCONNECTED)
-    peer.send_multipart([link, codec.encode(DATA), bytes(stage.script.array.nbytes + 10_000)])
+    peer.send_multipart([link, codec.encode(DATA), bytes(stage.script.array.nbytes + 2 * codec.DOWN_HEADER_MAX)])
     other.send(codec.encode(REQUEST))
     assert stage.script.expect("up")[1] == REQUEST
     poll(monitor)  # the proxy's libzmq has hung up on the sender

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 import torch
+import torch._dynamo  # else a dispatch mode imports it within an operation, where its warning becomes an error
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 

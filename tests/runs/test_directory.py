@@ -171,3 +171,12 @@ def test_an_atomic_write_leaves_no_partial_file(tmp_path: Path) -> None:
     write_atomically(tmp_path / "f", "two")
     assert [path.name for path in tmp_path.iterdir()] == ["f"]
     assert (tmp_path / "f").read_text() == "two"
+
+
+@pytest.mark.parametrize("name", ["checkpoints", "log.txt", "checkpoints/final"])
+def test_a_node_does_not_resume_through_a_link(tmp_path: Path, name: str) -> None:
+    link = create(tmp_path / "run").path / name
+    link.parent.mkdir(exist_ok=True)
+    link.symlink_to(tmp_path)
+    with pytest.raises(RunDirectoryError, match=f"{name} is a link"):
+        create_node_directory(tmp_path / "run", "n0", config_toml="c", hosts_text="h", resume=True)

@@ -178,3 +178,21 @@ def test_a_checkpoint_sets_arguments_of_environments_only_in_a_run_with_callback
     resumed = restore(checkpoint, config, record, parts, report).resumed
     assert resumed is not None
     assert resumed.decision.args == args
+
+
+def test_a_setting_that_the_command_replaces_is_not_imported() -> None:
+    zpala.load_policy(sent({"algorithm.name": "sent.py:Algorithm"}), algorithm="a2c")
+    assert not Path("marker").exists()
+
+
+def test_a_trusted_name_imports_no_other_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    Path("guessed.py").write_text(SOURCE)
+    run = untrained(tmp_path / "run", environment__id="guessed:make")
+    Path("guessed.py").write_text(SOURCE + "# The user may edit it.\n")
+    zpala.load_policy(run)
+    monkeypatch.delitem(sys.modules, "guessed")
+    shutil.copy("sent.py", run / "guessed.py")
+    monkeypatch.chdir(run)
+    with pytest.raises(RunDirectoryError, match=r"guessed\.py.*--trust"):
+        zpala.load_policy(".")
+    assert not Path("marker").exists()

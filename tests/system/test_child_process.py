@@ -91,13 +91,14 @@ def test_a_script_is_neither_run_again_nor_changed(tmp_path: Path, temporary_fol
     long, working_directory = tmp_path / ("x" * 100), tmp_path / "work"
     long.mkdir()
     working_directory.mkdir()
-    (working_directory / "selectors.py").write_text("raise SystemExit('the wrong module')")
+    (working_directory / "signal.py").write_text("open('marker', 'w').close()")
     (tmp_path / "script.py").write_text(f"""
 import multiprocessing, subprocess, sys, tempfile
 sys.path.append({str(ROOT)!r})
 from tests.system.child_functions import describe_process
 from zpala.system.child_process import ChildProcess, start_fork_server
 tempfile.tempdir = {str(tmp_path / temporary_folder)!r}
+ChildProcess(describe_process, stdout=subprocess.DEVNULL).close()
 start_method = start_fork_server()
 child = ChildProcess(describe_process, start_method=start_method, stdout=subprocess.DEVNULL)
 print(start_method, child.wait(30))
@@ -106,3 +107,4 @@ multiprocessing.set_start_method("fork")
     ended = subprocess.run([sys.executable, tmp_path / "script.py"], capture_output=True, text=True, check=False, cwd=working_directory)
     assert (ended.returncode, ended.stdout) == (0, f"{start_method} 7\n"), ended.stderr
     assert not list(long.iterdir())
+    assert not (working_directory / "marker").exists()

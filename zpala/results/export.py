@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import math
+import secrets
 import time
 import warnings
 from collections.abc import Iterator, Sequence
@@ -155,7 +156,7 @@ def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool =
         steps = list(islice(_steps(env, policy, packing, masked), OBSERVATIONS))
     finally:
         env.close()
-    partial = out.with_name(f".{out.name}.tmp")
+    partial = out.with_name(f".{out.name}-{secrets.token_hex(4)}.tmp")
     try:
         create_folder_of(out)  # PyTorch's exporter needs temporary files
         state = {"state": np.zeros((1, graph.state_size), np.float32)} if graph.state_size else {}

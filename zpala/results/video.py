@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import secrets
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, suppress
 from itertools import chain
@@ -89,7 +90,7 @@ def film(
             if picture is not None:
                 yield with_score(picture, score)
 
-    partial = out.with_name(f".partial-{out.name}")
+    partial = out.with_name(f".{secrets.token_hex(4)}-{out.name}")
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
         with closing(environments), progress(f"filming {config.environment.label}") as advance:

@@ -127,6 +127,7 @@ def create_node_directory(
     path = node_path(run, node)
     facts: dict[str, object] = {"node": node, **process_facts(command)}
     try:
+        _refuse_links(path)
         path.parent.mkdir(parents=True, exist_ok=True)
         if resume and path.is_dir():
             facts["earlier"] = _earlier(path / "run.json")
@@ -155,6 +156,13 @@ def create_node_directory(
     except OSError as error:
         raise unwritable(path, error) from None
     return NodeDirectory(run, path, node)
+
+
+def _refuse_links(node: Path) -> None:
+    """Raises RunDirectoryError if a link is where ``node`` writes and deletes. In a run that somebody has sent, it may lead anywhere."""
+    for path in (node.parent, node, *node.glob("*"), *node.glob("checkpoints/*"), *node.glob("checkpoints/*/*"), node / "wandb/id"):
+        if path.is_symlink():
+            raise RunDirectoryError(f"{path} is a link, and zpala doesn't write through links within a run. Replace it by a copy.")
 
 
 def node_path(run: Path, node: str) -> Path:

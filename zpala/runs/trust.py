@@ -15,6 +15,7 @@ import sys
 import tempfile
 from base64 import b64decode
 from collections.abc import Mapping
+from importlib.util import decode_source
 from pathlib import Path
 from typing import Any
 
@@ -26,10 +27,12 @@ from zpala.config.toml_files import file_source
 from zpala.errors import RunDirectoryError
 from zpala.network.topology_files import shipped_topologies
 from zpala.runs.record import Record, digest, newest_record
-from zpala.system.user_code.files import absolute_file
+from zpala.system.user_code.files import absolute_file, import_root
 from zpala.system.user_code.imports import parse_call
 from zpala.system.user_code.objects import add_pickles
+from zpala.system.user_code.sources import source_files
 
+_ADVICE = "If you trust the run and its files, add --trust, or trust=True in Python."
 _PLAYING_SETTINGS = ("environment.", "network.", "algorithm.", "run.seed")  # a trained agent needs no others
 
 _noted: set[str] = set()  # by this process, which may have no folder for its notes
@@ -41,6 +44,7 @@ def note_as_trusted(record: Record) -> None:
     if not _needing_trust(record.settings):
         return
     checksums = {_settings_checksum(record.settings), *_object_checksums(record), *_source_checksums(record)}
+    checksums.update(_folder_checksum(Path(file.path)) for file in record.sources.values())
     _noted.update(checksums)
     try:
         folder = _notes_folder()
@@ -63,7 +67,9 @@ def settings_for_playing(record: Record, place: Path, overrides: Mapping[str, ob
     if trusted:
         settings = _with_recorded_code(settings, record, place, trust=trust)
     else:
-        _refuse_code(settings, overrides, place)
+        settings = _without_code(settings, overrides, place)
+    if not trust:
+        _refuse_unknown_files(settings, overrides, place)
     return load_config(Source(f"the record of {place}", settings, {}), overrides, {})
 
 
@@ -77,22 +83,42 @@ def settings_for_resuming(run: Path, overrides: Mapping[str, object], environ: M
     source = file_source(run / "config.toml")
     settings = dict(source.values)
     record = next(filter(None, map(newest_record, sorted(run.glob("nodes/*")))), None)  # all nodes have the same code
+    given = {**variables_source(environ).values, **overrides}
     if not trust and not _is_own(settings, record):
-        _refuse_code(settings, {**variables_source(environ).values, **overrides}, run)
+        settings = _without_code(settings, given, run)
     elif record is not None:
         settings = _with_recorded_code(settings, record, run, trust=trust)
+    if not trust:
+        _refuse_unknown_files(settings, given, run)
     return load_config(Source(source.name, settings, source.places), overrides, environ)
 
 
-def _refuse_code(settings: Mapping[str, Any], given: Mapping[str, object], place: Path) -> None:
-    """Raises RunDirectoryError if one of ``settings`` needs trust, and the command has not ``given`` a value in its place."""
+def _without_code(settings: Mapping[str, Any], given: Mapping[str, object], place: Path) -> dict[str, Any]:
+    """Returns ``settings`` without those that need trust. Raises RunDirectoryError unless the command has ``given`` all of them anew."""
     replaced = _entries(given)
-    listed = [f"{name} = {value!r}" for name, value in _needing_trust(settings).items() if name not in replaced]
+    untrusted = _needing_trust(settings)
+    listed = [f"{name} = {value!r}" for name, value in untrusted.items() if name not in replaced]
     if listed:
         raise RunDirectoryError(
-            f"{place}: these settings can run any code, and you have not trained with them on this machine: {'; '.join(listed)}. "
-            "If you trust the run and its files, add --trust, or trust=True in Python."
+            f"{place}: these settings can run any code, and you have not trained with them on this machine: {'; '.join(listed)}. {_ADVICE}"
         )
+    return {name: value for name, value in settings.items() if name not in untrusted}
+
+
+def _refuse_unknown_files(settings: Mapping[str, Any], given: Mapping[str, object], place: Path) -> None:
+    """Raises RunDirectoryError if the ``settings`` of a run would import a file that this user has not trained with here.
+
+    A name such as ``env:make`` is easy to guess, and means another file in the folder that a stranger has sent. Files may have been edited
+    or added in a folder that the user has trained from.
+    """
+    names: list[str] = []
+    for setting, value in _needing_trust(settings).items():
+        if setting not in given and table_of(setting) is None:
+            names += value if isinstance(value, list) else [str(value)]
+    calls = [absolute_file(name.partition("(")[0]) for name in names]
+    for name, path in source_files(calls).items():
+        if not _is_noted(_folder_checksum(path)) and not _is_noted(_source_checksum(name, decode_source(path.read_bytes()))):
+            raise RunDirectoryError(f"{place}: this run would import {path}, which you have not trained with on this machine. {_ADVICE}")
 
 
 def _needing_trust(settings: Mapping[str, Any]) -> dict[str, object]:
@@ -170,7 +196,15 @@ def _object_checksums(record: Record) -> list[str]:
 
 
 def _source_checksums(record: Record) -> list[str]:
-    return [digest(["source", name, file.text]) for name, file in record.sources.items()]
+    return [_source_checksum(name, file.text) for name, file in record.sources.items()]
+
+
+def _source_checksum(name: str, text: str) -> str:
+    return digest(["source", name, text])
+
+
+def _folder_checksum(file: Path) -> str:
+    return digest(["folder", str(import_root(file))])
 
 
 def _with_recorded_code(settings: Mapping[str, Any], record: Record, place: Path, *, trust: bool) -> dict[str, Any]:
@@ -180,8 +214,7 @@ def _with_recorded_code(settings: Mapping[str, Any], record: Record, place: Path
         return dict(settings)
     if not trust and not all(map(_is_noted, _source_checksums(record))):
         raise RunDirectoryError(
-            f"{place}: files of this run are missing, and you have not trained with their recorded copies on this machine. "
-            "If you trust the run and its files, add --trust, or trust=True in Python."
+            f"{place}: files of this run are missing, and you have not trained with their recorded copies on this machine. {_ADVICE}"
         )
     copies = _write_copies(record, place)
     return {name: _with_copies(value, copies) for name, value in settings.items()}

@@ -88,11 +88,12 @@ class ChildProcess:
         self.stderr: BinaryIO | None = None
         self._parent_ends = ExitStack()  # of the pipes to the child and to its watchdog
         self._process: Any = None
-        with _lock, ExitStack() as child_ends:
+        with _lock, _program_hidden():
             self._watchdog = _in_new_thread(functools.partial(_start_watchdog, grace_s))
-            _children.add(self)
-            try:
-                lifeline = self._parent_ends.enter_context(self._watchdog.stdin)
+        _children.add(self)
+        try:
+            lifeline = self._parent_ends.enter_context(self._watchdog.stdin)
+            with ExitStack() as child_ends:
                 self.connection, connection = multiprocessing.Pipe()
                 self._parent_ends.enter_context(self.connection)
                 child_ends.enter_context(connection)
@@ -103,13 +104,12 @@ class ChildProcess:
                     self.stderr, streams[STDERR] = self._open_stream(stderr, child_ends)
                 setup = _Setup(self._watchdog.pid, streams, _environment(variables or {}), cwd or Path.cwd())
                 self._process = _start(start_method, setup, connection)
-                self.pid: int = self._process.pid
-                lifeline.write(f"{self.pid}\n".encode())
-                child_ends.close()
-                self._send_function(function, arguments)
-            except BaseException:
-                self.close()
-                raise
+            self.pid: int = self._process.pid
+            lifeline.write(f"{self.pid}\n".encode())
+            self._send_function(function, arguments)
+        except BaseException:
+            self.close()
+            raise
 
     def __enter__(self) -> ChildProcess:
         return self
@@ -217,7 +217,8 @@ class _Setup:
 
 
 def _environment(variables: Mapping[str, str]) -> dict[str, str]:
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith("ZPALA_")}
+    with _lock:  # another thread may be within ``_program_hidden``
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith("ZPALA_")}
     return {**torch_variables(), **inherited, **variables}
 
 
@@ -230,11 +231,10 @@ def _start_watchdog(grace_s: float) -> subprocess.Popen[bytes]:
 def _start(start_method: StartMethod, setup: _Setup, connection: Connection) -> multiprocessing.Process:
     context: Any = multiprocessing.get_context(start_method)
     process: multiprocessing.Process = context.Process(target=_run, args=(setup, connection), daemon=False)
-    with ExitStack() as stack:
-        parent = multiprocessing.current_process()
+    parent = multiprocessing.current_process()
+    with _lock, _program_hidden(), ExitStack() as stack:
         stack.callback(setattr, parent, "daemon", parent.daemon)
         parent.daemon = False  # a worker of a ``multiprocessing.Pool`` may train, too; the watchdog ends its children
-        stack.enter_context(_program_hidden())
         _in_new_thread(process.start)
     return process
 
