@@ -10,9 +10,12 @@ from collections.abc import Callable
 import pytest
 
 from tests.end_to_end.processes import LIMIT_S, Processes, alive
+from zpala.config.precedence import load_config
 from zpala.errors import ExitCode
-from zpala.runs.checkpoints import load_checkpoint
+from zpala.node.build import specification
+from zpala.runs.checkpoints import EVALUATION, CheckpointFolder, Content, load_checkpoint
 from zpala.runs.metrics_log import read_rows
+from zpala.runs.record import make_record
 
 pytestmark = pytest.mark.slow
 
@@ -57,10 +60,13 @@ def wait(condition: Callable[[], bool]) -> None:
 def test_an_evaluation_without_a_better_return_ends_the_run_for_all(processes: Processes) -> None:
     """In evaluations, the environment has another reward. A node that is gone had evaluated a better model."""
     (processes.folder / "slow.py").write_text(ENVIRONMENT)
-    before = processes.folder / "run/nodes/gone/checkpoints/best"
-    before.mkdir(parents=True)
-    (before / "manifest.json").touch()
-    (before / "evaluation.json").write_text('{"scores": [{"mean": 5.5}]}')
+    settings = {"environment.id": f"{processes.folder}/slow.py:make", "run.eval_every": 200, "run.eval_args.reward": 0.5}
+    config = load_config(None, {"preset": "cartpole", **settings}, {})
+    task = make_record(config, specification(config.environment)).task
+    gone = CheckpointFolder(processes.folder / "run/nodes/gone/checkpoints", "gone", 1.0)
+    model = gone.write_model(Content({}, {}, {"task": task}))
+    (model / EVALUATION).write_text('{"scores": [{"mean": 5.5}]}')
+    gone.keep_as_best(model)
     hosts = processes.hosts(2)
     nodes = [processes.node(hosts, "--name", name, *LONG, "--eval-arg", "reward=0.5", "--eval-patience", 1) for name in ("n1", "n0")]
     assert [node.end(60.0) for node in nodes] == [ExitCode.FINISHED] * 2
