@@ -19,6 +19,7 @@ import torch
 from gymnasium.wrappers import NormalizeObservation
 
 import zpala
+from tests.end_to_end.processes import Processes
 from tests.results.test_evaluate import configure, parameters_of, save
 from tests.rl.connect_four import ConnectFour
 from zpala import A2C
@@ -210,3 +211,18 @@ def test_a_policy_restores_the_wrappers_of_its_environment(tmp_path: Path) -> No
     observation, _ = env.reset(seed=0)
     np.testing.assert_allclose(observation, (env.unwrapped.state - 3.0) / 0.5, rtol=1e-5)  # type: ignore[attr-defined]
     policy(observation)  # without a warning
+
+
+@pytest.mark.slow
+def test_a_forked_worker_trains_after_its_parent_has(tmp_path: Path, processes: Processes) -> None:
+    (tmp_path / "sweep.py").write_text(
+        "import multiprocessing, zpala\n"
+        "def trial(lr):\n"
+        "    return zpala.train(env='CartPole-v1', lr=lr, total_env_steps=200).metrics()['charts/learning_rate'][-1]\n"
+        "trial(0.01)\n"
+        "with multiprocessing.get_context('fork').Pool(1) as pool:\n"
+        "    print('the worker has used', pool.apply(trial, [0.002]))\n"
+    )
+    script = processes("sweep.py", command=[sys.executable], OMP_NUM_THREADS="2")
+    assert script.end() == 0, script.text
+    assert "the worker has used 0.002" in script.text

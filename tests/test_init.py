@@ -28,6 +28,10 @@ def test_help_loads_no_library_that_takes_long_to_import() -> None:
     assert not modules & {"torch", "zmq", "gymnasium", "ale_py"}
 
 
+def test_launch_can_start_the_fork_server_before_it_imports_pytorch() -> None:
+    assert "torch" not in modules_loaded_by("import zpala.cli.commands, zpala.cluster.preload")
+
+
 @pytest.mark.slow
 def test_gossip_loads_nothing_of_reinforcement_learning_or_the_commands() -> None:
     modules = modules_loaded_by("from zpala import Gossip, rank")

@@ -17,7 +17,7 @@ import numpy as np
 
 from examples.benchmarks.slow_environments import CARTPOLE
 from tests.programs import run_program
-from zpala.cluster.launch import preload_nodes
+from zpala.cluster.preload import preload_nodes
 from zpala.network.binding import free_ports
 from zpala.runs.checkpoints import load_checkpoint
 from zpala.runs.metrics_log import read_rows

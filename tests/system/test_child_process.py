@@ -16,7 +16,7 @@ from typing import Any, get_args
 import pytest
 
 from tests.system import child_functions
-from zpala.cluster.launch import preload_nodes
+from zpala.cluster.preload import preload_nodes
 from zpala.system.child_process import ChildProcess, StartMethod
 from zpala.system.user_code.objects import name_of
 

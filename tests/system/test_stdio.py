@@ -71,3 +71,13 @@ simulate()
     assert result.returncode < 0
     assert "Segmentation fault" in result.stderr
     assert "in simulate" in result.stderr
+
+
+def test_end_process_runs_exit_functions_without_waiting_for_threads() -> None:
+    """This fails if the private ``atexit._run_exitfuncs`` disappears."""
+    code = (
+        "import atexit, threading; from zpala.system.stdio import end_process\n"
+        "atexit.register(print, 'closed'); threading.Thread(target=threading.Event().wait).start(); end_process(3)"
+    )
+    ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30, check=False)
+    assert (ended.returncode, ended.stdout) == (3, "closed\n"), ended.stderr

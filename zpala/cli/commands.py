@@ -149,13 +149,14 @@ def launch(
     overrides: dict[str, object],
 ) -> None:
     """Train with several nodes on this machine."""
-    from zpala.cluster.launch import launch as launch_nodes
-    from zpala.cluster.launch import preload_nodes
-    from zpala.node.resume import resumed_launch
+    from zpala.cluster.preload import preload_nodes
     from zpala.system.signals import end_on_signals
 
     end_on_signals((signal.SIGTERM, signal.SIGUSR1))  # until it has nodes; Ctrl-C restores the terminal
-    preload_nodes()  # the fork server imports PyTorch while this process reads the settings, which takes as long
+    preload_nodes()  # before the next imports, which take as long as those of the fork server
+    from zpala.cluster.launch import launch as launch_nodes
+    from zpala.node.resume import resumed_launch
+
     if resume:
         settings, nodes_before = resumed_launch(run_file, overrides, os.environ, trust=trust)
         nodes = nodes or nodes_before

@@ -24,6 +24,7 @@ from types import FrameType
 from typing import IO, NamedTuple
 
 from zpala.cluster.launch_display import Display, ShownNode
+from zpala.cluster.preload import preload_nodes
 from zpala.config.sections import Config
 from zpala.errors import ExitCode, RunDirectoryError, describe_status
 from zpala.network.binding import free_ports
@@ -38,7 +39,8 @@ from zpala.runs.log_file import parse_log_line
 from zpala.runs.metrics_log import read_rows
 from zpala.runs.record import Record, make_record
 from zpala.runs.trust import note_as_trusted
-from zpala.system.child_process import ChildProcess, StartMethod, run_command, start_fork_server
+from zpala.system.child_process import ChildProcess, run_command
+from zpala.system.global_state import torch_threads
 from zpala.system.line_buffer import PIPE_BYTES, ProcessOutput
 from zpala.system.signals import SAME_SIGNAL_S, ending_signals, signal_name, status_after
 from zpala.system.stdio import own_stdout
@@ -182,7 +184,8 @@ def _check_parts(config: Config, nodes: int, resume: bool) -> tuple[str, Record]
 
     spec = specification(config.environment)
     check_evaluation(config, spec)
-    network = check_parts(config, spec)
+    with torch_threads(1):  # a forked worker of a pool waits forever for the OpenMP threads of its parent
+        network = check_parts(config, spec)
     if config.run.init_from is not None and not resume:
         weights(config.run.init_from).chosen(network, config.run.init_parts)
     for callback in config.run.callbacks:
@@ -196,11 +199,6 @@ def _check_parts(config: Config, nodes: int, resume: bool) -> tuple[str, Record]
     for line in range(nodes):
         check_memory(with_own_environments(config, line, nodes), spec, nodes, free_bytes())
     return f"observations {'images ' if spec.images else ''}{spec.observation()}, actions {spec.actions.describe()}", record
-
-
-def preload_nodes() -> StartMethod:
-    """Starts the fork server, which imports PyTorch once for all nodes. Returns the start method for their processes."""
-    return start_fork_server("zpala.node.node", "zpala.cli.commands", "torch.utils.tensorboard")
 
 
 def _node_arguments(config: Config, run: Path, rank: int, name: str, resume: bool) -> list[str]:
