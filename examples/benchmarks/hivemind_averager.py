@@ -1,7 +1,7 @@
 """Measures how long hivemind's averager takes to average one vector between two processes of this machine. Run by hand.
 
-    python3 -m venv /tmp/hivemind && /tmp/hivemind/bin/pip install hivemind torch numpy
-    /tmp/hivemind/bin/python examples/benchmarks/hivemind_averager.py --size 1700000 --rounds 50
+    python3 -m venv .venv-hivemind && .venv-hivemind/bin/pip install hivemind torch numpy
+    .venv-hivemind/bin/python examples/benchmarks/hivemind_averager.py --size 1700000 --rounds 50
 
 Runs in a Python that has hivemind, and imports nothing of zpala. Beside it: ``python -m examples.benchmarks.exchange``. A round begins when
 both sides have found each other and ends when both have the mean: the search, of at least ``--matchmaking`` seconds, is not counted. Every

@@ -1,6 +1,6 @@
 """Writes metrics: each row becomes a line of metrics.jsonl, scalars for TensorBoard, and one line on the console.
 
-To add a metric, see ``node/report.py``, which computes the rows. Statistics of a loss belong to their algorithm.
+To add a metric, see ``node/metrics.py``, which computes the rows. Statistics of a loss belong to their algorithm.
 
 Only one thread may use the writer. The keys of a row are the same in metrics.jsonl and TensorBoard, such as ``charts/SPS``. A full disk
 or an error of TensorBoard never ends a run: only the first failure is logged.
