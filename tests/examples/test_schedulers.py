@@ -30,7 +30,9 @@ OBSTACLE = namespaces.obstacle()
 MUNGE_FILES = {"key-file": "key", "socket": "munge", "pid-file": "munge.pid", "log-file": "munge.log", "seed-file": "munge.seed"}
 PATH = f"{Path(ZPALA[0]).parent}:{os.environ['PATH']}"
 LIMIT_S = 150.0
-SLOW = ("--env", CARTPOLE, "--env-arg", "step_s=0.05")  # nodes that hardly need the CPU
+# These nodes hardly need the CPU. Their steps vary: with equal steps, updates keep their order forever, and a node has taken two
+# differences from other peers before a certain peer offers its model. That pair would never average directly.
+SLOW = ("--env", CARTPOLE, "--env-arg", "step_s=0.05", "--env-arg", "pareto=3")
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
