@@ -64,6 +64,7 @@ class EnvironmentSpec:
         divisor: numbers of an observation are divided by it before they are stored; empty: by nothing.
         masked: of an environment with action masks. Each stored observation is then such a row.
         spaces: The simulator's own spaces with their bounds, as text by the name of each part.
+        agents: The number of rollout columns that one environment fills, one for each of its possible agents.
     """
 
     id: str
@@ -77,6 +78,7 @@ class EnvironmentSpec:
     divisor: str = ""
     masked: MaskedRow | None = None
     spaces: Mapping[str, str] = field(default_factory=dict, compare=False)
+    agents: int = 1
 
     def with_masks(self) -> EnvironmentSpec:
         """The same environment with action masks beside its observations."""
@@ -113,13 +115,14 @@ class EnvironmentSpec:
 
 class Episode(NamedTuple):
     """A finished episode: the environment's index in [0, n), the sum of all raw rewards, the length in env_steps, the environment's own
-    metrics, see ``episode_metrics``, and what ``set_args`` had set when it began."""
+    metrics, see ``episode_metrics``, what ``set_args`` had set when it began, and whether a crash of the simulator ended it."""
 
     environment: int
     return_: float
     length: int
     metrics: Mapping[str, float] = {}
     env_args: Mapping[str, Any] = {}
+    crashed: bool = False
 
 
 class StepRow(NamedTuple):
