@@ -119,7 +119,7 @@ def test_an_exception_in_an_actor_is_exit_7_with_the_environments_own_words(shar
 
 def test_a_reward_that_is_not_finite_ends_the_node_with_its_place(shared: Processes, failed: dict[str, Process]) -> None:
     assert failed["reward"].end() == ExitCode.ACTORS
-    failed["reward"].wait_for(r"environment \d of 4 .*env_step 50.* the reward is nan, .*finite")
+    failed["reward"].wait_for(r"environment \d .*env_step 50.* the reward is nan, .*finite")
 
 
 def test_a_run_that_cannot_write_its_final_model_does_not_end_as_a_success(failed: dict[str, Process]) -> None:

@@ -192,7 +192,7 @@ def test_global_generators_differ_between_nodes_and_repeat_with_the_seed() -> No
     spec = specification(config.environment)
     for rank in (0, 1, 0):
         rollout = Rollout(spec, 1, config.environment.num_envs)
-        stop_actors(build_actors(config, spec, Supervisor(), rollout, rank, 1, torch.device("cpu"), lambda: False))
+        stop_actors(build_actors(config, spec, Supervisor(), rollout, rank, Path(), 1, torch.device("cpu"), lambda: False))
         drawn.append((np.random.rand(), torch.rand(()).item()))
     assert drawn[0] == drawn[2]
     assert drawn[0][0] != drawn[1][0]

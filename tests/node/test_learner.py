@@ -70,7 +70,7 @@ class Node:
         def interrupted() -> bool:
             return all(event.is_set() for event in self.over) or time.monotonic() > deadline
 
-        actors = build_actors(self.config, spec, supervisor, rollout, self.rank, 1, device, interrupted)
+        actors = build_actors(self.config, spec, supervisor, rollout, self.rank, Path(), 1, device, interrupted)
         connection = Connection(
             claim,
             Cluster(self.hosts, load_topology("full", len(self.hosts)), self.config.gossip, agreement={}),

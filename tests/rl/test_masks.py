@@ -232,7 +232,5 @@ def test_a_wrong_mask_is_rejected_with_its_place(mask: Any, text: str) -> None:
     rollout = Rollout(environments.spec, 1, 1)
     environments.reset(rollout.observation(0, 0, 1))
     environments.step(np.zeros((1, 2), np.int64), rollout.row(0, 0, 1))
-    with pytest.raises(
-        (UnsupportedEnvironment, EnvironmentFailed), match=rf"environment 0 of 1 \({name}\), env_step 2: .*{re.escape(text)}"
-    ):
+    with pytest.raises((UnsupportedEnvironment, EnvironmentFailed), match=rf"environment 0 \({name}\), env_step 2: .*{re.escape(text)}"):
         environments.step(np.zeros((1, 2), np.int64), rollout.row(0, 0, 1))

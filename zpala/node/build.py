@@ -24,6 +24,7 @@ from zpala.gossip.schema import Schema
 from zpala.gossip.topology import Topology
 from zpala.node.actor import Actor, shards
 from zpala.rl.compatibility import refuse_combinations
+from zpala.rl.environments.instances import BLOCK, Instance, numbered_instances
 from zpala.rl.environments.make import environment_spec, make_environments
 from zpala.rl.environments.names import resolve
 from zpala.rl.environments.stepping import Environments, EnvironmentSpec
@@ -214,6 +215,7 @@ def build_actors(
     supervisor: Supervisor,
     rollout: Rollout,
     rank: int,
+    folder: Path,
     threads: int,
     device: torch.device,
     interrupted: Callable[[], bool],
@@ -223,6 +225,7 @@ def build_actors(
 ) -> list[Actor]:
     """One actor on a CPU, where stepping and acting share the cores; two with an accelerator, so that they overlap.
 
+    ``folder``: contains the directories of the instances.
     ``updates``: made before these environments start; their seeds depend on it, so that a resumed node gets new episodes.
     ``learned``: what wrappers had learned in earlier environments. If there are more environments now, states are used again.
     ``args``: attributes that callbacks have set.
@@ -231,11 +234,12 @@ def build_actors(
     count = 2 if device.type == "cuda" and settings.num_envs >= 2 else 1
     seed_process(environment_seeds(config.run.seed, rank, 0, 1, updates)[0])
 
-    def make(seeds: list[int], alive: Callable[[], None]) -> Environments:
+    def make(seeds: list[int], instances: list[Instance], alive: Callable[[], None]) -> Environments:
         return make_environments(
             settings.id,
             len(seeds),
             seeds=seeds,
+            instances=instances,
             num_threads=max(1, threads // count),
             action_masks=spec.masked is not None,
             alive=alive,
@@ -246,8 +250,10 @@ def build_actors(
     for number, columns in enumerate(shards(settings.num_envs, count)):
         seeds = environment_seeds(config.run.seed, rank, number, len(columns), updates)
         states = [learned[column % len(learned)] for column in columns] if learned else []
+        instances = numbered_instances(BLOCK * rank + columns.start, len(columns), folder)
         name = f"actor {number}"
-        actors.append(Actor(supervisor, name, partial(make, seeds), rollout, columns, settings.timeout_s, interrupted, states, args))
+        create = partial(make, seeds, instances)
+        actors.append(Actor(supervisor, name, create, rollout, columns, settings.timeout_s, interrupted, states, args))
     return actors
 
 

@@ -316,6 +316,7 @@ class _Node:
             self._supervisor,
             built.rollout,
             built.claim.rank,
+            self._directory.instances_path,
             built.threads,
             built.device,
             self._interrupted,

@@ -70,6 +70,10 @@ class NodeDirectory:
         return self.path / "faults"
 
     @property
+    def instances_path(self) -> Path:
+        return self.path / "instances"
+
+    @property
     def checkpoints_path(self) -> Path:
         return self.path / "checkpoints"
 

@@ -160,7 +160,7 @@ def test_a_reward_is_one_number_of_any_type(reward: Any) -> None:
     ],
 )
 def test_the_error_for_unusable_numbers_names_environment_step_and_value(answers: Any, error: type[Exception], words: str) -> None:
-    with pytest.raises(error, match=rf"environment 0 of 2 \({__name__}:Clock\), .*{words}"):
+    with pytest.raises(error, match=rf"environment 0 \({__name__}:Clock\), .*{words}"):
         stepped("Clock", 1, answers=answers)
 
 

@@ -62,4 +62,4 @@ def test_an_error_is_reported_as_without_workers() -> None:
             steps("tests.diagnostics.broken_environments:Raises", workers)
         texts.append(str(caught.value))
     assert texts[0] == texts[1]
-    assert "environment 0 of 3" in texts[0]
+    assert "environment 0 (" in texts[0]

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, replace
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import gymnasium
@@ -16,6 +18,7 @@ from gymnasium.vector import AutoresetMode, SyncVectorEnv
 from zpala.errors import UnsupportedEnvironment
 from zpala.rl.environments.action_spaces import CHOICES_MAX, action_space
 from zpala.rl.environments.atari import AtariEnvironments, AtariSettings
+from zpala.rl.environments.instances import Instance, numbered_instances
 from zpala.rl.environments.names import AtariGame, Factory, resolve
 from zpala.rl.environments.observations import ONE_HOT_MAX, Packing, describe_spaces
 from zpala.rl.environments.simulators import plain_environment, vector_environment
@@ -35,6 +38,7 @@ def make_environments(
     num_envs: int,
     *,
     seeds: list[int],
+    instances: Sequence[Instance] = (),
     num_threads: int = 1,
     args: Mapping[str, object] | None = None,
     atari: AtariSettings | None = None,
@@ -50,6 +54,7 @@ def make_environments(
     Args:
         env_id: see ``names``.
         seeds: one in [0, 2**31) for each environment; a native vector environment that takes only one uses the first.
+        instances: The identity of each environment. By default, indices count from 0 and the folders are among the temporary files.
         num_threads: Atari: threads of the C++ stepper, at least 1.
         args: keyword arguments of the constructor or factory (not for Atari).
         atari: protocol of Atari games.
@@ -66,6 +71,7 @@ def make_environments(
     """
     if num_envs < 1 or len(seeds) != num_envs:
         raise ValueError(f"{num_envs} environments need as many seeds, not {len(seeds)}")
+    instances = instances or numbered_instances(0, num_envs, Path(tempfile.gettempdir(), "zpala-instances"))
     named, args, atari = resolve(env_id), args or {}, atari or AtariSettings()
     is_atari = isinstance(named, AtariGame)
     if isinstance(named, AtariGame):
@@ -89,17 +95,21 @@ def make_environments(
         spec = replace(spec, spaces=describe_spaces(observation, action, unwrapped))
         return spec.with_masks() if action_masks else spec
 
+    def numbered(environments: Environments) -> Environments:
+        environments.indices = [instance.index for instance in instances]
+        return environments
+
     making: dict[str, Any] = {"args": args, "max_episode_steps": max_episode_steps}
     single = "environment.wrappers" if wrappers else "environment.workers" if workers else ""
-    vector = vector_environment(env_id, num_envs, num_threads=num_threads, atari=atari, single=single, **making)
+    vector = vector_environment(env_id, num_envs, num_threads=num_threads, atari=atari, single=single, instance=instances[0], **making)
     if vector is None and workers and stepped:
         make = partial(make_environments, env_id, wrappers=wrappers, atari=atari, action_masks=action_masks, **making)
-        return WorkerEnvironments(make, seeds, workers, alive)
+        return WorkerEnvironments(make, seeds, instances, workers, alive)
     if vector is None:
         envs: list[gymnasium.Env[Any, Any]] = []
         try:
-            for _ in range(num_envs):
-                env = plain_environment(env_id, wrappers=wrappers, **making)
+            for instance in instances:
+                env = plain_environment(env_id, wrappers=wrappers, instance=instance, **making)
                 if env is not None:  # it is only where there is a vector environment
                     envs.append(env)
                 alive()
@@ -109,15 +119,15 @@ def make_environments(
                     env.close()
             raise
         unwrapped = getattr(envs[0].unwrapped, "observation_space", None)  # a wrapper may be the first to have one
-        return PlainEnvironments(envs, spec_of(envs[0].observation_space, envs[0].action_space, unwrapped), seeds, alive)
+        return numbered(PlainEnvironments(envs, spec_of(envs[0].observation_space, envs[0].action_space, unwrapped), seeds, alive))
     alive()
     spec = spec_of(vector.single_observation_space, vector.single_action_space)
     if is_atari:
-        return AtariEnvironments(vector, spec, np.array(seeds), atari.life_loss, max_episode_steps, alive)
+        return numbered(AtariEnvironments(vector, spec, np.array(seeds), atari.life_loss, max_episode_steps, alive))
     if type(vector) is SyncVectorEnv and vector.observation_mode == "same" and vector.autoreset_mode == AutoresetMode.SAME_STEP:
         # Its own loop returns the last observation of an episode only after the reset, which may have written into the same array.
-        return PlainEnvironments(vector.envs, spec, seeds, alive)
-    return VectorEnvironments(vector, spec, seeds[0], alive)
+        return numbered(PlainEnvironments(vector.envs, spec, seeds, alive))
+    return numbered(VectorEnvironments(vector, spec, seeds[0], alive))
 
 
 def environment_spec(

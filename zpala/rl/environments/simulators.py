@@ -8,11 +8,13 @@ from contextlib import contextmanager
 from typing import Any
 
 import gymnasium
+from gymnasium.envs.registration import load_env_creator
 from gymnasium.vector import VectorEnv
 from gymnasium.wrappers import TimeLimit
 
 from zpala.errors import UnsupportedEnvironment
 from zpala.rl.environments.atari import AtariSettings, atari_vector
+from zpala.rl.environments.instances import PARAMETER, Instance
 from zpala.rl.environments.names import OLD_GYM, AtariGame, Factory, resolve
 from zpala.rl.environments.wrappers import wrap
 from zpala.system.global_state import own_settings_kept
@@ -28,11 +30,13 @@ def vector_environment(
     atari: AtariSettings | None = None,
     max_episode_steps: int | None = None,
     single: str = "",
+    instance: Instance | None = None,
 ) -> VectorEnv[Any, Any, Any] | None:
     """The vector environment below ``make_environments``, of any spaces; Atari's time limit is not in it.
 
     Args:
         single: the setting that needs single environments, if there is one.
+        instance: The identity of the first environment, for a factory that asks for it.
     Returns:
         None if there is none, so that ``make_environments`` steps single ones.
     Raises:
@@ -68,7 +72,7 @@ def vector_environment(
     if not _is_vector_factory(named):
         return None
     with own_settings_kept(), registrations_of(env_id):
-        env = named.make(num_envs=num_envs, **given)
+        env = named.make(num_envs=num_envs, **given, **_identity(env_id, instance))
     if not isinstance(env, VectorEnv) or env.num_envs != num_envs:
         raise UnsupportedEnvironment(
             f"environment {env_id!r}: a factory that takes num_envs must return a gymnasium.vector.VectorEnv of {num_envs} "
@@ -78,7 +82,11 @@ def vector_environment(
 
 
 def plain_environment(
-    env_id: str, args: Mapping[str, object] | None = None, max_episode_steps: int | None = None, wrappers: Sequence[str] = ()
+    env_id: str,
+    args: Mapping[str, object] | None = None,
+    max_episode_steps: int | None = None,
+    wrappers: Sequence[str] = (),
+    instance: Instance | None = None,
 ) -> gymnasium.Env[Any, Any] | None:
     """A single environment, of any spaces, for ``make_environments`` without a vector environment.
 
@@ -95,10 +103,10 @@ def plain_environment(
         if max_episode_steps is not None:
             given["max_episode_steps"] = max_episode_steps
         with _packages_named(env_id):  # without Gymnasium's checker: zpala has its own checks
-            env = gymnasium.make(named, **{"disable_env_checker": True, **given})
+            env = gymnasium.make(named, **{"disable_env_checker": True, **given}, **_identity(env_id, instance))
         return wrap(env, wrappers)
     with own_settings_kept(), registrations_of(env_id):
-        env = named.make(**given)
+        env = named.make(**given, **_identity(env_id, instance))
     if not isinstance(env, gymnasium.Env):
         advice = f". For environments of the older package gym, {OLD_GYM}" if hasattr(env, "step") else ""
         raise UnsupportedEnvironment(
@@ -106,6 +114,26 @@ def plain_environment(
             f"gymnasium.vector.VectorEnv, not {env!r}{advice}"
         )
     return wrap(env if max_episode_steps is None else TimeLimit(env, max_episode_steps), wrappers)
+
+
+def takes_instance(env_id: str) -> bool:
+    """Whether the factory or the registered class of ``env_id`` has the parameter for its ``Instance``."""
+    named = resolve(env_id)
+    if isinstance(named, AtariGame):
+        return False
+    make = named.make if isinstance(named, Factory) else gymnasium.registry[named].entry_point
+    if isinstance(make, str):
+        with _packages_named(env_id):
+            make = load_env_creator(make)
+    return make is not None and PARAMETER in inspect.signature(make).parameters
+
+
+def _identity(env_id: str, instance: Instance | None) -> dict[str, Any]:
+    """The keyword argument with ``instance``, if the environment asks for it. Creates its directory then."""
+    if instance is None or not takes_instance(env_id):
+        return {}
+    instance.directory.mkdir(parents=True, exist_ok=True)
+    return {PARAMETER: instance}
 
 
 @contextmanager

@@ -159,7 +159,7 @@ class Environments:
         alive: Callable[[], None],
     ) -> None:
         self.spec, self.num_envs, self._alive = spec, num_envs, alive
-        self.first, self.total = 0, num_envs  # numbers of the environments in errors
+        self.indices: Sequence[int] = range(num_envs)  # of the instances, for errors
         self._packing, self.for_simulator = Packing(spaces[0]), for_simulator(spaces[1])
         self._env_steps = np.zeros(num_envs, np.int64)  # since the reset
         self._lengths = np.zeros(num_envs, np.int64)  # of the episodes, in env_steps
@@ -333,7 +333,7 @@ class Environments:
         """Environment and env_step, for the beginning of an error."""
         step = self._env_steps[environment]
         at = f"env_step {step:,}" if step else "the first reset"
-        return f"environment {self.first + environment} of {self.total} ({self.spec.id}), {at}:"
+        return f"environment {self.indices[environment]} ({self.spec.id}), {at}:"
 
     def _check_observations(self, rows: NDArray[Any], terminated: NDArray[np.bool_]) -> None:
         """Raises ``EnvironmentFailed`` for NaN and infinity in the observations ``rows`` [n, ...].

@@ -20,6 +20,7 @@ import torch
 from numpy.typing import NDArray
 
 from zpala.errors import EnvironmentFailed, Error, UnsupportedEnvironment
+from zpala.rl.environments.instances import Instance
 from zpala.rl.environments.stepping import Environments, EnvironmentSpec, Episode, StepRow
 from zpala.rl.environments.wrapper_state import Learned
 from zpala.rl.seeding import seed_process
@@ -133,11 +134,19 @@ class WorkerEnvironments(Environments):
     """The environments of ``seeds``, divided among at most ``workers`` processes. Results and errors are those of ``PlainEnvironments``.
 
     Args:
-        make: Creates the environments of one worker when it is called as ``make(num_envs, seeds=..., alive=...)``. It is pickled.
+        make: Creates the environments of one worker when it is called as ``make(num_envs, seeds=..., instances=..., alive=...)``.
+            It is pickled.
         alive: Is called whenever a worker has sent a message.
     """
 
-    def __init__(self, make: Callable[..., Environments], seeds: Sequence[int], workers: int, alive: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        make: Callable[..., Environments],
+        seeds: Sequence[int],
+        instances: Sequence[Instance],
+        workers: int,
+        alive: Callable[[], None],
+    ) -> None:
         self.num_envs = len(seeds)
         self.returns = np.zeros(self.num_envs)
         self._workers: list[_Worker] = []
@@ -147,7 +156,7 @@ class WorkerEnvironments(Environments):
         edges = [len(seeds) * k // count for k in range(count + 1)]
         try:
             for start, stop in pairwise(edges):
-                process = ChildProcess(_serve, make, list(seeds[start:stop]), start, len(seeds), start_method=start_method)
+                process = ChildProcess(_serve, make, list(seeds[start:stop]), instances[start:stop], start_method=start_method)
                 self._workers.append(_Worker(process, slice(start, stop), alive))
             specs = [worker.receive(Created).spec for worker in self._workers]
         except BaseException:
@@ -248,8 +257,8 @@ def _raise_first_error(replies: Sequence[Done | WrapperState]) -> None:
 # ---- in a worker ----------------------------------------------------------------------------------------------------------------------
 
 
-def _serve(node: Connection, make: Callable[..., Environments], seeds: list[int], first: int, total: int) -> None:
-    """Creates the environments ``first`` and following of ``total``, and answers requests until the node closes the connection."""
+def _serve(node: Connection, make: Callable[..., Environments], seeds: list[int], instances: Sequence[Instance]) -> None:
+    """Creates the environments of ``instances``, and answers requests until the node closes the connection."""
     for number in ending_signals():  # schedulers signal all processes, but the node needs its environments for its last checkpoint
         signal.signal(number, lambda *_: None)
     torch.set_flush_denormal(True)  # as in a node
@@ -264,8 +273,7 @@ def _serve(node: Connection, make: Callable[..., Environments], seeds: list[int]
 
     environments = None
     try:
-        environments = make(len(seeds), seeds=seeds, alive=alive)
-        environments.first, environments.total = first, total
+        environments = make(len(seeds), seeds=seeds, instances=instances, alive=alive)
         row = _empty_row(environments)
         node.send(Created(environments.spec))
         while True:
