@@ -149,6 +149,7 @@ class Environments:
     """
 
     resets_on_next_step = False  # autoreset mode NEXT_STEP
+    recent_learned: Sequence[Learned] = ()  # of workers: the result of ``learned`` about a second of stepping ago; any thread may read it
 
     def __init__(
         self,

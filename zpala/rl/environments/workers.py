@@ -30,6 +30,7 @@ from zpala.system.user_code.imports import raised_at
 
 _ALIVE_S = 0.1  # between two signs of life of a worker that steps several environments
 _CLOSE_S = 2.0  # for all workers together
+_REMEMBER_S = 1.0  # between two copies of the wrappers' state
 _WRAPPER_STATE_S = 10.0  # timeout of a worker that is asked for the state of its wrappers
 
 
@@ -169,6 +170,7 @@ class WorkerEnvironments(Environments):
             worker.send(Reset())
         for worker in self._workers:
             observation_out[worker.columns] = worker.receive(FirstObservations).observations
+        self._remember_learned()
 
     def step(self, actions: NDArray[Any], row: StepRow) -> list[Episode]:
         for worker in self._workers:
@@ -180,7 +182,14 @@ class WorkerEnvironments(Environments):
                 destination[worker.columns] = values
             self.returns[worker.columns] = reply.returns
             episodes += [episode._replace(environment=worker.columns.start + episode.environment) for episode in reply.episodes]
+        if time.monotonic() - self._remembered_at > _REMEMBER_S:
+            self._remember_learned()
         return episodes
+
+    def _remember_learned(self) -> None:
+        self._remembered_at = time.monotonic()
+        with suppress(UnsupportedEnvironment):  # the next checkpoint reports it
+            self.recent_learned = self.learned()
 
     def learned(self) -> list[Learned]:
         """Returns the state of the wrappers, also after an error. Workers that have ended or hang are left out."""
