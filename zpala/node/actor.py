@@ -78,7 +78,7 @@ class Actor:
         self._address = f"inproc://actor-{next(_numbers)}"
         self._socket = sockets.thread_socket(self._address, bind=True, timeout_s=LOOK_S)
         self._episodes: list[Episode] = []  # that ended in the last step; passed like the columns
-        self._order = EpisodeOrder(len(columns))
+        self._order = EpisodeOrder(len(columns) // rollout.spec.agents)
         self._learned = list(learned)  # as last known; written by the actor's thread
         self._args = args or {}
         self._failed = False

@@ -206,7 +206,7 @@ def check_memory(config: Config, spec: EnvironmentSpec, nodes_here: int, availab
     limit_mb = config.node.max_memory_mb
     share = limit_mb * 1_000_000 if isinstance(limit_mb, int) else int(STOP_SHARE * available / nodes_here)
     kind = find_algorithm(config.algorithm.name)
-    kind.check_memory(config.algorithm, spec, config.environment.num_envs, max(0, share - NODE_BYTES))
+    kind.check_memory(config.algorithm, spec, spec.columns(config.environment.num_envs), max(0, share - NODE_BYTES))
 
 
 def build_actors(
@@ -247,10 +247,11 @@ def build_actors(
         )
 
     actors = []
-    for number, columns in enumerate(shards(settings.num_envs, count)):
-        seeds = environment_seeds(config.run.seed, rank, number, len(columns), updates)
-        states = [learned[column % len(learned)] for column in columns] if learned else []
-        instances = numbered_instances(BLOCK * rank + columns.start, len(columns), folder)
+    for number, share in enumerate(shards(settings.num_envs, count)):
+        columns = range(spec.columns(share.start), spec.columns(share.stop))
+        seeds = environment_seeds(config.run.seed, rank, number, len(share), updates)
+        states = [learned[index % len(learned)] for index in share] if learned else []
+        instances = numbered_instances(BLOCK * rank + share.start, len(share), folder)
         name = f"actor {number}"
         create = partial(make, seeds, instances)
         actors.append(Actor(supervisor, name, create, rollout, columns, settings.timeout_s, interrupted, states, args))

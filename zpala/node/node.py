@@ -185,7 +185,7 @@ def _build(
     rollout = Rollout(
         spec,
         config.algorithm.num_steps,
-        config.environment.num_envs,
+        spec.columns(config.environment.num_envs),
         pinned=device.type == "cuda",
         extra=parts.algorithm.per_step(),
         device=device,

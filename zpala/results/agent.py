@@ -28,7 +28,7 @@ class Turn(NamedTuple):
     """The moment between two steps of the environments."""
 
     ended: list[Episode]  # the episodes that the last step has ended
-    actions: NDArray[Any]  # the actions for the next step, [num_envs, ...]
+    actions: NDArray[Any]  # the actions for the next step, [columns, ...]
 
 
 def turns(agent: Algorithm, environments: Environments, learned: Sequence[Learned], sampler: torch.Generator | None) -> Iterator[Turn]:
@@ -38,7 +38,7 @@ def turns(agent: Algorithm, environments: Environments, learned: Sequence[Learne
         learned: the state of the wrappers after training. Their running statistics stay fixed.
         sampler: draws actions from the policy; with None, the agent takes its best action.
     """
-    count = environments.num_envs
+    count = environments.spec.columns(environments.num_envs)
     rollout = Rollout(environments.spec, 1, count)
     observations = rollout.observation(0, 0, count)
     environments.load_learned(learned, fixed=True)

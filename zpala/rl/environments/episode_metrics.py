@@ -36,6 +36,11 @@ def metrics_of(info: Any) -> dict[str, float]:
     return found
 
 
+def mean_info(infos: Iterable[Mapping[str, Any]]) -> dict[str, float]:
+    """The mean of every number in the ``infos`` of several agents, over the agents that have it."""
+    return metric_means({name: number for name, value in info.items() if (number := _number(value)) is not None} for info in infos)
+
+
 def last_info(infos: Any, environment: int, num_envs: int) -> Any:
     """The info of the step that ended an episode of ``environment``, from ``infos`` of a vector environment.
 

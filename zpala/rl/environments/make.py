@@ -17,6 +17,7 @@ from gymnasium.vector import AutoresetMode, SyncVectorEnv
 
 from zpala.errors import UnsupportedEnvironment
 from zpala.rl.environments.action_spaces import CHOICES_MAX, action_space
+from zpala.rl.environments.agents import AgentEnvironments, Simulation
 from zpala.rl.environments.atari import AtariEnvironments, AtariSettings
 from zpala.rl.environments.instances import Instance, numbered_instances
 from zpala.rl.environments.names import AtariGame, Factory, resolve
@@ -119,7 +120,10 @@ def make_environments(
                     env.close()
             raise
         unwrapped = getattr(envs[0].unwrapped, "observation_space", None)  # a wrapper may be the first to have one
-        return numbered(PlainEnvironments(envs, spec_of(envs[0].observation_space, envs[0].action_space, unwrapped), seeds, alive))
+        spec = spec_of(envs[0].observation_space, envs[0].action_space, unwrapped)
+        if isinstance(envs[0], Simulation):
+            return numbered(AgentEnvironments(envs, replace(spec, agents=len(envs[0].possible_agents)), seeds, alive))
+        return numbered(PlainEnvironments(envs, spec, seeds, alive))
     alive()
     spec = spec_of(vector.single_observation_space, vector.single_action_space)
     if is_atari:

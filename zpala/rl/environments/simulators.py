@@ -15,8 +15,9 @@ from gymnasium.wrappers import TimeLimit
 from zpala.errors import UnsupportedEnvironment
 from zpala.rl.environments.atari import AtariSettings, atari_vector
 from zpala.rl.environments.instances import PARAMETER, Instance
+from zpala.rl.environments.layers import is_parallel, is_turn_based
 from zpala.rl.environments.names import OLD_GYM, AtariGame, Factory, resolve
-from zpala.rl.environments.wrappers import wrap
+from zpala.rl.environments.wrappers import wrap, wrap_agents
 from zpala.system.global_state import own_settings_kept
 from zpala.system.user_code.objects import registrations_of
 
@@ -107,10 +108,17 @@ def plain_environment(
         return wrap(env, wrappers)
     with own_settings_kept(), registrations_of(env_id):
         env = named.make(**given, **_identity(env_id, instance))
+    if is_parallel(env):
+        return wrap_agents(env, wrappers, max_episode_steps)
+    if is_turn_based(env):
+        raise UnsupportedEnvironment(
+            f"environment {env_id!r}: the factory returned an AECEnv, whose agents take turns. Name the module's parallel_env instead, or "
+            "return pettingzoo.utils.aec_to_parallel(env). For a game against an opponent, see examples/board_game.py"
+        )
     if not isinstance(env, gymnasium.Env):
         advice = f". For environments of the older package gym, {OLD_GYM}" if hasattr(env, "step") else ""
         raise UnsupportedEnvironment(
-            f"environment {env_id!r}: the factory must return a gymnasium.Env, or take num_envs and return a "
+            f"environment {env_id!r}: the factory must return a gymnasium.Env or a pettingzoo.ParallelEnv, or take num_envs and return a "
             f"gymnasium.vector.VectorEnv, not {env!r}{advice}"
         )
     return wrap(env if max_episode_steps is None else TimeLimit(env, max_episode_steps), wrappers)

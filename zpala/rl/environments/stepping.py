@@ -31,6 +31,7 @@ from numpy.typing import NDArray
 from zpala.errors import EnvironmentFailed, UnsupportedEnvironment
 from zpala.rl.environments.action_spaces import ActionSpace, Box, for_simulator
 from zpala.rl.environments.episode_metrics import WHOLE, last_info, metrics_of
+from zpala.rl.environments.layers import wrapped_by
 from zpala.rl.environments.names import OLD_GYM
 from zpala.rl.environments.observations import ObservationPart, Packing, aligned, describe_array, is_image, unpack
 from zpala.rl.environments.wrapper_state import Learned, learned, load_learned
@@ -80,6 +81,10 @@ class EnvironmentSpec:
     spaces: Mapping[str, str] = field(default_factory=dict, compare=False)
     agents: int = 1
 
+    def columns(self, num_envs: int) -> int:
+        """The number of rollout columns that ``num_envs`` environments fill."""
+        return num_envs * self.agents
+
     def with_masks(self) -> EnvironmentSpec:
         """The same environment with action masks beside its observations."""
         if isinstance(self.actions, Box):
@@ -114,7 +119,7 @@ class EnvironmentSpec:
 
 
 class Episode(NamedTuple):
-    """A finished episode: the environment's index in [0, n), the sum of all raw rewards, the length in env_steps, the environment's own
+    """A finished episode: the environment's index in [0, n), the sum of all raw rewards, the length in steps, the environment's own
     metrics, see ``episode_metrics``, what ``set_args`` had set when it began, and whether a crash of the simulator ended it."""
 
     environment: int
@@ -558,8 +563,8 @@ def _inner_rewards(env: gymnasium.Env[Any, Any]) -> InnerRewards | None:
 
 def _owner(env: Any, name: str) -> Any:
     """The outermost wrapper that stores the attribute ``name``, or the environment itself."""
-    while isinstance(env, gymnasium.Wrapper) and (isinstance(env, InnerRewards) or not _stores(env, name)):
-        env = env.env
+    while (inner := wrapped_by(env)) is not None and (isinstance(env, InnerRewards) or not _stores(env, name)):
+        env = inner
     return env
 
 

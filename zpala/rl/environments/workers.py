@@ -169,22 +169,25 @@ class WorkerEnvironments(Environments):
         for worker in self._workers:
             worker.send(Reset())
         for worker in self._workers:
-            observation_out[worker.columns] = worker.receive(FirstObservations).observations
+            observation_out[self._columns(worker)] = worker.receive(FirstObservations).observations
         self._remember_learned()
 
     def step(self, actions: NDArray[Any], row: StepRow) -> list[Episode]:
         for worker in self._workers:
-            worker.send(Step(actions[worker.columns]))
+            worker.send(Step(actions[self._columns(worker)]))
         episodes: list[Episode] = []
         for worker in self._workers:
             reply = worker.receive(Stepped)
             for destination, values in zip(row, reply.row, strict=True):
-                destination[worker.columns] = values
-            self.returns[worker.columns] = reply.returns
-            episodes += [episode._replace(environment=worker.columns.start + episode.environment) for episode in reply.episodes]
+                destination[self._columns(worker)] = values
+            self.returns[worker.environments] = reply.returns
+            episodes += [episode._replace(environment=worker.environments.start + episode.environment) for episode in reply.episodes]
         if time.monotonic() - self._remembered_at > _REMEMBER_S:
             self._remember_learned()
         return episodes
+
+    def _columns(self, worker: _Worker) -> slice:
+        return slice(self.spec.columns(worker.environments.start), self.spec.columns(worker.environments.stop))
 
     def _remember_learned(self) -> None:
         self._remembered_at = time.monotonic()
@@ -203,7 +206,7 @@ class WorkerEnvironments(Environments):
     def load_learned(self, states: Sequence[Learned], *, fixed: bool = False) -> None:
         dealt = list(islice(cycle(states), self.num_envs))
         for worker in self._workers:
-            worker.send(LoadWrapperState(dealt[worker.columns], fixed))
+            worker.send(LoadWrapperState(dealt[worker.environments], fixed))
         _raise_first_error([worker.receive(Done) for worker in self._workers])
 
     def set_args(self, args: Mapping[str, Any], kept: Collection[str] = ()) -> None:
@@ -223,10 +226,10 @@ class WorkerEnvironments(Environments):
 
 @dataclass(frozen=True)
 class _Worker:
-    """The node's end of one worker, which steps the environments ``columns``."""
+    """The node's end of one worker, which steps the ``environments`` with these numbers."""
 
     process: ChildProcess
-    columns: slice
+    environments: slice
     alive: Callable[[], None]
 
     def send(self, request: Request) -> None:
@@ -239,7 +242,7 @@ class _Worker:
             try:
                 message = self.process.connection.recv()
             except (EOFError, OSError):
-                name = f"environments {self.columns.start} to {self.columns.stop - 1}"
+                name = f"environments {self.environments.start} to {self.environments.stop - 1}"
                 raise EnvironmentFailed(f"the process of {name} ended with exit status {self.process.wait(_CLOSE_S)}") from None
             self.alive()
             if isinstance(message, Failed):
@@ -329,7 +332,8 @@ def _wrapper_state(environments: Environments, number: int) -> WrapperState:
 
 
 def _empty_row(environments: Environments) -> StepRow:
-    count, spec = environments.num_envs, environments.spec
+    spec = environments.spec
+    count = spec.columns(environments.num_envs)
     return StepRow(
         next_observation=np.zeros((count, *spec.observation_shape), spec.observation_dtype),
         reward=np.zeros(count, np.float32),

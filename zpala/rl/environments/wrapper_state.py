@@ -23,6 +23,7 @@ import torch
 from gymnasium.vector import AsyncVectorEnv, VectorEnv
 
 from zpala.errors import UnsupportedEnvironment
+from zpala.rl.environments.layers import is_pettingzoo
 
 Learned = dict[str, list[Any]]  # JSON: states by the names of class and attribute, the outermost wrapper first
 
@@ -110,11 +111,17 @@ def _layers(env: Any, seen: set[int] | None = None) -> Iterator[Any]:
     yield env
     for value in list(vars(env).values()):
         for part in value if isinstance(value, list | tuple) else [value]:
-            if isinstance(part, gymnasium.Env | VectorEnv):
+            if _is_environment(part):
                 yield from _layers(part, seen)
 
 
+def _is_environment(value: Any) -> bool:
+    return isinstance(value, gymnasium.Env | VectorEnv) or is_pettingzoo(value)
+
+
 def _has_state(layer: Any) -> bool:
+    if is_pettingzoo(layer):  # its wrappers forward every attribute
+        layer = type(layer)
     return callable(getattr(layer, "state_dict", None)) and callable(getattr(layer, "load_state_dict", None))
 
 
@@ -135,7 +142,7 @@ def _statistics_below(name: str, holder: Any, depth: int) -> Iterator[tuple[str,
     if _is_number(fields.get("mean")) and (_is_number(fields.get("count")) or _is_number(fields.get("n"))):
         yield name, holder
     for key, value in list(fields.items()) if depth else ():
-        if not isinstance(value, gymnasium.Env | VectorEnv | gymnasium.Space | type | ModuleType):
+        if not _is_environment(value) and not isinstance(value, gymnasium.Space | type | ModuleType):
             yield from _statistics_below(f"{name}.{key}", value, depth - 1)
 
 

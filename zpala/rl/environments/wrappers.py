@@ -5,13 +5,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import gymnasium
 import gymnasium.wrappers
 
 from zpala.errors import UnsupportedEnvironment, closest
+from zpala.rl.environments.agents import Simulation
+from zpala.rl.environments.layers import is_parallel
 from zpala.rl.environments.stepping import InnerRewards
 from zpala.system.global_state import own_settings_kept
 from zpala.system.user_code.files import file_label
@@ -40,20 +42,44 @@ def wrapper_label(text: str) -> str:
 def wrap(env: gymnasium.Env[Any, Any], wrappers: Iterable[str]) -> gymnasium.Env[Any, Any]:
     """``env`` inside ``wrappers``, the first one innermost. Raises UnsupportedEnvironment if one fails or has no spaces."""
     for number, text in enumerate(wrappers):
-        try:
-            name, args, kwargs = parse_wrapper(text)
-            wrapper = load(name) if ":" in name else getattr(gymnasium.wrappers, name)
-            with own_settings_kept():
-                env = wrapper(env if number else InnerRewards(env), *args, **kwargs)
-        except Exception as error:  # of any type: it may be the user's own
-            kind = "" if isinstance(error, ValueError) else f"{type(error).__name__}: "
-            raise UnsupportedEnvironment(f"wrapper {text}: {kind}{error}{raised_at(error)}") from error
+        env = _apply(text, env if number else InnerRewards(env))
         if not isinstance(env, gymnasium.Env):
             raise UnsupportedEnvironment(f"wrapper {text} returned {env!r}, not a gymnasium.Env")
     for name in ("observation_space", "action_space"):
         if not isinstance(space := getattr(env, name, None), gymnasium.Space):
             raise UnsupportedEnvironment(f"{env}.{name} is {space!r} ({type(space)}). Set it in __init__ to a space of gymnasium.spaces")
     return env
+
+
+def wrap_agents(env: Any, wrappers: Sequence[str], max_episode_steps: int | None) -> Simulation:
+    """The ``ParallelEnv`` ``env`` inside ``wrappers``, as a ``Simulation``. Raises UnsupportedEnvironment."""
+    from zpala.rl.environments.agent_rewards import InnerAgentRewards  # PettingZoo is optional
+
+    inner = None
+    if wrappers:
+        env = inner = InnerAgentRewards(env)
+    for text in wrappers:
+        env = _apply(text, env)
+        if not is_parallel(env):
+            raise UnsupportedEnvironment(f"wrapper {text} returned {env!r}, not a pettingzoo.ParallelEnv")
+    return Simulation(env, max_episode_steps, inner)
+
+
+def _apply(text: str, env: Any) -> Any:
+    """``env`` inside the wrapper that ``text`` names."""
+    try:
+        name, args, kwargs = parse_wrapper(text)
+        wrapper = load(name) if ":" in name else getattr(gymnasium.wrappers, name)
+        if is_parallel(env) and isinstance(wrapper, type) and issubclass(wrapper, gymnasium.Wrapper):
+            raise ValueError(
+                "Gymnasium's wrappers can't wrap a ParallelEnv. Use one of SuperSuit, such as supersuit:frame_stack_v1(4), or a subclass "
+                "of pettingzoo.utils.BaseParallelWrapper"
+            )
+        with own_settings_kept():
+            return wrapper(env, *args, **kwargs)
+    except Exception as error:  # of any type: it may be the user's own
+        kind = "" if isinstance(error, ValueError) else f"{type(error).__name__}: "
+        raise UnsupportedEnvironment(f"wrapper {text}: {kind}{error}{raised_at(error)}") from error
 
 
 def _shipped() -> list[str]:
