@@ -71,7 +71,7 @@ def test_a_script_trains_and_uses_the_policy(tmp_path: Path) -> None:
 def test_a_metric_of_the_environment_ends_the_run(tmp_path: Path) -> None:
     file = tmp_path / "match.py"
     file.write_text(MATCH, encoding="utf-8")
-    run = zpala.train(env=f"{file}:Match", nodes=2, total_env_steps=10**9, run_dir=tmp_path / "run", target={"env/answers": 10})
+    run = zpala.train(env=f"{file}:Match", nodes=2, total_env_steps=10**9, run_dir=tmp_path / "run", target={"env/answers": ">= 10"})
     assert run.metrics()["env/answers"][-1] == 10
 
 

@@ -140,8 +140,8 @@ def train(
             still running. True continues the run whose directory is given as ``run_file``. False always starts a new run.
         trust: With ``resume``: see ``evaluate``.
         options: the options of ``zpala launch``, such as ``env="CartPole-v1"``, ``target_return=475``,
-            ``target={"env/is_success": 0.9}`` and ``env_args={"gravity": 5.0}``. Environment, algorithm, network and wrappers can also be
-            functions and classes;
+            ``target={"env/waiting_time": "<= 10"}``, ``best_by="min env/waiting_time"`` and ``env_args={"gravity": 5.0}``.
+            Environment, algorithm, network and wrappers can also be functions and classes;
             ``callbacks=[...]`` takes objects, too, and every node gets a copy. Those that no file has, such as a lambda or a class of
             the calling script or notebook, are stored in the run with the present values of the variables that they use.
 

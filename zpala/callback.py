@@ -14,7 +14,7 @@ class FinishedEpisode(Protocol):
     """An episode that has ended.
 
     ``return_``: the sum of its raw rewards. ``length``: in env_steps. ``metrics``: of the environment, such as ``env/is_success``.
-    ``env_args``: what ``Callback.env_args`` was when it began.
+    ``env_args``: what ``Callback.env_args`` was when it began. ``crashed``: a crash of the simulator has ended it early.
     """
 
     @property
@@ -25,6 +25,8 @@ class FinishedEpisode(Protocol):
     def metrics(self) -> Mapping[str, float]: ...
     @property
     def env_args(self) -> Mapping[str, Any]: ...
+    @property
+    def crashed(self) -> bool: ...
 
 
 class TrainingRun(Protocol):

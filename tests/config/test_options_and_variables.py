@@ -83,20 +83,31 @@ def test_values_are_toml_or_text(text: str, value: object) -> None:
     assert parse_value(text) == value
 
 
+def test_the_measure_of_the_best_model_gives_a_target_its_direction() -> None:
+    settings = {"run.eval_every": 10, "run.best_by": "min  env/a", "run.target": {"env/a": 10}}
+    assert list(map(str, load_config(None, settings, {}).run.targets)) == ["env/a <= 10"]
+    with pytest.raises(ConfigError, match=r"--best-by.*expected min or max"):
+        load_config(None, {**settings, "run.best_by": "env/a"}, {})
+    with pytest.raises(ConfigError, match="best_by has no effect without eval_every"):
+        load_config(None, {"run.best_by": "min env/a"}, {})
+
+
 def test_targets_are_the_return_or_metrics_of_the_environment(tmp_path: Path) -> None:
-    path = write(tmp_path, '[run]\ntarget_return = 400\ntarget = {"env/b.c" = 1}\n')
-    given = dict(parse_argument("run.target", text) for text in ("return=475", "env/a=0.5"))
+    path = write(tmp_path, '[run]\ntarget_return = 400\ntarget = {"env/b.c" = ">= 1"}\n')
+    given = dict(parse_argument("run.target", text) for text in ("return=475", "env/a<=0.5", "env/is_success=0.9"))
     config = load_config(path, given, {})
-    assert config.run.targets == {"return": 475, "env/a": 0.5, "env/b.c": 1}
-    assert load_config(path, dict([parse_argument("run.target", "env/b.c=none")]), {}).run.targets == {"return": 400}
+    assert list(map(str, config.run.targets)) == ["return 475", "env/a <= 0.5", "env/b.c >= 1", "env/is_success >= 0.9"]
+    assert load_config(path, dict([parse_argument("run.target", "env/b.c=none")]), {}).run.targets == [(("return", False), 400)]
     (tmp_path / "again.toml").write_text(config.to_toml())
     assert load_config(tmp_path / "again.toml", {}, {}).run == config.run
     for text, error in {
         "is_success=1": "--target is_success: .* expected return or a metric of the environment, such as env/is_success",
         "env/a=high": "--target env/a: .*'high' is not allowed: expected a number",
         "env/a=nan": "--target env/a: .* is not allowed",
-        "env/a": "expected NAME=VALUE",
-        "=1": "expected NAME=VALUE",
+        "env/a": "expected NAME>=VALUE or NAME<=VALUE, in quotes",
+        "=1": "expected NAME>=VALUE",
+        "env/a=10": "env/a doesn't say whether lower or higher is better. Write --target 'env/a<=10'",
+        "return<=1": "training increases the return",
     }.items():
         with pytest.raises(ConfigError, match=error):
             load_config(None, dict([parse_argument("run.target", text)]), {})

@@ -10,6 +10,7 @@ from collections.abc import Callable
 import pytest
 
 from tests.end_to_end.processes import LIMIT_S, Processes, alive
+from tests.runs.evaluations import evaluation_json
 from zpala.config.precedence import load_config
 from zpala.errors import ExitCode
 from zpala.node.build import specification
@@ -65,12 +66,12 @@ def test_an_evaluation_without_a_better_return_ends_the_run_for_all(processes: P
     task = make_record(config, specification(config.environment)).task
     gone = CheckpointFolder(processes.folder / "run/nodes/gone/checkpoints", "gone", 1.0)
     model = gone.write_model(Content({}, {}, {"task": task}))
-    (model / EVALUATION).write_text('{"scores": [{"mean": 5.5}]}')
+    (model / EVALUATION).write_text(evaluation_json(5.5))
     gone.keep_as_best(model)
     hosts = processes.hosts(2)
     nodes = [processes.node(hosts, "--name", name, *LONG, "--eval-arg", "reward=0.5", "--eval-patience", 1) for name in ("n1", "n0")]
     assert [node.end(60.0) for node in nodes] == [ExitCode.FINISHED] * 2
-    assert "mean return 5.00 of 10 episodes, the best is 5.50" in nodes[1].text
+    assert "mean return 5.00 of 10 episodes, the best has return 5.50" in nodes[1].text
     for name, evaluated in (("n0", [5.0]), ("n1", [])):
         directory = processes.folder / "run/nodes" / name
         assert load_checkpoint(directory).state["finish_reason"] == "patience"

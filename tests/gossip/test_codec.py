@@ -88,7 +88,7 @@ def test_every_message_has_a_sample() -> None:
 
 
 def test_hand_worked_frame() -> None:
-    frame = b"ZPA1" + bytes([7, 4, 0x83, 0xA7]) + b"session" + bytes([5, 0xA8]) + b"state_id" + bytes([0, 0xA4]) + b"part" + bytes([1])
+    frame = b"ZPA1" + bytes([8, 4, 0x83, 0xA7]) + b"session" + bytes([5, 0xA8]) + b"state_id" + bytes([0, 0xA4]) + b"part" + bytes([1])
     assert encode(m.StateRequest(session=5, part=1)) == frame
     assert decode_up(frame) == m.StateRequest(session=5, part=1)
 
@@ -101,7 +101,7 @@ def test_numpy_numbers_become_plain_ones() -> None:
 
 @pytest.mark.parametrize(
     ("start", "code"),
-    [(b"ZPA2\x01\x07", "magic"), (b"GET / ", "magic"), (b"ZPA1\x01\x07", "version"), (b"ZPA1\x07\x3f", "type"), (b"ZPA1\x07", "limit")],
+    [(b"ZPA2\x01\x07", "magic"), (b"GET / ", "magic"), (b"ZPA1\x01\x07", "version"), (b"ZPA1\x08\x3f", "type"), (b"ZPA1\x08", "limit")],
 )
 def test_frames_of_others(start: bytes, code: str) -> None:
     assert refusal(start + b"\x80" * (code != "limit")) == code
@@ -116,7 +116,7 @@ def test_frame_length_limit(message: m.Message, limit: int) -> None:
 
 
 def test_the_longest_heartbeat_can_be_sent() -> None:
-    condition = dataclasses.replace(CONDITION, metrics=16 * (m.MetricMean(0.1, 100),))
+    condition = dataclasses.replace(CONDITION, metrics=m.METRICS_MAX * (m.MetricMean(0.1, 100),), crashes=100)
     entry = m.ProcessEntry(65535, U64_MAX, 2**40, m.AGE_UNKNOWN, "finished", 2**40, condition.episodes)
     decision = m.Decision(U64_MAX, '{"a": "' + "x" * (m.ARGUMENTS_MAX_BYTES - 9) + '"}')
     assert encode(m.Heartbeat(session=U64_MAX, nonce=bytes(8), condition=condition, processes=64 * (entry,), decision=decision))
@@ -146,7 +146,7 @@ EDGES: list[tuple[str, m.Message, m.Message]] = [
     ),
     (
         "Hello.condition.metrics",
-        changed(HELLO, condition=dataclasses.replace(CONDITION, metrics=16 * (m.MetricMean(0.1, 100),))),
+        changed(HELLO, condition=dataclasses.replace(CONDITION, metrics=m.METRICS_MAX * (m.MetricMean(0.1, 100),), crashes=100)),
         changed(HELLO, condition=dataclasses.replace(CONDITION, metrics=17 * (m.MetricMean(0.1, 100),))),
     ),
     (

@@ -122,6 +122,18 @@ def test_the_target_is_reached_when_the_games_of_the_cluster_have_reached_it() -
     assert {node.protocol._node.finish_reason for node in cluster.nodes} == {"target"}
 
 
+def test_no_target_is_reached_while_many_episodes_of_the_cluster_crash() -> None:
+    cluster = VirtualCluster(2, 5, periods=0.05, target_return=0.0)
+    cluster.nodes[1].crashes = 30
+    assert cluster.run(20.0, cluster.all_started)
+    cluster.run(3.0)
+    assert {node.learner.state for node in cluster.nodes} == {"learning"}
+    assert [node.learner.view.crashed_share for node in cluster.nodes if node.learner.view] == [0.3, 0.3]
+    cluster.nodes[1].crashes = 5
+    drained(cluster, 5.0)
+    assert {node.protocol._node.finish_reason for node in cluster.nodes} == {"target"}
+
+
 def test_targets_are_means_of_the_episodes_of_all_nodes_that_have_the_metric() -> None:
     cluster = VirtualCluster(3, 5, periods=0.05, target_return=475.0, targets=[0.1, 2.0])
     for node, success in zip(cluster.nodes, ((0.0, 30), (0.4, 10), (0.0, 0)), strict=True):  # a mean of 0.1

@@ -30,7 +30,9 @@ if value == -1:
     sys.exit("the arm is not connected")
 if value == -2:
     time.sleep(60)
-print(json.dumps({"scores": [{"mean": value}]}))
+metrics = {"env/cost": 2 * value}
+outcomes = [{"return": value, "crashed": False, **metrics}]
+print(json.dumps({"scores": [{"mean": value, "metrics": metrics, "crashed_share": 0.0, "outcomes": outcomes}]}))
 """
 
 Make = Callable[..., Evaluations]
@@ -41,9 +43,10 @@ class Model:
 
     value = 0.0
     task = ""
+    best_by = "max return"
 
     def __call__(self) -> Content:
-        return Content({"w": np.full(1, self.value, np.float32)}, {}, {"task": self.task})
+        return Content({"w": np.full(1, self.value, np.float32)}, {}, {"task": self.task, "best_by": self.best_by})
 
 
 @pytest.fixture
@@ -111,6 +114,32 @@ def test_the_best_model_is_kept_and_patience_counts_the_others(make: Make, model
     model.value = 6.0
     evaluate(follower, 600)
     assert best_checkpoint([node, other]) == other / "checkpoints/best"
+
+
+@pytest.mark.slow
+def test_a_metric_chooses_the_best_model_and_an_absent_one_is_reported(
+    make: Make, model: Model, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    node = tmp_path / "nodes/n0"
+    node.mkdir(parents=True)
+    model.value = 5.0
+    evaluate(make(), 100)
+    model.best_by = "min env/cost"  # as after resuming with another measure
+    evaluations = make(best_by=model.best_by, eval_patience=1)
+    model.value = 3.0
+    evaluations.updated(100, first=True)
+    evaluations.finish(100, lambda: False)
+    assert evaluations.news()["eval/env/cost"] == 6.0
+    model.value = 4.0
+    evaluate(evaluations, 200)
+    assert evaluations.out_of_patience
+    assert best(node) == 3.0
+
+    misspelt = make(best_by="min env/cots", eval_patience=1)
+    assert evaluate(misspelt, 100) == 4.0
+    assert "no episode of the evaluation had env/cots" in caplog.text
+    assert not misspelt.out_of_patience
+    assert best(node) == 3.0
 
 
 @pytest.mark.slow

@@ -7,10 +7,12 @@ from unittest import mock
 
 import pytest
 
+from zpala.config.measures import Measure
 from zpala.gossip.events import View
 from zpala.node.metrics import Report, gossip_row
 from zpala.rl.environments.stepping import Episode
 from zpala.rl.learning.algorithm import Statistics
+from zpala.runs.metrics_log import format_line
 
 STATISTICS = Statistics(True, {"policy_loss": 0.5, "entropy": 1.5, "of_mine": 7.0})
 
@@ -59,14 +61,28 @@ def test_metrics_of_the_environment_are_means_of_the_episodes_that_have_them() -
 
 
 def test_metrics_of_targets_are_of_the_same_episodes_as_the_return() -> None:
-    report = Report(1, 1.0, 0.0, targets=["env/is_success", "env/other"])
+    report = Report(1, 1.0, 0.0, targets=[Measure("env/is_success"), Measure("env/other")])
     report.episodes(Episode(0, 0.0, 1, {"env/is_success": float(number >= 90)} if number % 2 else {}) for number in range(100))
     assert report.newest_metrics(20) == ((0.5, 10), (0.0, 0))
     assert report.newest_metrics(100) == ((0.1, 50), (0.0, 0))
 
 
+def test_for_targets_a_crashed_episode_counts_as_the_worst_so_far_also_after_resuming() -> None:
+    targets = [Measure("return"), Measure("env/waiting", lower_is_better=True)]
+    before = Report(1, 1.0, 0.0, targets)
+    before.episodes([Episode(0, -200.0, 9, {"env/waiting": 50.0})])
+    before.episodes([Episode(0, -100.0, 9, {"env/waiting": 10.0})] * 100)
+    before.episodes([Episode(0, -1.0, 1, crashed=True)] * 2)
+    report = Report(1, 1.0, 0.0, targets)
+    report.load_state(json.loads(json.dumps(before.state(1.0))), 1, 1)
+    assert report.newest_metrics(10) == ((-120.0, 10), (-18.0, 10))
+    row = report.row(1.0, env_steps=1, updates=1)
+    assert (row["charts/episodic_return"], row["charts/crashed_share"], row["env/waiting"]) == (-98.02, 0.02, 10.0)
+    assert "return -98.0 (2 % crashed)" in format_line(row)
+
+
 def test_a_target_that_no_episode_has_is_one_warning(caplog: pytest.LogCaptureFixture) -> None:
-    report = Report(1, 1.0, 0.0, targets=["env/success", "env/energy"])
+    report = Report(1, 1.0, 0.0, targets=[Measure("return"), Measure("env/success"), Measure("env/energy")])
     report.episodes([Episode(0, 0.0, 1, {"env/is_success": 1.0, "env/energy": 1.0})] * 99)
     report.row(1.0, env_steps=1, updates=1)
     assert not caplog.records, "it may come"

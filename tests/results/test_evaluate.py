@@ -15,6 +15,7 @@ import pytest
 from gymnasium.wrappers import NormalizeReward
 from numpy.typing import NDArray
 
+from tests.runs.evaluations import evaluation_json
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.errors import ConfigError, RunDirectoryError
@@ -394,7 +395,7 @@ def test_the_best_model_is_found_on_any_node_and_plays_elsewhere(tmp_path: Path,
         save(run, f"n{index}", config, parameters_of(config, index))
     folder = CheckpointFolder(run / "nodes/n1/checkpoints", "n1", 1.0)
     model = folder.write_model(replace(load_checkpoint(run / "nodes/n1"), model=parameters_of(config, 7)))
-    (model / "evaluation.json").write_text(json.dumps({"scores": [{"mean": 3.0}]}))
+    (model / "evaluation.json").write_text(evaluation_json(3.0))
     folder.keep_as_best(model)
     evaluation = evaluate_runs([run], episodes=2, checkpoint="best", overrides={"environment.args.sutton_barto_reward": True})
     assert [(score.node, score.mean) for score in evaluation.scores] == [("n1", -1.0)]

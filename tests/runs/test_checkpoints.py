@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from tests.runs.evaluations import evaluation_json
 from tests.soak.checkpoints import kill_while_writing
 from zpala.errors import RunDirectoryError
 from zpala.runs.checkpoints import CheckpointFolder, Content, best_checkpoint, checkpoint_paths, load_checkpoint, result_path
@@ -108,7 +109,7 @@ def test_a_killed_process_loses_no_checkpoint_that_was_written(tmp_path: Path) -
 
 def keep_evaluated(checkpoints: CheckpointFolder, number: int) -> None:
     model = checkpoints.write_model(content(number))
-    (model / "evaluation.json").write_text(json.dumps({"scores": [{"mean": number}]}))
+    (model / "evaluation.json").write_text(evaluation_json(number))
     checkpoints.keep_as_best(model)
 
 

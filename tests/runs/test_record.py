@@ -14,6 +14,7 @@ from gymnasium.spaces import Box, Dict, Discrete
 
 from tests.results.test_evaluate import change_record, save
 from tests.results.test_plot import make_run, rows_of
+from tests.runs.evaluations import evaluation_json
 from zpala import load_policy
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
@@ -118,7 +119,7 @@ def test_the_best_model_is_one_of_the_newest_task_on_any_node(tmp_path: Path) ->
     for node, task, env_steps, mean in (("n0", "old", 100, 9.0), ("n1", "new", 200, 2.0), ("n2", "new", 300, 1.0)):
         folder = CheckpointFolder(tmp_path / node / "checkpoints", node, 1.0)
         model = folder.write_model(Content({"w": np.zeros(1, np.float32)}, {}, {"task": task, "cluster_env_steps": env_steps}))
-        (model / EVALUATION).write_text(f'{{"scores": [{{"mean": {mean}}}]}}')
+        (model / EVALUATION).write_text(evaluation_json(mean))
         folder.keep_as_best(model)
     assert best_checkpoint(sorted(tmp_path.iterdir())) == tmp_path / "n1/checkpoints/best"
 

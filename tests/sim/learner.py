@@ -14,7 +14,7 @@ import numpy as np
 
 from zpala.gossip.events import AdoptState, CaptureState, DeltaQueued, Drained, Fatal, Published, SnapshotLent, Start, StateCaptured, View
 from zpala.gossip.gate import Gate
-from zpala.gossip.messages import RETURNS
+from zpala.gossip.messages import RETURNS, MetricMean
 from zpala.gossip.snapshots import Vector
 
 if TYPE_CHECKING:
@@ -151,14 +151,17 @@ class Learner:
             return
         buffer = self._lent.popleft()
         node.buffers[buffer][:] = self.vector
+        count = min(node.episodes, RETURNS if self.view is None else self.view.return_share)
+        of_return = [] if cluster.target_return is None else [MetricMean(node.return_mean, count)]
         published = Published(
             version=self.version,
             updates=self.updates,
             applied_through=self.applied_through,
             env_steps=self.updates * cluster.steps_per_update,
             return_mean=node.return_mean,
-            return_count=min(node.episodes, RETURNS if self.view is None else self.view.return_share),
-            metrics=node.metrics,
+            return_count=count,
+            metrics=(*of_return, *node.metrics),
+            crashes=node.crashes,
             waiting=waiting,
         )
         node.published(self.vector.copy(), published)

@@ -35,6 +35,7 @@ class SimulatedNode:
         self.paused = False
         self.backlog: list[Callable[[], None]] = []
         self.return_mean, self.episodes = 0.0, RETURNS
+        self.crashes = 0
         self.metrics: tuple[MetricMean, ...] = ()
         self.drained: str | None = None
         self.fatal: Fatal | None = None
@@ -53,7 +54,7 @@ class SimulatedNode:
         self.protocol = cluster.protocol_class(
             identity=Identity(rank, incarnation, nonce),
             cluster=Cluster(cluster.hosts, cluster.topology, cluster.settings, cluster.agreements[rank]),
-            goal=Goal(cluster.budget, cluster.target_return, cluster.targets),
+            goal=Goal(cluster.budget, cluster.targets if cluster.target_return is None else [cluster.target_return, *cluster.targets]),
             history=History(),
             memory=ModelMemory(cluster.schema, self.buffers, self.parts),
             rng=random.Random(f"{cluster.seed} {rank} {incarnation}"),

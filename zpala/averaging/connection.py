@@ -48,7 +48,7 @@ class Progress:
     """Progress of this learner, sent with every snapshot.
 
     ``return_mean``: of this node's last ``return_count`` episodes, its share of the cluster's last 100. ``metrics``: over the same ones,
-    in the order of ``targets``.
+    in the order of ``targets``. ``crashes``: the number of these episodes that have crashed.
     """
 
     updates: int = 0
@@ -56,6 +56,7 @@ class Progress:
     return_mean: float = 0.0
     return_count: int = 0
     metrics: tuple[MetricMean, ...] = ()
+    crashes: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +110,7 @@ class Connection:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.view = events.View()
-        self.return_before_leave: float | None = None  # of the cluster, with the episodes of a node that has just left
+        self.view_before_leave: events.View | None = None  # its return includes the episodes of a node that has just left
         self._updates_since_leave = 0
         self.record: events.RunRecord | None = None  # the newest, for a checkpoint
         self.decision = UNDECIDED  # the newest one of the run
@@ -247,7 +248,7 @@ class Connection:
         """Call after every update. ``optimizer_steps``: of the optimiser in all, if there is one."""
         self._updates_since_leave += 1
         if self._updates_since_leave > 1:  # this node continues, so the return is that of the remaining nodes from now on
-            self.return_before_leave = None
+            self.view_before_leave = None
         self.version += 1
         self.optimizer_steps = optimizer_steps
         self._changed = True
@@ -295,8 +296,9 @@ class Connection:
             case events.SnapshotLent():
                 self._lent.append(event.buffer)
             case events.View():
-                if event.live < self.view.live and self.view.return_count and self.return_before_leave is None:
-                    self.return_before_leave, self._updates_since_leave = self.view.return_mean, 0
+                if event.live < self.view.live and self.view.return_count and self.view_before_leave is None:
+                    self.view_before_leave = self.view
+                    self._updates_since_leave = 0
                 self.view = event
                 self.decision = max(event.decision, self.decision)
                 self._informed = self._started

@@ -66,8 +66,8 @@ def with_settings(command: Callable[..., None], shown: Collection[str] | None = 
     settings = [_setting(option, field, hidden=shown is not None and option not in shown) for option, field in OPTION_FIELDS.items()]
     settings += [_setting(alias, OPTION_FIELDS[option], hidden=True) for alias, option in OTHER_NAMES.items()]
     few = shown is not None
-    text = "Stop when the mean of the cluster's last 100 episodes reaches X: return=475 or env/is_success=0.9. Repeatable."
-    settings.append(_repeated("target", "--target", "NAME=X", text, "Run", few))
+    text = "Stop when the mean of the cluster's last 100 episodes reaches X: 'return>=475' or 'env/waiting_time<=10'. Repeatable."
+    settings.append(_repeated("target", "--target", "NAME>=X", text, "Run", few))
     settings.append(_repeated("env_arg", "--env-arg", "KEY=VALUE", "Keyword argument of the environment. Repeatable.", "Environment", few))
     settings.append(_repeated("wrapper", "--wrapper", "NAME", WRAPPER_HELP, "Environment", few))
     settings.append(_repeated("callback", "--callback", "NAME", CALLBACK_HELP, "Run", few))

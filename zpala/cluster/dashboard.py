@@ -26,9 +26,9 @@ from zpala.gossip.messages import PeerStatus
 from zpala.network.discovery import read_hosts
 from zpala.network.status_client import Answer, NoAnswer
 from zpala.network.topology_files import load_topology, shipped_topologies
-from zpala.results.curves import Curve, RunCurves, Vector, curve, mean_curve, metric_names, read_run
+from zpala.results.curves import Curve, RunCurves, Vector, crash_metrics, curve, mean_curve, metric_names, read_run
 from zpala.runs.directory import directory_name
-from zpala.runs.metrics_log import EVAL_RETURN
+from zpala.runs.metrics_log import EVAL, EVAL_RETURN
 from zpala.runs.node_state import State
 from zpala.system.stdio import print_result
 
@@ -176,10 +176,14 @@ class WatchedRun:
                 hears={peer.liveness for peer in peers if peer.rank in answering},
             )
             self._states[name] = state
-            env_steps, return_ = 0, _last(one, "returns")
+            env_steps = 0
+            return_ = _last(one, "returns")
+            crashed_share = _last(one, "crashed_shares")
             if (status := answer.status) is not None:
                 env_steps = status.condition.env_steps
-                return_ = status.condition.return_mean if status.condition.return_count else return_  # as ``zpala status`` shows it
+                if status.condition.return_count:  # as ``zpala status`` shows it
+                    return_ = status.condition.return_mean
+                    crashed_share = status.condition.crashed_share
             nodes.append(
                 {
                     "name": name,
@@ -187,6 +191,7 @@ class WatchedRun:
                     "advice": advice,
                     "env_steps": max(env_steps, int(_last(one, "env_steps") or 0)),
                     "return": return_,
+                    "crashed_share": crashed_share,
                     "sps": _last(one, "sps") if peers or state in (Phase.RUNNING, State.FINISHED) else None,
                     "distance": _last(one, "distances"),
                     "peers": f"{sum(map(_averages, peers))}/{sum(peer.liveness != Liveness.LEFT for peer in peers)}" if peers else "",
@@ -199,6 +204,7 @@ class WatchedRun:
             "budget": config.get("run", {}).get("total_env_steps"),
             "env_steps": max(sum(node["env_steps"] for node in nodes), int(_last(newest, "cluster_env_steps") or 0)),
             "return": _last(newest, "cluster_returns"),
+            "crashed_share": _last(newest, "cluster_crashed_shares"),
             "nodes": nodes,
             "edges": [[*pair, averaged] for pair, averaged in edges.items()],
         }
@@ -215,6 +221,8 @@ class WatchedRun:
                 if condition.return_count:
                     row["charts/episodic_return"] = condition.return_mean
                     row["charts/cluster_return"] = sum(one.return_mean * one.return_count for one in conditions.values()) / episodes
+                    row["charts/crashed_share"] = condition.crashed_share
+                    row["charts/cluster_crashed_share"] = sum(one.crashes for one in conditions.values()) / episodes
                 rows.append(row)
             if len(rows) > ROWS_MAX:
                 del rows[1::2]
@@ -267,7 +275,7 @@ def watched_state(
 def chart_lines(runs: Sequence[RunCurves], *, over_time: bool, metric: str | None = None) -> dict[str, object]:
     """The curves of all nodes at the same x; the last one of each run is its mean (``node``: ""). Missing values are None.
 
-    ``metric``: of the environment, or the return of evaluations; by default the first of ``metrics`` in the result.
+    ``metric``: of the environment or of evaluations, or a share of crashed episodes; by default the first of ``metrics`` in the result.
     """
 
     def x(one: Curve, name: str | None = None) -> Vector:
@@ -276,10 +284,10 @@ def chart_lines(runs: Sequence[RunCurves], *, over_time: bool, metric: str | Non
     spans = [(x(one)[0], x(one)[-1]) for run in runs for one in run.curves]
     if not spans:
         return {"x": [], "lines": [], "metrics": []}
-    metrics = metric_names(runs, "env/") + metric_names(runs, EVAL_RETURN)
+    metrics = [*metric_names(runs, "env/"), *metric_names(runs, EVAL_RETURN), *metric_names(runs, f"{EVAL}env/"), *crash_metrics(runs)]
     shown = metric if metric in metrics else next(iter(metrics), "")
     grid = np.linspace(min(first for first, _ in spans), max(last for _, last in spans), POINTS)
-    if shown == EVAL_RETURN:
+    if shown.startswith(EVAL):
         evaluated_at = [x(one, shown)[~np.isnan(one.metric(shown))] for run in runs for one in run.curves]
         grid = np.union1d(grid, np.concatenate(evaluated_at))
     lines: list[dict[str, object]] = []

@@ -135,7 +135,8 @@ def _counts_before(run: Path, node: str) -> dict[str, object]:
     """What the display shows of a resumed node until its first row comes."""
     file = node_path(run, node) / "metrics.jsonl"
     last = deque(read_rows(file), maxlen=1) if file.exists() else ()
-    shown = ("env_steps", "cluster_env_steps", "charts/episodic_return", "charts/cluster_return")
+    shown: tuple[str, ...] = ("env_steps", "cluster_env_steps", "charts/episodic_return", "charts/cluster_return")
+    shown += ("charts/crashed_share", "charts/cluster_crashed_share")
     return {key: row[key] for row in last for key in shown if row.get(key) is not None}
 
 

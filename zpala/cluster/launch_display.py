@@ -30,7 +30,7 @@ from zpala.errors import ExitCode
 from zpala.gossip.messages import EndReason
 from zpala.runs.checkpoints import checkpoint_paths
 from zpala.runs.log_file import LogLine
-from zpala.runs.metrics_log import format_number, format_percent, format_return
+from zpala.runs.metrics_log import format_evaluation, format_number, format_percent, format_return
 from zpala.runs.node_state import ProcessFacts, State
 from zpala.system.stdio import discard_output
 from zpala.system.tables_and_progress import console_for, in_notebook
@@ -154,7 +154,7 @@ class Display:
         evaluated = int(_value(state.row, "eval/cluster_env_steps"))
         if evaluated > self._evaluated:
             self._evaluated = evaluated
-            self._line(f"evaluation at {evaluated:,} env_steps: return {format_return(_value(state.row, 'eval/return'))}")
+            self._line(f"evaluation at {evaluated:,} env_steps: {format_evaluation(row, self._config.run.measure.name)}")
         if repeated:
             return
         state.rows += 1
@@ -162,7 +162,7 @@ class Display:
         overtaken = state.rows > self._shown_rows[state.name] + 1  # one node sends nothing: the others' rows do not wait for it
         if overtaken or all(other.rows > self._shown_rows[other.name] for other in alive):
             self._shown_rows = {name: other.rows for name, other in self.states.items()}
-            if (value := self._cluster_return()) is not None:
+            if (value := self._mean_of_nodes("charts/cluster_return")) is not None:
                 self._returns.append(value)
             if self._live is None:
                 self._line(self.line())
@@ -218,8 +218,7 @@ class Display:
 
     def cluster_return(self) -> str:
         """Mean raw return of the cluster's last 100 episodes as the nodes know it, "-" before the first."""
-        value = self._cluster_return()
-        return format_return(value)
+        return format_return(self._mean_of_nodes("charts/cluster_return"), self._mean_of_nodes("charts/cluster_crashed_share"))
 
     def summarise(self, status: int, *, stopped_by: str | None = None) -> None:
         """Prints the final table, the result and the next command. ``stopped_by``: the signal that ended the run."""
@@ -249,7 +248,7 @@ class Display:
     def _result(self, status: int, stopped_by: str | None) -> str:
         if stopped_by is not None:
             return f"stopped by {stopped_by}"
-        target = " and ".join(f"{name} {value:g}" for name, value in self._config.run.targets.items())
+        target = " and ".join(map(str, self._config.run.targets))
         if status == ExitCode.TARGET_MISSED:
             return f"finished: budget spent, target {target} not reached,"
         if status != ExitCode.FINISHED:
@@ -310,7 +309,7 @@ class Display:
             "node": state.name,
             "env_steps": format_number(row, "env_steps"),
             "SPS": format_number(row, "charts/SPS"),
-            "return": format_return(row.get("charts/episodic_return")),
+            "return": format_return(row.get("charts/episodic_return"), row.get("charts/crashed_share")),
             "averaged with": "-" if peers == "-" else f"{peers} peers",
             "peers": peers,
             "exchanges": format_number(row, "gossip/exchanges"),
@@ -329,8 +328,8 @@ class Display:
         states = self.states.values()
         return [state.row for state in states if not state.failed] or [state.row for state in states]
 
-    def _cluster_return(self) -> float | None:
-        known = [row["charts/cluster_return"] for row in self._newest_rows() if "charts/cluster_return" in row]
+    def _mean_of_nodes(self, key: str) -> float | None:
+        known = [row[key] for row in self._newest_rows() if key in row]
         return sum(known) / len(known) if known else None
 
     def _curve(self) -> str:

@@ -172,7 +172,7 @@ def as_text(reports: Sequence[NodeReport]) -> str:
             answer.host.name,
             report.label,
             f"{condition.env_steps:,}",
-            format_return(condition.return_mean if condition.return_count else None),
+            format_return(condition.return_mean if condition.return_count else None, condition.crashed_share),
             f"{sum(peer.averaged for peer in peers)}/{len(peers)} peers",
             ", ".join(names.get(peer.rank, str(peer.rank)) for peer in peers if peer.liveness != Liveness.ALIVE),
             f"{1000 * answer.round_trip_s:.1f} ms",
@@ -213,6 +213,7 @@ def _facts(report: NodeReport) -> Mapping[str, object]:
             "env_steps": condition.env_steps,
             "updates": condition.updates,
             "return": condition.return_mean if condition.return_count else None,
+            "crashed_share": condition.crashed_share,
             "peers": [{"rank": peer.rank, "liveness": peer.liveness, "averaged": peer.averaged} for peer in status.peers],
             "round_trip_s": round(answer.round_trip_s, 6),
         }

@@ -13,6 +13,7 @@ from datetime import date, time
 from pathlib import Path
 from typing import Any, Final, get_args, get_origin
 
+from zpala.config.measures import AT_LEAST, AT_MOST, RETURN
 from zpala.config.sections import SECTIONS, fields
 from zpala.config.source import Source
 from zpala.config.toml_files import restore_none
@@ -29,6 +30,7 @@ OPTION_FIELDS: Mapping[str, str] = {
     "total_env_steps": "run.total_env_steps",
     "target_return": "run.target_return",
     "eval_every": "run.eval_every",
+    "best_by": "run.best_by",
     "eval_patience": "run.eval_patience",
     "num_envs": "environment.num_envs",
     "cluster_envs": "environment.cluster_envs",
@@ -103,15 +105,28 @@ def parse_assignment(text: str) -> tuple[str, object]:
 
 def parse_argument(table: str, text: str) -> tuple[str, object]:
     """``key=value`` of the option that sets an entry of ``table`` (a name of ``TABLES``) -> (dotted name, value)."""
-    name, separator, value = text.partition("=")
     if table == "run.target":
-        if not separator or not name.strip():
-            raise ConfigError(f"--target {text!r}: expected NAME=VALUE, for example --target return=475 or --target env/is_success=0.9.")
-        return "run.target_return" if name.strip() == "return" else f"{table}.{name.strip()}", parse_value(value)
+        return _parse_target(text)
+    name, separator, value = text.partition("=")
     if not separator or not name.strip().isidentifier():
         option = TABLES[table]
         raise ConfigError(f"--{option} {text!r}: expected key=value with the name of an argument, for example --{option} size=8.")
     return f"{table}.{name.strip()}", parse_value(value)
+
+
+def _parse_target(text: str) -> tuple[str, object]:
+    """The text of ``--target`` -> (dotted name, value)."""
+    match = re.fullmatch(rf"\s*([^<>=\s]+)\s*({AT_LEAST}|{AT_MOST}|=)(.*)", text)
+    if match is None:
+        raise ConfigError(
+            f"--target {text!r}: expected NAME>=VALUE or NAME<=VALUE, in quotes because of the shell: --target 'env/waiting_time<=10'."
+        )
+    name, comparison, value = match.groups()
+    if name == RETURN and comparison == AT_MOST:
+        raise ConfigError(f"--target {text!r}: training increases the return. Use 'return>={value}', or a metric of the environment.")
+    if name == RETURN:
+        return "run.target_return", parse_value(value)
+    return f"run.target.{name}", parse_value(value) if comparison == "=" else comparison + value
 
 
 def option_value(field: str, text: str | Sequence[str]) -> object:

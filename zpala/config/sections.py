@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field, SerializeAsAny, field_validator, model_validator
 
+from zpala.config.measures import RETURN, Measure, Target, parse_bound, parse_measure, parse_target
 from zpala.config.toml_files import toml_document, toml_source
 from zpala.gossip.messages import METRICS_MAX
 from zpala.gossip.settings import GossipSettings
@@ -51,6 +52,12 @@ def _metric(name: str) -> str:
     return name
 
 
+def _bound(bound: object) -> float | str:
+    """The bound of a target in one spelling: 0.9 or "<= 10.0"."""
+    comparison, value = parse_bound(bound)
+    return f"{comparison} {value}" if comparison else value
+
+
 class RunConfig(Section):
     seed: int = Field(1, ge=0, lt=2**31, description="Root seed; nodes, actors and environments derive theirs from it.")
     total_env_steps: int = Field(
@@ -61,11 +68,11 @@ class RunConfig(Section):
     target_return: float | None = Field(
         None, description="Stop when the mean raw return of the cluster's last 100 episodes reaches this value."
     )
-    target: dict[Annotated[str, AfterValidator(_metric)], Annotated[float, Field(allow_inf_nan=False)] | None] = Field(
+    target: dict[Annotated[str, AfterValidator(_metric)], Annotated[float | str, BeforeValidator(_bound)] | None] = Field(
         default_factory=dict,
-        max_length=METRICS_MAX,
-        description="Stop when metrics of the environment reach these means; --target env/is_success=0.9 sets one. "
-        "With several targets, all must be reached.",
+        max_length=METRICS_MAX - 1,  # the return may be another one
+        description='Stop when metrics of the environment reach these means, such as "<= 10" or ">= 0.9"; '
+        "--target 'env/waiting_time<=10' sets one. With several targets, all must be reached.",
     )
     directory: Path | None = Field(None, description="Run directory; by default a new one under runs/.")
     init_from: Path | None = Field(
@@ -83,6 +90,9 @@ class RunConfig(Section):
     eval_args: dict[str, Any] = Field(
         default_factory=dict,
         description="Arguments of the environment that differ in evaluations; --eval-arg key=value sets one.",
+    )
+    best_by: Annotated[str, AfterValidator(lambda text: str(parse_measure(text)))] = Field(
+        "max return", description="The measure by which an evaluation is better, such as 'min env/waiting_time'."
     )
     eval_patience: int | None = Field(None, ge=1, description="Stop after so many evaluations in a row without a better one.")
     log_interval_s: float = Field(10.0, gt=0, description="Interval of metrics and progress lines. It is shorter in the first half minute.")
@@ -124,6 +134,13 @@ class RunConfig(Section):
         for name in ("eval_patience", "eval_args"):
             if getattr(self, name) and self.eval_every is None:
                 raise ValueError(f"{name} has no effect without eval_every, the env_steps between two evaluations. Set it, too")
+        if self.measure != Measure(RETURN) and self.eval_every is None:
+            raise ValueError("best_by has no effect without eval_every, the env_steps between two evaluations. Set it, too")
+        return self
+
+    @model_validator(mode="after")
+    def _check_directions(self) -> RunConfig:
+        _ = self.targets
         return self
 
     @field_validator("init_from")
@@ -134,14 +151,22 @@ class RunConfig(Section):
 
     @field_validator("target")
     @classmethod
-    def _sorted(cls, target: dict[str, float | None]) -> dict[str, float | None]:
+    def _sorted(cls, target: dict[str, float | str | None]) -> dict[str, float | str | None]:
         """In the same order on all nodes, without those that the command line has set to none."""
         return {name: value for name, value in sorted(target.items()) if value is not None}
 
     @property
-    def targets(self) -> dict[str, float]:
-        """All targets by name."""
-        return {name: value for name, value in {"return": self.target_return, **self.target}.items() if value is not None}
+    def measure(self) -> Measure:
+        """The measure that chooses the best model."""
+        return parse_measure(self.best_by)
+
+    @property
+    def targets(self) -> list[Target]:
+        """All targets, that of the return first."""
+        targets = [parse_target(name, bound, self.measure) for name, bound in self.target.items() if bound is not None]
+        if self.target_return is not None:
+            targets.insert(0, Target(Measure(RETURN), self.target_return))
+        return targets
 
 
 class EnvironmentConfig(Section):

@@ -54,12 +54,10 @@ class Goal:
 
     Attributes:
         budget: The number of env_steps of the whole cluster.
-        target_return: The target for the mean return of the cluster's last 100 episodes, if there is one.
-        targets: The targets for metrics of the environment, at most 16, in the order of ``Published.metrics``.
+        targets: The lowest means of the cluster's last 100 episodes that end the run, in the order of ``Published.metrics``.
     """
 
     budget: int
-    target_return: float | None = None
     targets: Sequence[float] = ()
 
 

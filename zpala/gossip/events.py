@@ -76,6 +76,7 @@ class View:
     unknown: bool = False  # a peer's hosts.txt doesn't have this node's line yet, so this node waits
     return_mean: float = 0.0  # of about the last 100 episodes of all live nodes
     return_count: int = 0  # so many episodes
+    crashed_share: float = 0.0  # share of these episodes that a crash of the simulator has ended
     return_share: int = RETURNS  # the learner reports the mean of so many episodes
     decides: bool = True  # of all live nodes, also those that are about to join, this one has the lowest rank: its callbacks decide
     decision: Decision = UNDECIDED  # the newest known one
@@ -133,6 +134,7 @@ class Published:
     return_mean: float = 0.0  # of this node's share of the cluster's last 100 episodes
     return_count: int = 0
     metrics: tuple[MetricMean, ...] = ()  # over the same episodes, in the order of the targets
+    crashes: int = 0  # number of these episodes that have crashed
     waiting: bool = False  # published from inside the gate (no update since the last one)
 
 

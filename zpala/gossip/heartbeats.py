@@ -274,6 +274,7 @@ class Heartbeats:
             unknown=now < node.unknown_until,
             return_mean=episodes.return_mean(),
             return_count=episodes.count,
+            crashed_share=episodes.crashed_share(),
             return_share=episodes.share,
             decides=known.decides(now),
             decision=known.decision,

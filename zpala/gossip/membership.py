@@ -315,6 +315,7 @@ class NodeState:
             return_mean=published.return_mean,
             return_count=published.return_count,
             metrics=published.metrics,
+            crashes=published.crashes,
             finish_reason=self.finish_reason,
         )
 

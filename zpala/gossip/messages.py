@@ -38,7 +38,7 @@ from pydantic import AfterValidator, Field
 AGE_UNKNOWN = 1023  # of a process: no known sign of life
 ENTRIES_SENT_MAX = 64  # entries in one message
 RETURNS = 100  # episodes that the cluster's mean return is taken over
-METRICS_MAX = 16  # metrics of the environment that targets use
+METRICS_MAX = 15  # measures that targets use
 TEXT_MAX_BYTES = 256
 WORD_MAX = 32  # characters
 ARGUMENTS_MAX_BYTES = 1024
@@ -117,6 +117,7 @@ class EpisodeMeans(NamedTuple):
     return_mean: Finite = 0.0
     return_count: Annotated[int, Field(ge=0, le=RETURNS)] = 0
     metrics: Annotated[tuple[MetricMean, ...], Field(max_length=METRICS_MAX)] = ()
+    crashes: Annotated[int, Field(ge=0, le=RETURNS)] = 0
 
 
 NO_EPISODES = EpisodeMeans()
@@ -161,7 +162,8 @@ class Condition:
 
     ``phase``: a value of ``membership.Phase``. ``finish_reason``: "" until the node is FINISHED, then one of ``FINISH_REASONS``.
     ``return_mean`` is the raw mean return of the last ``return_count`` episodes, 0.0 without any; see ``returns.ClusterEpisodes``.
-    ``metrics`` are means over the same episodes, in the order of the run's targets.
+    ``metrics`` are means over the same episodes, in the order of the run's targets, with the sign that makes higher better.
+    ``crashes``: the number of these episodes that a crash of the simulator has ended.
     """
 
     phase: Word
@@ -171,11 +173,17 @@ class Condition:
     return_mean: Finite = 0.0
     return_count: Annotated[int, Field(ge=0, le=RETURNS)] = 0
     metrics: Annotated[tuple[MetricMean, ...], Field(max_length=METRICS_MAX)] = ()
+    crashes: Annotated[int, Field(ge=0, le=RETURNS)] = 0
     finish_reason: Annotated[Word, AfterValidator(_finish_reason)] = ""
 
     @property
     def episodes(self) -> EpisodeMeans:
-        return EpisodeMeans(self.return_mean, self.return_count, self.metrics)
+        return EpisodeMeans(self.return_mean, self.return_count, self.metrics, self.crashes)
+
+    @property
+    def crashed_share(self) -> float:
+        """The share of the episodes that have crashed; 0.0 without episodes."""
+        return self.crashes / max(self.return_count, 1)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -7,6 +7,8 @@ from math import ceil
 
 from zpala.gossip.messages import RETURNS, EpisodeMeans
 
+CRASHED_MAX = 0.1  # with a larger share of crashed episodes, the others say too little about a model
+
 
 class ClusterEpisodes:
     """The means over the last episodes of ``nodes``.
@@ -27,6 +29,10 @@ class ClusterEpisodes:
     def return_mean(self) -> float:
         """The mean return; 0.0 without episodes."""
         return sum(node.return_mean * count for node, count in self._counted) / max(self.count, 1)
+
+    def crashed_share(self) -> float:
+        """The share of crashed episodes; 0.0 without episodes."""
+        return sum(node.crashes * count / node.return_count for node, count in self._counted) / max(self.count, 1)
 
     def metric_mean(self, index: int) -> float | None:
         """The mean of the metric of target ``index`` over the episodes that have it; None if there are none."""

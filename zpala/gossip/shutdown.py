@@ -15,6 +15,7 @@ from zpala.gossip.heartbeats import FRESH_S, KnownProcesses
 from zpala.gossip.membership import ENDED, NodeState, Phase
 from zpala.gossip.messages import RETURNS, EndReason
 from zpala.gossip.partners import Drain
+from zpala.gossip.returns import CRASHED_MAX
 from zpala.gossip.settings import DRAIN_S
 from zpala.gossip.snapshots import Shadow
 
@@ -59,15 +60,13 @@ class Shutdown:
 
     def _reached(self, now: float) -> bool:
         """Whether the cluster's last 100 episodes reach all targets, if there are any."""
-        if self._goal.target_return is None and not self._goal.targets:
+        if not self._goal.targets:
             return False
         # A node that starts or resumes knows its own episodes before those of the others.
         if now - self._node.since < FRESH_S and not self._known.all_have_episodes(now):
             return False
         episodes = self._known.episodes(now)
-        if episodes.count < RETURNS:
-            return False
-        if self._goal.target_return is not None and not _reaches(episodes.return_mean(), self._goal.target_return):
+        if episodes.count < RETURNS or episodes.crashed_share() > CRASHED_MAX:
             return False
         return all(_reaches(episodes.metric_mean(index), target) for index, target in enumerate(self._goal.targets))
 

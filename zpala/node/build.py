@@ -310,7 +310,8 @@ def agreement(config: Config, spec: EnvironmentSpec, parts: Parts, hosts: HostLi
         "hosts": hosts.agreed(len(hosts)),
         "topology graph": topology.digest(),
         "total_env_steps": str(config.run.total_env_steps),
-        "targets": repr(config.run.targets),
+        "targets": ", ".join(f"{target.measure} {target.value}" for target in config.run.targets) or "none",
+        "best_by": config.run.best_by,
         "seed": str(config.run.seed),
     }
     return {field: shortened(value) for field, value in fields.items()}

@@ -14,16 +14,18 @@ import shutil
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
+from typing import Any
 
 from zpala.config.sections import RunConfig
 from zpala.config.toml_files import toml_value
 from zpala.node.metrics import Row
-from zpala.runs.checkpoints import EVALUATION, CheckpointFolder, Content, best_checkpoint, evaluated_return, task_of
-from zpala.runs.metrics_log import EVAL_ENV_STEPS, EVAL_RETURN, format_return
+from zpala.runs.checkpoints import EVALUATION, CheckpointFolder, Content, best_checkpoint, evaluated_score, task_of
+from zpala.runs.metrics_log import EVAL, EVAL_CRASHED, EVAL_ENV_STEPS, EVAL_RETURN, format_evaluation
+from zpala.runs.ranking import best_of, is_measured
 from zpala.system.child_process import ChildProcess, run_command
 
 NICE = 5  # a quarter of a core that training uses, too; with less, only loading PyTorch would take minutes
@@ -141,32 +143,47 @@ class Evaluations:
         try:
             path = self._folder.write_model(content)
             self._play(path)
-            found = evaluated_return(path)
-            if found is None:
+            score = evaluated_score(path)
+            if score is None:
                 raise RuntimeError(f"no result in {path / EVALUATION}")
-            best = best_checkpoint(self._node.parent.iterdir())  # that of another node, if this one has replaced it
-            before = None if best is None or task_of(best) != content.state.get("task") else evaluated_return(best)
-            better = before is None or found > before
-            if better:
-                self._folder.keep_as_best(path)
-            self._without_better = 0 if better else self._without_better + 1
-            compared = "the best so far" if better else f"the best is {format_return(before)}"
+            verdict = self._judge(path, score, content.state.get("task"))
+            row = _row(score)
             _log.info(
-                "evaluation at %s env_steps: mean return %s of %d episodes, %s; it took %.1f s, and %.1f s of a core",
+                "evaluation at %s env_steps: mean %s of %d episodes, %s; it took %.1f s, and %.1f s of a core",
                 f"{env_steps:,}",
-                format_return(found),
+                format_evaluation(row, self._run.measure.name),
                 self._run.eval_episodes,
-                compared,
+                verdict,
                 time.monotonic() - began,
                 _children_s() - used_s,
             )
-            self._news.append({EVAL_RETURN: round(found, 3), EVAL_ENV_STEPS: env_steps})
+            self._news.append({**row, EVAL_ENV_STEPS: env_steps})
         except Exception as error:  # never ends a run
             if not self._stopped:
                 _log.warning("the evaluation at %s env_steps failed: %s. Training continues", f"{env_steps:,}", error)
         finally:
             if path is not None:
                 shutil.rmtree(path, ignore_errors=True)
+
+    def _judge(self, path: Path, score: Mapping[str, Any], task: str | None) -> str:
+        """Keeps the evaluated model in ``path`` if it is the best one, and counts for patience. Returns the verdict for the log."""
+        measure = self._run.measure
+        if not is_measured(score["outcomes"], measure):
+            _log.warning(
+                "run.best_by: no episode of the evaluation had %s in info, so this model can't become the best one, and doesn't count "
+                "for patience. The environment's metrics are: %s",
+                measure.name,
+                ", ".join(score["metrics"]) or "none",
+            )
+            return "not compared"
+        best = best_checkpoint(self._node.parent.iterdir(), measure)  # that of another node, if this one has replaced it
+        before = evaluated_score(best) if best and task_of(best) == task else None
+        if best and before and best_of({best: before["outcomes"], path: score["outcomes"]}, measure) == best:
+            self._without_better += 1
+            return f"the best has {format_evaluation(_row(before), measure.name)}"
+        self._folder.keep_as_best(path)
+        self._without_better = 0
+        return "the best so far"
 
     def _play(self, path: Path) -> None:
         """Evaluates the checkpoint ``path``; the result is in its ``EVALUATION``. Raises RuntimeError."""
@@ -194,6 +211,12 @@ class Evaluations:
             raise RuntimeError(f"exit status {status}: {lines[-1] if lines else 'no message'} (see {output})")
         if warning := json.loads((path / EVALUATION).read_text(encoding="utf-8")).get("warning"):
             _log.warning("evaluation: %s", warning)
+
+
+def _row(score: Mapping[str, Any]) -> Row:
+    """The metrics of a score of ``zpala eval --json``."""
+    metrics = {EVAL + name: float(f"{mean:.6g}") for name, mean in score["metrics"].items()}
+    return {EVAL_RETURN: round(score["mean"], 3), EVAL_CRASHED: round(score["crashed_share"], 4), **metrics}
 
 
 def _children_s() -> float:

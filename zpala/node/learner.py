@@ -82,7 +82,7 @@ def train(
     while True:
         # Gossip: add deltas from peers, publish, wait until the next update may start.
         episodes = connection.view.return_share
-        progress = Progress(updates, env_steps, *report.newest(episodes), report.newest_metrics(episodes))
+        progress = Progress(updates, env_steps, *report.newest(episodes), report.newest_metrics(episodes), report.crashes(episodes))
         with report.timed("gossip"):
             staleness = connection.boundary(progress)
         if adoptions < connection.adoptions:  # parameters and optimiser state are another node's

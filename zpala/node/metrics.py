@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
 from zpala.averaging.connection import Connection
+from zpala.config.measures import RETURN, Measure
+from zpala.gossip.events import View
 from zpala.gossip.messages import MetricMean
 from zpala.rl.environments.episode_metrics import MetricFilter, metric_means
 from zpala.rl.environments.stepping import Episode
@@ -24,16 +27,30 @@ Row = dict[str, float | int | str]
 _log = logging.getLogger(__name__)
 
 
+class _Reported(NamedTuple):
+    """The part of an episode that the means need, and that a checkpoint keeps."""
+
+    return_: float
+    length: int
+    metrics: dict[str, float]
+    crashed: bool
+
+    def merit(self, measure: Measure) -> float | None:
+        """The value of ``measure`` with the sign that makes higher better; None if the episode doesn't have it."""
+        value = self.return_ if measure.name == RETURN else self.metrics.get(measure.name)
+        return None if value is None else measure.merit(value)
+
+
 class Report:
     """Collects measurements; ``row`` returns those of one interval and starts the next.
 
     Args:
         frame_skip: frames per env_step (4 in Atari, else 1).
         now: monotonic seconds.
-        targets: metrics of the environment that can end the run.
+        targets: the measures that can end the run.
     """
 
-    def __init__(self, frame_skip: int, interval_s: float, now: float, targets: Sequence[str] = ()) -> None:
+    def __init__(self, frame_skip: int, interval_s: float, now: float, targets: Sequence[Measure] = ()) -> None:
         self._frame_skip = frame_skip
         self._interval_s = interval_s
         self._started = self._last = now
@@ -41,9 +58,10 @@ class Report:
         self._sps = 0.0
         self._row_requested = False
         self._last_cpu_s = time.process_time()
-        self._episodes: deque[tuple[float, int, dict[str, float]]] = deque(maxlen=EPISODES)  # return, length, the environment's metrics
+        self._episodes: deque[_Reported] = deque(maxlen=EPISODES)
         self._targets = targets
-        self._filter = MetricFilter(targets)
+        self._worst: dict[str, float] = {}  # the lowest merit of any episode so far, by the text of a target's measure
+        self._filter = MetricFilter(measure.name for measure in targets if measure.name != RETURN)
         self._warned = False
         self.ended: list[Episode] = []  # since the caller has cleared it
         self._spent_s: dict[str, float] = {}
@@ -71,42 +89,60 @@ class Report:
 
     def state(self, now: float) -> dict[str, Any]:
         """For a checkpoint, as JSON."""
-        return {"time_s": round(self._before_s + self.elapsed_s(now), 3), "episodes": [list(episode) for episode in self._episodes]}
+        episodes = [list(episode) for episode in self._episodes]
+        return {"time_s": round(self._before_s + self.elapsed_s(now), 3), "episodes": episodes, "worst": dict(self._worst)}
 
     def load_state(self, state: Mapping[str, Any], env_steps: int, updates: int) -> None:
         """Continues from the result of ``state``, after so many ``env_steps`` and ``updates`` of this node."""
         self._before_s = float(state["time_s"])
         self._before_env_steps, self._before_updates = env_steps, updates
-        for return_, length, *metrics in state["episodes"]:  # older checkpoints have no metrics
-            self._episodes.append((float(return_), int(length), self._filter(metrics[0] if metrics else {})))
+        self._worst = {measure: float(merit) for measure, merit in state["worst"].items()}
+        for return_, length, metrics, crashed in state["episodes"]:
+            self._add(_Reported(float(return_), int(length), self._filter(metrics), bool(crashed)))
 
     def forget_episodes(self) -> None:
         """Forgets the episodes so far, because their returns are those of another task."""
         self._episodes.clear()
+        self._worst.clear()
 
     def episodes(self, ended: Iterable[Episode]) -> None:
         """Adds episodes that ended."""
-        ended = list(ended)
-        self.ended += ended
-        self._episodes.extend((episode.return_, episode.length, self._filter(episode.metrics)) for episode in ended)
+        for episode in ended:
+            self.ended.append(episode)
+            self._add(_Reported(episode.return_, episode.length, self._filter(episode.metrics), episode.crashed))
+
+    def _add(self, episode: _Reported) -> None:
+        self._episodes.append(episode)
+        for measure in self._targets:
+            if (merit := episode.merit(measure)) is not None:
+                self._worst[str(measure)] = min(merit, self._worst.get(str(measure), math.inf))
+
+    def _last_episodes(self, count: int) -> Iterator[_Reported]:
+        return islice(reversed(self._episodes), count)
 
     def newest(self, count: int = EPISODES) -> tuple[float, int]:
         """(mean raw return, number) of the last ``count`` episodes, or of all if there are fewer; 0.0 before the first."""
-        returns = [return_ for return_, *_ in islice(reversed(self._episodes), count)]
+        returns = [episode.return_ for episode in self._last_episodes(count)]
         return (sum(returns) / len(returns) if returns else 0.0), len(returns)
 
+    def crashes(self, count: int = EPISODES) -> int:
+        """The number of crashed episodes among the last ``count``."""
+        return len([episode for episode in self._last_episodes(count) if episode.crashed])
+
     def newest_metrics(self, count: int) -> tuple[MetricMean, ...]:
-        """The metrics of the targets over the same episodes."""
-        found = []
-        for name in self._targets:
-            values = [metrics[name] for *_, metrics in islice(reversed(self._episodes), count) if name in metrics]
-            found.append(MetricMean(sum(values) / len(values), len(values)) if values else MetricMean())
-        return tuple(found)
+        """The mean merit of the last ``count`` episodes for each target. A crashed episode counts as the worst one so far."""
+        means = []
+        for measure in self._targets:
+            worst = self._worst.get(str(measure))
+            merits = [worst if episode.crashed else episode.merit(measure) for episode in self._last_episodes(count)]
+            known = [merit for merit in merits if merit is not None]
+            means.append(MetricMean(sum(known) / len(known), len(known)) if known else MetricMean())
+        return tuple(means)
 
     def check_targets(self) -> None:
         """Warns, once, of targets whose metrics none of the last episodes had."""
-        known = metric_means(metrics for *_, metrics in self._episodes)
-        missing = [name for name in self._targets if name not in known]
+        known = metric_means(episode.metrics for episode in self._episodes)
+        missing = [measure.name for measure in self._targets if measure.name not in (RETURN, *known)]
         if missing and not self._warned:
             self._warned = True
             _log.warning(
@@ -168,8 +204,9 @@ class Report:
             self.check_targets()
         if return_count:
             row["charts/episodic_return"] = round(return_mean, 3)
-            row["charts/episodic_length"] = round(sum(length for _, length, _ in self._episodes) / return_count, 1)
-            row |= {name: float(f"{mean:.6g}") for name, mean in metric_means(metrics for *_, metrics in self._episodes).items()}
+            row["charts/crashed_share"] = round(self.crashes() / return_count, 4)
+            row["charts/episodic_length"] = round(sum(episode.length for episode in self._episodes) / return_count, 1)
+            row |= {name: float(f"{mean:.6g}") for name, mean in metric_means(episode.metrics for episode in self._episodes).items()}
         if self._staleness:
             row["gossip/staleness_mean"] = round(sum(self._staleness) / len(self._staleness), 2)
             row["gossip/staleness_max"] = max(self._staleness)
@@ -178,6 +215,11 @@ class Report:
         self._spent_s, self._staleness = {}, []
         self._row_requested = False
         return row
+
+
+def cluster_return_row(view: View) -> Row:
+    """The mean return of the cluster's last episodes, and the share of them that have crashed."""
+    return {"charts/cluster_return": round(view.return_mean, 3), "charts/cluster_crashed_share": round(view.crashed_share, 4)}
 
 
 def gossip_row(connection: Connection, elapsed_s: float, env_steps: int) -> Row:
@@ -200,7 +242,7 @@ def gossip_row(connection: Connection, elapsed_s: float, env_steps: int) -> Row:
         "phase": view.phase,
     }
     if view.return_count:
-        row["charts/cluster_return"] = round(view.return_mean, 3)
+        row |= cluster_return_row(view)
     if view.cluster_rate:
         row["charts/cluster_SPS"] = round(view.cluster_rate, 1)
     if view.exchanges:

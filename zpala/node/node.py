@@ -49,7 +49,7 @@ from zpala.node.evaluation import Evaluations
 from zpala.node.ignored_settings import warn_of_ignored_settings
 from zpala.node.init_from import Weights, are_others
 from zpala.node.learner import train
-from zpala.node.metrics import Report, Row, gossip_row
+from zpala.node.metrics import Report, Row, cluster_return_row, gossip_row
 from zpala.node.prometheus import Monitor
 from zpala.node.resume import Command, choose_run, known_nodes, starts_anew
 from zpala.node.save_and_restore import Saver, content_of, find_checkpoint, restore
@@ -61,7 +61,7 @@ from zpala.rl.learning.hyperparameters import warn_of_rising_functions
 from zpala.rl.rollout import Rollout
 from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, Content, checkpoint_paths
 from zpala.runs.directory import NodeDirectory, Resume, create_node_directory, node_path
-from zpala.runs.metrics_log import MetricsLog
+from zpala.runs.metrics_log import EVAL, MetricsLog
 from zpala.runs.record import Record, add_revision, make_record
 from zpala.runs.trust import note_as_trusted
 from zpala.runs.wandb_upload import WandbUpload
@@ -221,7 +221,7 @@ def _build(
         callbacks=callbacks,
         parts=parts,
         rollout=rollout,
-        report=Report(spec.frame_skip, config.run.log_interval_s, time.monotonic(), targets=tuple(config.run.target)),
+        report=Report(spec.frame_skip, config.run.log_interval_s, time.monotonic(), [target.measure for target in config.run.targets]),
         earlier=find_checkpoint(run, host.name, resume),
         weights=weights,
         initial=initial,
@@ -271,12 +271,11 @@ class _Node:
             history = History(version=1)  # so that the nodes without these weights take them
             _log.info("starting with the weights of %s", weights.source)
         run = self._config.run
-        metric_targets = [value for name, value in run.targets.items() if name != "return"]
         versions = ", ".join(f"{package} {version}" for package, version in built.record.versions.items())
         self._connection = Connection(
             built.claim,
             Cluster(hosts, topology, self._config.gossip, agreement(self._config, built.spec, parts, hosts, topology), shortened(versions)),
-            Goal(run.total_env_steps, run.target_return, metric_targets),
+            Goal(run.total_env_steps, [target.measure.merit(target.value) for target in run.targets]),
             replace(history, starts_anew=built.starts_anew),
             LiveModel(parts.schema, parts.vectors, parts.flat.averaged),
             ProcessControl(self._supervisor, self._interrupted, partial(_terminate, built.claim.listener.fileno())),
@@ -385,10 +384,11 @@ class _Node:
         restore_loggers()  # an environment may configure logging in any step
         now, of_process = time.monotonic(), int(row["env_steps"]) - self._report.env_steps(0)
         gossip = gossip_row(self._connection, self._report.elapsed_s(now), of_process)
-        if (complete := self._connection.return_before_leave) is not None:  # the nodes of a run end one after the other
-            gossip["charts/cluster_return"] = round(complete, 3)
+        if (complete := self._connection.view_before_leave) is not None:  # the nodes of a run end one after the other
+            gossip |= cluster_return_row(complete)
         elif not self._connection.view.live and "charts/episodic_return" in row:  # the other is one update old
             gossip["charts/cluster_return"] = row["charts/episodic_return"]
+            gossip["charts/cluster_crashed_share"] = row["charts/crashed_share"]
         row = dict(self._callbacks.row({"node": self._built.host.name, **row, **gossip, **self._evaluations.news()}))
         self._built.monitor.row = {**self._built.monitor.row, **row}  # evaluations are less frequent than rows
         self._metrics.log(row)
@@ -459,7 +459,8 @@ class _Node:
         if ending.exit_code in (ExitCode.FINISHED, ExitCode.TARGET_MISSED):
             self._evaluations.finish(self._connection.view.other_env_steps + progress.env_steps, self._interrupted)
             while news := self._evaluations.news():
-                self._built.monitor.row = {**self._built.monitor.row, **news}
+                training = {name: value for name, value in self._built.monitor.row.items() if not name.startswith(EVAL)}
+                self._built.monitor.row = {**training, **news}
                 self._metrics.log(self._built.monitor.row)
         if self._saver.failed and ending.exit_code in (ExitCode.FINISHED, ExitCode.TARGET_MISSED, ExitCode.MEMORY):
             ending.exit_code = int(ExitCode.UNEXPECTED)  # a script must not take the run for complete

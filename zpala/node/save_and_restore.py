@@ -162,6 +162,7 @@ def content_of(
         "callbacks": callbacks,
         "network": parts.network,
         "task": record.task,
+        "best_by": record.settings["run.best_by"],
     }
     model = {name: _copied(view) for name, view in parts.flat.named_parameters().items()}
     if not complete:

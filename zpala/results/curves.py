@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.hosts import parse_hosts
 from zpala.runs.directory import directory_name, node_directories
-from zpala.runs.metrics_log import EVAL_ENV_STEPS, EVAL_RETURN, read_rows
+from zpala.runs.metrics_log import EVAL, EVAL_CRASHED, EVAL_ENV_STEPS, EVAL_RETURN, read_rows
 from zpala.runs.record import Record, read_revisions
 from zpala.system.paths import decode_text
 from zpala.system.user_code.files import file_label
@@ -77,9 +77,19 @@ class Curve:
         """Any number of the rows, such as env/is_success."""
         return _column(self.rows, name)
 
+    @property
+    def crashed_shares(self) -> Vector:
+        """The share of crashed episodes among those of ``returns``."""
+        return self.metric("charts/crashed_share")
+
+    @property
+    def cluster_crashed_shares(self) -> Vector:
+        """The share of crashed episodes among those of ``cluster_returns``."""
+        return self.metric("charts/cluster_crashed_share")
+
     def cluster_env_steps_of(self, metric: str | None) -> Vector:
         """The cluster's env_steps that the values of ``metric`` belong to. An evaluation is of an older model than its row."""
-        if metric != EVAL_RETURN:
+        if metric is None or not metric.startswith(EVAL):
             return self.cluster_env_steps
         evaluated_at = self.metric(EVAL_ENV_STEPS)
         return np.where(np.isnan(evaluated_at), self.cluster_env_steps, evaluated_at)
@@ -257,6 +267,12 @@ def _thinned(count: int) -> list[int]:
     return [round(position) for position in np.linspace(0, count - 1, min(count, POINTS_MAX))]
 
 
+def crash_metrics(runs: Sequence[RunCurves]) -> list[str]:
+    """The names of the shares of crashed episodes, in training and in evaluations, that are above 0 somewhere in ``runs``."""
+    curves = [one for run in runs for one in run.curves]
+    return [name for name in ("charts/crashed_share", EVAL_CRASHED) if any((one.metric(name) > 0).any() for one in curves)]
+
+
 def metric_names(runs: Sequence[RunCurves], prefix: str = "") -> list[str]:
     """The metrics that ``Curve.metric`` has in at least one run, those of the environment first."""
     rows = (row for run in runs for one in run.curves for row in one.rows)
@@ -321,11 +337,12 @@ def _interquartile_mean(values: Vector) -> Vector:
 def csv_text(runs: Sequence[RunCurves], metric: str | None = None) -> str:
     """All points as CSV, one line each; a missing value is empty.
 
-    After ``COLUMNS`` come the metrics of the environments, those of evaluations, and ``metric``.
+    After ``COLUMNS`` come the metrics of the environments, those of evaluations, the share of crashed episodes, and ``metric``.
     """
     text = io.StringIO()
     writer = csv.writer(text, lineterminator="\n")
-    metrics = list(dict.fromkeys([*metric_names(runs, "env/"), *metric_names(runs, "eval/"), *([metric] if metric else [])]))
+    recorded = [*metric_names(runs, "env/"), *metric_names(runs, EVAL), *crash_metrics(runs)]
+    metrics = list(dict.fromkeys([*recorded, *([metric] if metric else [])]))
     writer.writerow([*COLUMNS, *metrics])
     for run in runs:
         for one in run.curves:

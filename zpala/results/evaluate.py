@@ -10,7 +10,7 @@ import json
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -21,6 +21,7 @@ import torch
 from rich import box
 from rich.table import Table
 
+from zpala.config.measures import RETURN
 from zpala.config.sections import Config, EnvironmentConfig
 from zpala.errors import ConfigError
 from zpala.results.agent import Turn, checked_specification, load_agent, specification_here, turns
@@ -32,6 +33,7 @@ from zpala.rl.environments.wrapper_state import Learned
 from zpala.rl.models.normalizer import STATISTICS
 from zpala.runs.checkpoints import Checkpoint
 from zpala.runs.metrics_log import format_return
+from zpala.runs.ranking import Outcome
 from zpala.runs.trained_models import (
     Parameters,
     learned_of,
@@ -55,7 +57,8 @@ _PURPOSE = 0x6576616C  # makes the seeds of evaluation differ from those of trai
 @dataclass(frozen=True, slots=True)
 class Score:
     """One agent's episodes. Returns are raw; ``distance`` = ||x - mean|| / ||mean||, 0 for the average itself; ``metrics``: means of the
-    environment's own, such as env/is_success."""
+    environment's own, such as env/is_success. ``crashed_share``: the share of episodes that a crash of the simulator has ended; they count
+    with their return so far. ``outcomes``: "return", "crashed" and the metrics of each episode."""
 
     node: str
     episodes: int
@@ -67,6 +70,8 @@ class Score:
     length: float
     distance: float
     metrics: Mapping[str, float]
+    crashed_share: float
+    outcomes: tuple[Outcome, ...] = field(repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,9 +113,10 @@ class Evaluation:
         for column in table.columns[1:]:
             column.justify = "right"
         for score in self.scores:
-            values = (score.mean, score.median, score.std, score.minimum, score.maximum, score.length)
+            mean = format_return(score.mean, score.crashed_share)
+            values = (score.median, score.std, score.minimum, score.maximum, score.length)
             own = (f"{score.metrics[name]:.4g}" if name in score.metrics else "-" for name in metrics[:METRICS_SHOWN])
-            cells = (score.node, str(score.episodes), *(format_return(value) for value in values), *own, f"{score.distance:.2e}")
+            cells = (score.node, str(score.episodes), mean, *(format_return(value) for value in values), *own, f"{score.distance:.2e}")
             table.add_row(*cells[:used])
         further = [f"--json also shows {', '.join(metrics[METRICS_SHOWN:])}"] if metrics[METRICS_SHOWN:] else []
         if self.warning:
@@ -294,6 +300,7 @@ def _environments_and_sampler(
 
 def _score(name: str, games: Sequence[Episode], distance: float, finite: MetricFilter) -> Score:
     returns = np.array([game.return_ for game in games])
+    outcomes = tuple({RETURN: game.return_, "crashed": game.crashed, **finite(game.metrics)} for game in games)
     return Score(
         node=name,
         episodes=len(games),
@@ -305,4 +312,6 @@ def _score(name: str, games: Sequence[Episode], distance: float, finite: MetricF
         length=float(np.mean([game.length for game in games])),
         distance=distance,
         metrics=metric_means(finite(game.metrics) for game in games),
+        crashed_share=len([game for game in games if game.crashed]) / len(games),
+        outcomes=outcomes,
     )

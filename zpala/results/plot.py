@@ -19,7 +19,7 @@ from rich.table import Table
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.results.curves import Curve, RunCurves, Vector, csv_text, iqm_curve, mean_curve, metric_names, read_runs, title
 from zpala.runs.directory import create_folder_of, write_atomically
-from zpala.runs.metrics_log import EVAL_RETURN, format_return
+from zpala.runs.metrics_log import EVAL, format_return
 from zpala.system.tables_and_progress import METRICS_SHOWN, text_of
 
 if TYPE_CHECKING:
@@ -111,7 +111,7 @@ def draw(
         FigureCanvasAgg(figure)
         axes = np.ravel(figure.subplots(1, 1 + sps))
         name, x = AXES[over]
-        marker = "." if metric == EVAL_RETURN else ""  # a line through a single evaluation would be invisible
+        marker = "." if metric and metric.startswith(EVAL) else ""  # a line through a single evaluation would be invisible
         _panel(axes[0], runs, _axis(over, metric), lambda curve: curve.metric(metric or "charts/episodic_return"), _shared(metric), marker)
         axes[0].set_ylabel(
             f"{metric or 'return'}, mean of the last 100 episodes" if metric is None or metric.startswith("env/") else metric
@@ -164,7 +164,7 @@ def table(runs: Sequence[RunCurves], metric: str | None = None) -> str:
                 speeds = [f"{value:,.0f}" for value in (curve.speed.overall, curve.speed.first, curve.speed.last)]
                 speeds.append(f"{curve.speed.lasting:.3f}")
             counts = (f"{curve.env_steps[-1]:,.0f}", f"{curve.time_s[-1] / 60:.1f}")
-            games = [format_return(float(curve.returns[-1])), _number(curve.return_count[-1], ".0f")]
+            games = [format_return(float(curve.returns[-1]), float(curve.crashed_shares[-1])), _number(curve.return_count[-1], ".0f")]
             games += [_number(_newest(curve.metric(name)), ".4g") for name in metrics]
             shown.add_row(run.label if len(lines[run.label]) == 1 else run.name, curve.node, *counts, *games, *speeds)
     text = text_of(shown) + (f"\n--metric also shows {', '.join(further)}" if further else "")

@@ -36,7 +36,9 @@ from numpy.typing import NDArray
 from safetensors import SafetensorError
 from safetensors.numpy import load_file, save, save_file
 
+from zpala.config.measures import RETURN, Measure, parse_measure
 from zpala.errors import RunDirectoryError
+from zpala.runs.ranking import best_of
 from zpala.system.paths import flush_to_disk
 from zpala.version import __version__
 
@@ -188,22 +190,22 @@ def newest_state(node: Path) -> dict[str, Any] | None:
     return next((state for state in states if state is not None), None)
 
 
-def best_checkpoint(nodes: Iterable[Path]) -> Path | None:
-    """The model of ``nodes`` (their directories) with the highest return in evaluations during training; None if there were none.
+def best_checkpoint(nodes: Iterable[Path], measure: Measure | None = None) -> Path | None:
+    """The model of ``nodes`` (their directories) with the best evaluation during training; None if no evaluation has the measure.
 
-    Returns of different tasks can't be compared, so only the models of the newest task count.
+    Evaluations of different tasks can't be compared, so only the models of the newest task count.
+
+    Args:
+        measure: by default ``run.best_by`` of the checkpoint with the most env_steps.
     """
     folders = [node / "checkpoints" for node in nodes]
-    paths = _of_newest_task(path for folder in folders for path in (_best_in(folder), *checkpoint_paths(folder)))
-    evaluated = {path: found for path in paths if (found := evaluated_return(path)) is not None}
-    return max(evaluated, key=lambda path: evaluated[path], default=None)
-
-
-def _of_newest_task(paths: Iterable[Path]) -> list[Path]:
-    """The complete checkpoints among ``paths`` that have the same task as the one with the most env_steps."""
+    paths = [path for folder in folders for path in (_best_in(folder), *checkpoint_paths(folder))]
     states = {path: state for path in paths if (state := _read_state(path)) is not None}
     newest = max(states.values(), key=lambda state: int(state.get("cluster_env_steps", 0)), default={})
-    return [path for path, state in states.items() if state.get("task") == newest.get("task")]
+    scores = {path: evaluated_score(path) for path, state in states.items() if state.get("task") == newest.get("task")}
+    if measure is None:
+        measure = parse_measure(newest["best_by"]) if "best_by" in newest else Measure(RETURN)
+    return best_of({path: score["outcomes"] for path, score in scores.items() if score is not None}, measure)
 
 
 def task_of(path: Path) -> str | None:
@@ -216,12 +218,13 @@ def _best_in(folder: Path) -> Path:
     return folder / (_NEXT_BEST if is_checkpoint(folder / _NEXT_BEST) else BEST)
 
 
-def evaluated_return(path: Path) -> float | None:
-    """Mean return of the checkpoint ``path`` in its evaluation during training; None if there was none."""
+def evaluated_score(path: Path) -> dict[str, Any] | None:
+    """The ``Score`` of the checkpoint ``path`` in its evaluation during training, as JSON; None if there was none."""
     try:
-        return float(json.loads((path / EVALUATION).read_text(encoding="utf-8"))["scores"][0]["mean"])
+        score = dict(json.loads((path / EVALUATION).read_text(encoding="utf-8"))["scores"][0])
     except (OSError, ValueError, KeyError, TypeError, IndexError):
         return None
+    return score if "outcomes" in score else None
 
 
 def is_checkpoint(path: Path) -> bool:

@@ -22,7 +22,9 @@ if TYPE_CHECKING:
 Value = float | int | str
 Row = Mapping[str, Value]
 
-EVAL_RETURN = "eval/return"  # only in the one row that reports an evaluation
+EVAL = "eval/"  # names with this prefix are only in the one row that reports an evaluation
+EVAL_RETURN = "eval/return"
+EVAL_CRASHED = "eval/crashed_share"
 EVAL_ENV_STEPS = "eval/cluster_env_steps"  # when the evaluated model was copied
 
 LOG = logging.getLogger(__name__)
@@ -142,7 +144,7 @@ def format_line(row: Row) -> str:
         f"[{row['node']}]" if "node" in row else "",
         f"env_steps {format_number(row, 'env_steps')} (cluster {format_number(row, 'cluster_env_steps')})",
         f"SPS {format_number(row, 'charts/SPS')}",
-        f"return {format_return(row.get('charts/episodic_return'))}",
+        f"return {format_return(row.get('charts/episodic_return'), row.get('charts/crashed_share'))}",
         averaged_with(row),
     ]
     phase = str(row.get("phase", "running")).lower()
@@ -161,11 +163,25 @@ def format_number(row: Row, key: str, form: str = ",.0f") -> str:
     return format(value, form) if isinstance(value, int | float) else "-"
 
 
-def format_return(value: object) -> str:
-    """One decimal, but two below 10: many tasks have returns from 0 to 1. ``-`` without a number."""
+def format_return(value: object, crashed_share: object = None) -> str:
+    """One decimal, but two below 10: many tasks have returns from 0 to 1. ``-`` without a number.
+
+    If episodes have crashed, their share follows: ``-20.5 (3 % crashed)``.
+    """
     if not isinstance(value, int | float) or math.isnan(value):
         return "-"
-    return f"{value:.{1 if abs(value) >= 10 else 2}f}"
+    text = f"{value:.{1 if abs(value) >= 10 else 2}f}"
+    if isinstance(crashed_share, int | float) and crashed_share > 0:
+        return f"{text} ({max(100 * crashed_share, 1):.0f} % crashed)"
+    return text
+
+
+def format_evaluation(row: Row, measure: str) -> str:
+    """``return -20.5``, or ``return -20.5 and env/waiting_time 8.1`` if ``measure`` names a metric of the evaluation in ``row``."""
+    text = f"return {format_return(row.get(EVAL_RETURN), row.get(EVAL_CRASHED))}"
+    if EVAL + measure == EVAL_RETURN:
+        return text
+    return f"{text} and {measure} {format_number(row, EVAL + measure, '.4g')}"
 
 
 def format_percent(row: Row, key: str) -> str:

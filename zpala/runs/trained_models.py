@@ -91,8 +91,8 @@ def _best_model(run: Path, directories: Sequence[Path]) -> Path:
         )
     if best is None:
         raise ConfigError(
-            f"{run}: there is no checkpoint {BEST!r}, because no evaluation has ended during training. Train with --eval-every, or use "
-            "the newest checkpoint, which is the default."
+            f"{run}: there is no checkpoint {BEST!r}, because no evaluation has ended during training, or none had the metric of "
+            "--best-by. Train with --eval-every, or use the newest checkpoint, which is the default."
         )
     if absent:
         _log.warning("%s lacks the files of %s. If the first node was down for a time, another one may have a better model", run, absent)

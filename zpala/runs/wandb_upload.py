@@ -15,7 +15,7 @@ from pathlib import Path
 from threading import Event, Thread
 from typing import Any
 
-from zpala.runs.metrics_log import EVAL_ENV_STEPS, EVAL_RETURN, Row, parse_rows, scalars
+from zpala.runs.metrics_log import EVAL, EVAL_ENV_STEPS, EVAL_RETURN, Row, parse_rows, scalars
 
 NETWORK_TIMEOUT_S = 10.0  # for the start of the W&B run, and for its last rows
 FIRST_RETRY_S = 15.0  # doubles with every attempt, because each one leaves a folder
@@ -56,7 +56,7 @@ class WandbUpload:
             run = self._connect()
             if run is None:
                 return
-            run.define_metric(EVAL_RETURN, step_metric=EVAL_ENV_STEPS)
+            run.define_metric(f"{EVAL}*", step_metric=EVAL_ENV_STEPS)
             first_new_step = run.starting_step
             for step, values in with_growing_steps(self._rows()):
                 if step >= first_new_step:
@@ -135,7 +135,7 @@ def with_growing_steps(rows: Iterable[Row]) -> Iterator[tuple[int, dict[str, flo
             yield step, scalars(row)
         elif EVAL_RETURN in row:
             step += 1
-            yield step, {name: value for name, value in scalars(row).items() if name in (EVAL_RETURN, EVAL_ENV_STEPS)}
+            yield step, {name: value for name, value in scalars(row).items() if name.startswith(EVAL)}
 
 
 def _set_up_wandb() -> None:

@@ -30,6 +30,12 @@ function number(value) {
   return Math.abs(value) < 0.001 ? value.toExponential(0) : String(Number(value.toPrecision(2)));
 }
 
+function returnOf(runOrNode) {
+  const text = number(runOrNode.return);
+  if (!runOrNode.crashed_share) return text;
+  return `${text} (${Math.max(1, Math.round(100 * runOrNode.crashed_share))} % crashed)`;
+}
+
 function table(heads, rows) {
   const cells = (row) => row.map((cell, i) => make(i ? "td" : "th", i ? {} : { scope: "row" }, cell));
   return make("table", {},
@@ -62,13 +68,13 @@ function showRun(run, index) {
   const total = (key) => run.nodes.reduce((sum, node) => sum + (node[key] || 0), 0);
   const running = run.nodes.filter((node) => node.state === "running").length;
   const facts = {
-    return: number(run.return),
+    return: returnOf(run),
     env_steps: number(run.env_steps) + (run.budget ? ` of ${number(run.budget)}` : ""),
     SPS: number(total("sps")),
     running: `${running} of ${run.nodes.length}`,
   };
   const rows = run.nodes.map((node) => [
-    node.name, make("span", { class: kind(node) }, node.state), number(node.return), number(node.env_steps), number(node.sps),
+    node.name, make("span", { class: kind(node) }, node.state), returnOf(node), number(node.env_steps), number(node.sps),
     node.peers || "–", number(node.distance),
   ]);
   return make("section", { class: "run", "aria-labelledby": `run${index}` },

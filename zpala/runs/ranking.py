@@ -1,0 +1,40 @@
+"""Compares the evaluations of models, so that crashes of the simulator can't help a model.
+
+A crash shortens an episode, which raises a negative return. Leaving the episode out would favour a model that crashes in hard situations.
+So a crashed episode counts as the worst episode of the evaluations that are compared. Above ``CRASHED_MAX``, fewer crashes always win.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from statistics import fmean
+
+from zpala.config.measures import Measure
+from zpala.gossip.returns import CRASHED_MAX
+
+# One episode of an evaluation: "return", "crashed", and the environment's metrics such as "env/is_success".
+Outcome = Mapping[str, float]
+
+
+def is_measured(outcomes: Sequence[Outcome], measure: Measure) -> bool:
+    """Whether any of the episodes has a value of ``measure``."""
+    return any(measure.name in outcome for outcome in outcomes)
+
+
+def best_of(evaluations: Mapping[Path, Sequence[Outcome]], measure: Measure) -> Path | None:
+    """The model with the best evaluation, the first of equal ones; None if no evaluation has a value of ``measure``."""
+    measured = {path: outcomes for path, outcomes in evaluations.items() if is_measured(outcomes, measure)}
+    if not measured:
+        return None
+    values = [outcome[measure.name] for outcomes in measured.values() for outcome in outcomes if measure.name in outcome]
+    worst = min(map(measure.merit, values))
+    return max(measured, key=lambda path: _rank(measured[path], measure, worst))
+
+
+def _rank(outcomes: Sequence[Outcome], measure: Measure, worst: float) -> tuple[float, float, float]:
+    """A key that is higher for better evaluations. ``worst``: the merit of a crashed episode."""
+    crashes = [worst for outcome in outcomes if outcome["crashed"]]
+    merits = [measure.merit(outcome[measure.name]) for outcome in outcomes if measure.name in outcome and not outcome["crashed"]]
+    crashed_share = len(crashes) / len(outcomes)
+    return -max(crashed_share, CRASHED_MAX), fmean(merits + crashes), -crashed_share
