@@ -38,6 +38,7 @@ class Reinforce(Algorithm):
     Works with any action space, because the network's ``distribution`` interprets its outputs. The network's value is not used.
     """
 
+    SUPPORTS_UNEVEN_STEPS = True  # ``act`` keeps nothing for ``update``, so no slow environment has to hold up the others
     Settings = ReinforceSettings
     network: ActorCritic
 
@@ -62,7 +63,7 @@ class Reinforce(Algorithm):
         return self.policy.mode(outputs) if sampler is None else self.draw(outputs, sampler)
 
     def update(self, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
-        weight = rollout.valid / rollout.valid.sum().clamp(min=1)  # steps that only reset an environment count 0
+        weight = rollout.valid / rollout.valid.sum().clamp(min=1)  # resets, crashes and absent agents count 0
         returns = torch.zeros_like(rollout.rewards)
         next_return = torch.zeros(rollout.num_envs)
         for t in reversed(range(rollout.num_steps)):

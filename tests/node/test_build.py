@@ -23,6 +23,7 @@ from zpala.node.build import (
     agreement,
     automatic_device,
     build_actors,
+    build_collector,
     build_parts,
     check_evaluation,
     check_parts,
@@ -30,6 +31,7 @@ from zpala.node.build import (
     specification,
     with_own_environments,
 )
+from zpala.node.metrics import Report
 from zpala.rl.learning.algorithm import learn_from
 from zpala.rl.learning.cuda_graphs import Graphs
 from zpala.rl.registry import ALGORITHMS
@@ -191,8 +193,9 @@ def test_global_generators_differ_between_nodes_and_repeat_with_the_seed() -> No
     config, drawn = load_config(None, {}, {}), []
     spec = specification(config.environment)
     for rank in (0, 1, 0):
-        rollout = Rollout(spec, 1, config.environment.num_envs)
-        stop_actors(build_actors(config, spec, Supervisor(), rollout, rank, Path(), 1, torch.device("cpu"), lambda: False))
+        algorithm = build_parts(config, spec, rank, torch.device("cpu")).algorithm
+        collector = build_collector(config, spec, algorithm, Report(1, 1.0, 0.0))
+        stop_actors(build_actors(config, spec, Supervisor(), collector, rank, Path(), 1, lambda: False))
         drawn.append((np.random.rand(), torch.rand(()).item()))
     assert drawn[0] == drawn[2]
     assert drawn[0][0] != drawn[1][0]

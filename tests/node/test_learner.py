@@ -23,7 +23,7 @@ from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.network.binding import claim_line, free_ports
 from zpala.network.topology_files import load_topology
 from zpala.node.actor import stop_actors
-from zpala.node.build import build_actors, build_parts, specification
+from zpala.node.build import build_actors, build_collector, build_parts, specification
 from zpala.node.learner import _save_batch, train
 from zpala.node.metrics import Report
 from zpala.rl.rollout import Rollout
@@ -63,14 +63,15 @@ class Node:
         assert isinstance(parts.algorithm, Recorder)
         self.algorithm = parts.algorithm
         self.algorithm.turned_at = self.turned_at
-        rollout = Rollout(spec, self.config.algorithm.num_steps, self.config.environment.num_envs)
+        report = Report(1, 0.0, time.monotonic())
+        collector = build_collector(self.config, spec, self.algorithm, report)
         supervisor = Supervisor()
         claim = claim_line(self.hosts, name=self.hosts.hosts[self.rank].name)
 
         def interrupted() -> bool:
             return all(event.is_set() for event in self.over) or time.monotonic() > deadline
 
-        actors = build_actors(self.config, spec, supervisor, rollout, self.rank, Path(), 1, device, interrupted)
+        actors = build_actors(self.config, spec, supervisor, collector, self.rank, Path(), 1, interrupted)
         connection = Connection(
             claim,
             Cluster(self.hosts, load_topology("full", len(self.hosts)), self.config.gossip, agreement={}),
@@ -92,11 +93,10 @@ class Node:
                 with pytest.raises(Interrupted):
                     train(
                         self.config,
-                        self.algorithm,
-                        rollout,
+                        collector,
                         actors,
                         self.port,
-                        Report(1, 0.0, time.monotonic()),
+                        report,
                         log=log,
                         faults=self.folder,
                     )

@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 import torch
 
+from tests.rl.rollouts import spec
 from zpala.rl.environments.action_spaces import Box, Discrete, MultiDiscrete
 from zpala.rl.environments.stepping import EnvironmentSpec
 from zpala.rl.rollout import PerStep, Rollout
@@ -98,3 +99,13 @@ def test_an_action_that_its_mask_forbids_is_found() -> None:
     rollout.valid[1, 0] = True
     rollout.actions[1, 0, 1] = 2
     assert not rollout.has_illegal_actions()
+
+
+def test_the_step_before_a_crash_is_truncated_at_its_last_good_observation() -> None:
+    rollout = Rollout(spec((1,)), 3, 3)
+    rollout.observations.copy_(torch.arange(12).view(4, 3, 1))
+    rollout.valid.copy_(torch.tensor([[1, 1, 1], [0, 0, 1], [1, 1, 1]]))
+    rollout.terminated.copy_(torch.tensor([[0, 1, 0], [0, 0, 0], [0, 0, 0]]))  # the second column only resets
+    rollout.truncate_before_gaps()
+    assert rollout.truncated.nonzero().tolist() == [[0, 0]]
+    assert rollout.final_observations[0, 0].item() == 3

@@ -18,7 +18,6 @@ import zmq
 
 from zpala.errors import EnvironmentFailed, Interrupted, UnsupportedEnvironment
 from zpala.network import sockets
-from zpala.node.episode_order import EpisodeOrder
 from zpala.rl.environments.stepping import Environments, Episode
 from zpala.rl.environments.wrapper_state import Learned
 from zpala.rl.rollout import Rollout
@@ -32,6 +31,8 @@ STOP_LIMIT_S = 3.0  # for all actors together
 _LEARNED = b"learned"  # message: the actor copies what wrappers have learned, and answers with the same
 
 _ARGS = b"args"  # message: the actor sets the arguments that follow as JSON, and answers with the same and an error, if there is one
+
+_CHECKED_ARGS = b"checked args"  # message: the same for arguments that another actor has accepted, without an answer
 
 _log = logging.getLogger(__name__)
 _numbers = itertools.count()
@@ -53,6 +54,12 @@ class Actor:
         interrupted: polled in every wait; true ends the wait with ``Interrupted``.
         learned: what wrappers had learned in environments before these.
         args: attributes of the environments, see ``Environments.set_args``.
+        uses_workers: The environments run in other processes, so a step can be abandoned at any time.
+
+    Attributes:
+        busy: The actor has got actions, and ``wait`` has not returned yet.
+        step_s: The mean duration of a step of all its environments, in seconds. The actor's thread writes it.
+        socket: The learner's end of the connection to the thread.
     """
 
     def __init__(
@@ -66,9 +73,14 @@ class Actor:
         interrupted: Callable[[], bool] = lambda: False,
         learned: Sequence[Learned] = (),
         args: Mapping[str, Any] | None = None,
+        uses_workers: bool = False,
     ) -> None:
         self.name = name
         self.columns = columns
+        self.busy = False
+        self.step_s = 0.0
+        self._uses_workers = uses_workers
+        self._environments: Environments | None = None  # other threads may only read its ``recent_learned``
         self._make = make
         self._rollout = rollout
         self._limit_s = limit_s
@@ -76,17 +88,19 @@ class Actor:
         self._supervisor = supervisor
         self._worker = Worker(name, self._run, supervisor, failure=EnvironmentFailed)
         self._address = f"inproc://actor-{next(_numbers)}"
-        self._socket = sockets.thread_socket(self._address, bind=True, timeout_s=LOOK_S)
+        self.socket = sockets.thread_socket(self._address, bind=True, timeout_s=LOOK_S)
         self._episodes: list[Episode] = []  # that ended in the last step; passed like the columns
-        self._order = EpisodeOrder(len(columns) // rollout.spec.agents)
         self._learned = list(learned)  # as last known; written by the actor's thread
         self._args = args or {}
         self._failed = False
         self._calls = 0  # that environments have returned from; written by the actor's thread
         self._longest_s = 0.0
         self._called_at = time.monotonic()
-        self._step_s = 0.0  # mean duration of a step of all its environments; written by the actor's thread
         self._sent_at = 0.0
+
+    def launch(self) -> None:
+        """Starts the thread without waiting for it, so that the environments of several actors start at the same time."""
+        self._worker.launch()
 
     def start(self) -> None:
         """Starts the thread; on return the first observations are in row 0. Raises as ``Worker.start``, or ``Interrupted``."""
@@ -106,28 +120,28 @@ class Actor:
 
     def send_actions(self, t: int) -> None:
         """Tells the actor to step with the actions of row ``t``, which are in the rollout."""
+        self.busy = True
         self._sent_at = time.monotonic()
-        self._socket.send(t.to_bytes(4, "little"), zmq.DONTWAIT)
+        self.socket.send(t.to_bytes(4, "little"), zmq.DONTWAIT)
 
     def time_left(self) -> float:
         """Seconds until the environments have probably made the present step; 0 when they have."""
-        return 0.0 if self._socket.poll(0) else self._sent_at + self._step_s - time.monotonic()
+        return 0.0 if self.socket.poll(0) else self._sent_at + self.step_s - time.monotonic()
 
     def wait(self) -> list[Episode]:
-        """Waits until the environments have stepped; returns the ended episodes that are next in their ``EpisodeOrder``.
+        """Waits until the environments have stepped; returns the ended episodes, with the node's numbers of their environments.
 
         Raises: ``EnvironmentFailed`` when an environment raised or hangs, ``Error`` when another thread failed, ``Interrupted``.
         """
         looked_at, waited_s, calls = time.monotonic(), 0.0, self._calls
         while True:
             try:
-                if not self._socket.recv():  # else it answers a request whose timeout has passed
-                    return self._order.step(self._episodes)
+                if not self.socket.recv():  # else it answers a request whose timeout has passed
+                    self.busy = False
+                    return self._episodes
                 continue
             except zmq.Again:
-                self._supervisor.raise_if_failed()
-            if self._interrupted():
-                raise Interrupted
+                self.check()
             now = time.monotonic()
             waited_s = waited_s + min(now - looked_at, 5 * LOOK_S) if calls == self._calls else 0.0  # more: the process was paused
             looked_at, calls = now, self._calls
@@ -141,32 +155,32 @@ class Actor:
     def learned(self, limit_s: float) -> list[Learned]:
         """What the environments' wrappers have learned; as last known if they don't answer within ``limit_s`` seconds.
 
-        Call it between two rollouts, or after the last call of ``wait``.
+        Workers that are in the middle of a step are not asked, because the learner would have to wait for them.
         """
+        if self.busy and self._uses_workers and self._environments is not None:
+            return list(self._environments.recent_learned)
         deadline, answer = time.monotonic() + limit_s, b""
         with suppress(zmq.Again):
-            self._socket.send(_LEARNED, zmq.DONTWAIT)
+            self.socket.send(_LEARNED, zmq.DONTWAIT)
         while answer != _LEARNED and not self._failed and time.monotonic() < deadline:  # the answer to a step may come first
             with suppress(zmq.Again):
-                answer = self._socket.recv()
+                answer = self.socket.recv()
         return self._learned
 
     def set_args(self, args: Mapping[str, Any], kept: Sequence[str]) -> None:
-        """Sets attributes of the environments at their next resets, see ``Environments.set_args``. Call it between two rollouts.
+        """Sets attributes of the environments at their next resets, see ``Environments.set_args``. Waits until they are accepted.
 
         Raises:
             ValueError: there is no such attribute.
             EnvironmentFailed: no answer in time. ``Error``, ``Interrupted``: as ``wait``.
         """
-        self._socket.send(_ARGS + json.dumps([args, kept]).encode(), zmq.DONTWAIT)
+        self.socket.send(_ARGS + json.dumps([args, kept]).encode(), zmq.DONTWAIT)
         deadline, answer = time.monotonic() + self._limit_s, b""
         while not answer.startswith(_ARGS):
             with suppress(zmq.Again):
-                answer = self._socket.recv()
+                answer = self.socket.recv()
                 continue
-            self._supervisor.raise_if_failed()
-            if self._interrupted():
-                raise Interrupted
+            self.check()
             if time.monotonic() > deadline:
                 raise EnvironmentFailed(
                     f"{self.name}: setting attributes of an environment takes longer than {self._limit_s:g} s. If it is just slow, "
@@ -174,6 +188,17 @@ class Actor:
                 )
         if error := answer.removeprefix(_ARGS).decode():
             raise ValueError(error)
+
+    def set_checked_args(self, args: Mapping[str, Any], kept: Sequence[str]) -> None:
+        """Does the same as ``set_args`` for arguments that another actor has accepted, without waiting for a step that is under way."""
+        with suppress(zmq.Again):  # the thread has failed, and the next wait reports that
+            self.socket.send(_CHECKED_ARGS + json.dumps([args, kept]).encode(), zmq.DONTWAIT)
+
+    def check(self) -> None:
+        """Raises the ``Error`` of any thread that has failed, or ``Interrupted`` if the node is to stop."""
+        self._supervisor.raise_if_failed()
+        if self._interrupted():
+            raise Interrupted
 
     def request_stop(self) -> None:
         self._worker.stopping.set()
@@ -183,11 +208,16 @@ class Actor:
         try:
             self._worker.join(limit_s)
         finally:
-            self._socket.close()
+            self.socket.close()
 
     def _run(self, worker: Worker) -> None:
+        with suppress(Interrupted):  # see ``_returned``
+            self._serve(worker)
+
+    def _serve(self, worker: Worker) -> None:
         start, stop = self.columns.start, self.columns.stop
-        environments = self._make(self._returned)
+        first_environment = start // self._rollout.spec.agents
+        environments = self._environments = self._make(self._returned)
         learner = sockets.thread_socket(self._address, bind=False, timeout_s=LOOK_S)
         try:
             if self._learned:
@@ -210,12 +240,18 @@ class Actor:
                     args, kept = json.loads(message.removeprefix(_ARGS))
                     learner.send(_ARGS + _set_args(environments, args, kept).encode(), zmq.DONTWAIT)
                     continue
+                if message.startswith(_CHECKED_ARGS):
+                    environments.set_args(*json.loads(message.removeprefix(_CHECKED_ARGS)))
+                    continue
                 t = int.from_bytes(message, "little")
                 began = self._called_at = time.monotonic()
-                self._episodes = environments.step(self._rollout.action(t, start, stop), self._rollout.row(t, start, stop))
+                ended = environments.step(self._rollout.action(t, start, stop), self._rollout.row(t, start, stop))
+                self._episodes = [episode._replace(environment=first_environment + episode.environment) for episode in ended]
                 took_s = time.monotonic() - began
-                self._step_s += (took_s - self._step_s) * (SMOOTHING if self._step_s else 1.0)
+                self.step_s += (took_s - self.step_s) * (SMOOTHING if self.step_s else 1.0)
                 learner.send(b"", zmq.DONTWAIT)
+        except Interrupted:
+            raise
         except BaseException:
             self._keep_learned(environments)  # for the last checkpoint
             self._failed = True
@@ -231,7 +267,9 @@ class Actor:
             _log.warning("%s: the checkpoint lacks what wrappers have learned: %s", self.name, error)
 
     def _returned(self) -> None:
-        """Counts a call of an environment that has returned."""
+        """Counts a call of an environment that has returned. Raises ``Interrupted`` if the thread is to end, also within a step."""
+        if self._worker.stopping.is_set():
+            raise Interrupted
         now = time.monotonic()
         self._longest_s, self._called_at = max(self._longest_s, now - self._called_at), now
         self._calls += 1
@@ -244,6 +282,37 @@ def _set_args(environments: Environments, args: Mapping[str, Any], kept: Sequenc
         return ""
     except UnsupportedEnvironment as error:
         return str(error)
+
+
+def start_actors(actors: Sequence[Actor]) -> None:
+    """Starts all actors at the same time; see ``Actor.start``."""
+    for actor in actors:
+        actor.launch()
+    for actor in actors:
+        actor.start()
+
+
+def ready_actors(actors: Sequence[Actor], limit_s: float) -> list[Actor]:
+    """Returns the ``actors`` whose environments have stepped. Waits at most ``limit_s`` seconds for the first one.
+
+    The timeouts of their workers end a step that hangs. Raises as ``Actor.check``.
+    """
+    actors[0].check()
+    poller = zmq.Poller()
+    for actor in actors:
+        poller.register(actor.socket, zmq.POLLIN)
+    answered = dict(poller.poll(round(1000 * limit_s)))
+    return [actor for actor in actors if actor.socket in answered]
+
+
+def set_args_of(actors: Sequence[Actor], args: Mapping[str, Any], kept: Sequence[str]) -> None:
+    """Sets attributes of all environments; see ``Actor.set_args``. Only one actor is waited for, an idle one if there is any."""
+    first = min(actors, key=lambda actor: actor.busy, default=None)
+    if first is not None:
+        first.set_args(args, kept)
+    for actor in actors:
+        if actor is not first:
+            actor.set_checked_args(args, kept)
 
 
 def learned_by(actors: Sequence[Actor], limit_s: float) -> list[Learned]:

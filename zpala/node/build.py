@@ -5,7 +5,7 @@ Also lists the settings that must be equal on all nodes.
 
 from __future__ import annotations
 
-import math
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -23,6 +23,8 @@ from zpala.gossip.messages import WORD_MAX
 from zpala.gossip.schema import Schema
 from zpala.gossip.topology import Topology
 from zpala.node.actor import Actor, shards
+from zpala.node.collectors import Collector, FirstReady, LockStep
+from zpala.node.metrics import Report
 from zpala.rl.compatibility import refuse_combinations
 from zpala.rl.environments.instances import BLOCK, Instance, numbered_instances
 from zpala.rl.environments.make import environment_spec, make_environments
@@ -48,6 +50,9 @@ from zpala.system.user_code.sources import checksum, source_files
 network_lock = ForkSafeLock()  # held while a network is built: PyTorch draws its weights from the generator of the process
 NODE_BYTES = 500_000_000  # memory of a node without its replay buffer: PyTorch, a network for images and a rollout
 NAMED_SOURCES_MAX = 24  # source files with a field of their own in the agreement, which has to fit into one message
+ACTORS_MAX = 128  # each needs about five file descriptors, and a process often may have only 1,024
+
+_log = logging.getLogger(__name__)
 
 
 def specification(config: EnvironmentConfig, call: Callable[..., EnvironmentSpec] = call_in_thread) -> EnvironmentSpec:
@@ -209,21 +214,33 @@ def check_memory(config: Config, spec: EnvironmentSpec, nodes_here: int, availab
     kind.check_memory(config.algorithm, spec, spec.columns(config.environment.num_envs), max(0, share - NODE_BYTES))
 
 
+def build_collector(config: Config, spec: EnvironmentSpec, algorithm: Algorithm, report: Report) -> Collector:
+    """Creates the rollout and its collector. With several workers, none waits for another, unless the run or its algorithm needs that."""
+    settings, device = config.environment, algorithm.device
+    columns = spec.columns(settings.num_envs)
+    rollout = Rollout(spec, config.algorithm.num_steps, columns, pinned=device.type == "cuda", extra=algorithm.per_step(), device=device)
+    if min(settings.workers, settings.num_envs) < 2 or config.run.deterministic:
+        return LockStep(algorithm, rollout, report)
+    if not algorithm.SUPPORTS_UNEVEN_STEPS:
+        _log.info("every step waits for the slowest environment, because %s doesn't set SUPPORTS_UNEVEN_STEPS", config.algorithm.label)
+        return LockStep(algorithm, rollout, report)
+    return FirstReady(algorithm, rollout, report)
+
+
 def build_actors(
     config: Config,
     spec: EnvironmentSpec,
     supervisor: Supervisor,
-    rollout: Rollout,
+    collector: Collector,
     rank: int,
     folder: Path,
     threads: int,
-    device: torch.device,
     interrupted: Callable[[], bool],
     updates: int = 0,
     learned: Sequence[Learned] = (),
     args: Mapping[str, Any] | None = None,
 ) -> list[Actor]:
-    """One actor on a CPU, where stepping and acting share the cores; two with an accelerator, so that they overlap.
+    """Creates the actors, which write into ``collector.buffer``.
 
     ``folder``: contains the directories of the instances.
     ``updates``: made before these environments start; their seeds depend on it, so that a resumed node gets new episodes.
@@ -231,10 +248,10 @@ def build_actors(
     ``args``: attributes that callbacks have set.
     """
     settings = config.environment
-    count = 2 if device.type == "cuda" and settings.num_envs >= 2 else 1
+    count = _number_of_actors(settings, collector)
     seed_process(environment_seeds(config.run.seed, rank, 0, 1, updates)[0])
 
-    def make(seeds: list[int], instances: list[Instance], alive: Callable[[], None]) -> Environments:
+    def make(seeds: list[int], instances: list[Instance], workers: int, alive: Callable[[], None]) -> Environments:
         return make_environments(
             settings.id,
             len(seeds),
@@ -243,19 +260,32 @@ def build_actors(
             num_threads=max(1, threads // count),
             action_masks=spec.masked is not None,
             alive=alive,
-            **{**settings.options(), "workers": math.ceil(settings.workers / count)},
+            **{**settings.options(), "workers": workers},
         )
 
     actors = []
+    worker_shares = shards(max(settings.workers, count), count)
     for number, share in enumerate(shards(settings.num_envs, count)):
-        columns = range(spec.columns(share.start), spec.columns(share.stop))
         seeds = environment_seeds(config.run.seed, rank, number, len(share), updates)
-        states = [learned[index % len(learned)] for index in share] if learned else []
+        states = [learned[environment % len(learned)] for environment in share] if learned else []
         instances = numbered_instances(BLOCK * rank + share.start, len(share), folder)
         name = f"actor {number}"
-        create = partial(make, seeds, instances)
-        actors.append(Actor(supervisor, name, create, rollout, columns, settings.timeout_s, interrupted, states, args))
+        workers = len(worker_shares[number]) if settings.workers else 0
+        create = partial(make, seeds, instances, workers)
+        columns = range(spec.columns(share.start), spec.columns(share.stop))
+        actors.append(
+            Actor(supervisor, name, create, collector.buffer, columns, settings.timeout_s, interrupted, states, args, workers > 0)
+        )
     return actors
+
+
+def _number_of_actors(settings: EnvironmentConfig, collector: Collector) -> int:
+    """Each worker has an actor if it steps at its own pace. In lock step, a second actor lets a GPU act while the CPU steps."""
+    if isinstance(collector, FirstReady):
+        return min(settings.workers, settings.num_envs, ACTORS_MAX)
+    if collector.algorithm.device.type == "cuda":
+        return min(2, settings.num_envs)
+    return 1
 
 
 def _without_folder(value: object) -> object:

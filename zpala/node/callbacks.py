@@ -18,7 +18,7 @@ from zpala.averaging.connection import Connection
 from zpala.callback import Callback, FinishedEpisode
 from zpala.errors import ConfigError, EnvironmentFailed, Error, ExitCode, Interrupted
 from zpala.gossip.messages import ARGUMENTS_MAX_BYTES
-from zpala.node.actor import Actor
+from zpala.node.actor import Actor, set_args_of
 from zpala.rl.environments.wrapper_state import decoded, encoded
 from zpala.system.global_state import own_settings_kept
 from zpala.system.user_code.files import file_label
@@ -171,8 +171,7 @@ class Callbacks:
         before, after = _parse_arguments(self._args), _parse_arguments(args)
         values = {name: argument.value for name, argument in after.items()}
         kept = [name for name, argument in after.items() if argument == before.get(name)]
-        for actor in self._actors:
-            actor.set_args(values, kept)
+        set_args_of(self._actors, values, kept)
         self._args = args
 
     # ---- for the callbacks ------------------------------------------------------------------------------------------------------------

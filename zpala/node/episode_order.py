@@ -24,7 +24,7 @@ class EpisodeOrder:
         self._held: list[tuple[int, int, Episode]] = []  # a heap of first step, environment and episode
 
     def step(self, ended: Sequence[Episode]) -> list[Episode]:
-        """Call after every step, with the episodes that it has ended. Returns the episodes that are next in order."""
+        """Call after every step of any environments, with the episodes that it has ended. Returns the episodes that are next in order."""
         self._steps += 1
         if not ended:
             return []

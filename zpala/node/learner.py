@@ -18,19 +18,18 @@ from zpala.errors import ConfigError, Error, ExitCode
 from zpala.gossip.messages import EndReason
 from zpala.gossip.step_factor import StepFactor
 from zpala.node.actor import Actor
+from zpala.node.collectors import Collector
 from zpala.node.metrics import Report, Row
 from zpala.rl.learning.algorithm import Algorithm, learn_from
 from zpala.rl.learning.hyperparameters import value_at
 from zpala.rl.learning.optimizers import optimizer_settings
-from zpala.rl.rollout import Rollout
 
 SAMPLE = 16_384  # number of parameters whose movement is measured, evenly spread over the vector
 
 
 def train(
     config: Config,
-    algorithm: Algorithm,
-    rollout: Rollout,
+    collector: Collector,
     actors: Sequence[Actor],
     connection: Connection,
     report: Report,
@@ -41,7 +40,7 @@ def train(
 ) -> tuple[EndReason, Progress]:
     """Trains until the cluster has used its budget or reached its target. One pass of the loop is one update.
 
-    The actors must have started: row 0 of ``rollout`` has the first observations.
+    The actors must have started: ``collector.buffer`` has the first observations.
 
     Args:
         log: called with a row of metrics when one is due.
@@ -54,6 +53,7 @@ def train(
         Interrupted: a signal, or the memory limit, ended training.
         Error: the loss or its gradient is not finite, the peers have rejected this node, or another thread of the node failed.
     """
+    algorithm, rollout = collector.algorithm, collector.rollout
     total_env_steps = config.run.total_env_steps
     scaling = StepScaling(config, algorithm)
     env_steps = updates = adoptions = 0
@@ -64,14 +64,12 @@ def train(
         connection.average(progress)
         scaling.begin(connection)
 
-    def wait(actor: Actor, steps: int) -> None:
-        """Waits until the environments have stepped, and learns meanwhile if the algorithm can. ``steps``: of this rollout so far."""
+    def meanwhile(rollout_env_steps: int, time_left: Callable[[], float]) -> None:
+        """Learns while the environments step, if the algorithm can."""
         if learns_meanwhile:
             with report.timed("learn"):
-                finite = algorithm.learn_meanwhile(steps, learning_rate, run_progress, actor.time_left)
+                finite = algorithm.learn_meanwhile(rollout_env_steps, learning_rate, run_progress, time_left)
             check(finite)
-        with report.timed("env_step"):
-            report.episodes(actor.wait())
 
     def check(finite: bool) -> None:
         if not finite:
@@ -98,23 +96,11 @@ def train(
         if cluster_env_steps >= total_env_steps:
             return EndReason.BUDGET, progress
 
-        # Act: one row after the other; while one actor's environments step, the learner acts for the next actor.
+        # Act: fill the rollout.
         run_progress = min(cluster_env_steps / total_env_steps, 1.0)
         step_factor = scaling.begin(connection)
         learning_rate = step_factor * value_at(config.algorithm.lr, run_progress)
-        with report.timed("inference"):
-            algorithm.begin(rollout, run_progress)
-        for t in range(rollout.num_steps):
-            for actor in actors:
-                start, stop = actor.columns.start, actor.columns.stop
-                if t > 0:
-                    wait(actor, t * rollout.num_envs)
-                with report.timed("inference"):
-                    rollout.set_actions(t, start, stop, algorithm.act(rollout, t, start, stop))
-                with report.timed("env_step"):
-                    actor.send_actions(t)
-        for actor in actors:
-            wait(actor, rollout.num_steps * rollout.num_envs)
+        collector.collect(actors, run_progress, meanwhile)
 
         # Learn: one synchronous update from the whole rollout.
         with report.timed("learn"):

@@ -30,11 +30,12 @@ from zpala.gossip.topology import Topology
 from zpala.network.binding import Claim, Machine, claim_line
 from zpala.network.keys import secret_keys
 from zpala.network.topology_files import load_topology
-from zpala.node.actor import STOP_LIMIT_S, Actor, learned_by, stop_actors
+from zpala.node.actor import STOP_LIMIT_S, Actor, learned_by, start_actors, stop_actors
 from zpala.node.build import (
     Parts,
     agreement,
     build_actors,
+    build_collector,
     build_parts,
     check_deterministic,
     check_evaluation,
@@ -58,7 +59,6 @@ from zpala.rl.environments.stepping import EnvironmentSpec
 from zpala.rl.environments.wrapper_state import Learned
 from zpala.rl.learning.algorithm import start_run
 from zpala.rl.learning.hyperparameters import warn_of_rising_functions
-from zpala.rl.rollout import Rollout
 from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, Content, checkpoint_paths
 from zpala.runs.directory import NodeDirectory, Resume, create_node_directory, node_path
 from zpala.runs.metrics_log import EVAL, MetricsLog
@@ -144,7 +144,6 @@ class _Built:
     memory: MemoryLimit
     callbacks: Callbacks
     parts: Parts
-    rollout: Rollout
     report: Report
     earlier: Checkpoint | None
     weights: Weights | None
@@ -182,14 +181,6 @@ def _build(
     prepare_process(threads, deterministic=config.run.deterministic)
     callbacks = Callbacks(config.run.callbacks)
     parts = build_parts(config, spec, claim.rank, device)
-    rollout = Rollout(
-        spec,
-        config.algorithm.num_steps,
-        spec.columns(config.environment.num_envs),
-        pinned=device.type == "cuda",
-        extra=parts.algorithm.per_step(),
-        device=device,
-    )
     record = make_record(config, spec)
     host = hosts[claim.rank]
     run = choose_run(Command(config, record, hosts_text, host.name), resume)
@@ -220,7 +211,6 @@ def _build(
         memory=memory,
         callbacks=callbacks,
         parts=parts,
-        rollout=rollout,
         report=Report(spec.frame_skip, config.run.log_interval_s, time.monotonic(), [target.measure for target in config.run.targets]),
         earlier=find_checkpoint(run, host.name, resume),
         weights=weights,
@@ -262,9 +252,10 @@ class _Node:
         self._record = add_revision(directory.path, built.record)
         if earlier is not None and history.resumed is not None:
             self._callbacks.load_state(earlier.state.get("callbacks", {}), history.resumed.decision.args)
+        self._collector = build_collector(self._config, built.spec, parts.algorithm, self._report)
         self._start_environments(0)
         if earlier is None:
-            start_run(parts.algorithm, built.rollout)
+            start_run(parts.algorithm, self._collector.buffer)
         if weights is not None:
             parts.flat.load({**parts.flat.named_parameters(), **built.initial})
             parts.algorithm.adopted()
@@ -313,18 +304,16 @@ class _Node:
             self._config,
             built.spec,
             self._supervisor,
-            built.rollout,
+            self._collector,
             built.claim.rank,
             self._directory.instances_path,
             built.threads,
-            built.device,
             self._interrupted,
             self._report.updates(updates),
             self._learned,
             self._callbacks.env_args,
         )
-        for actor in self._actors:
-            actor.start()
+        start_actors(self._actors)
         restore_loggers()  # many simulators start in their first reset
 
     def _stop_environments(self) -> None:
@@ -349,8 +338,7 @@ class _Node:
                 self._callbacks.start(self._share_of_budget(connection.view.other_env_steps))
                 reason, last = train(
                     self._config,
-                    built.parts.algorithm,
-                    built.rollout,
+                    self._collector,
                     self._actors,
                     connection,
                     self._report,
@@ -424,8 +412,7 @@ class _Node:
         if not stop_actors(self._actors):
             raise EnvironmentFailed("an environment did not stop for the checkpoint")
         self._start_environments(updates)
-        self._built.rollout.restarted()
-        self._built.parts.algorithm.restarted()
+        self._collector.restarted()
 
     def _capture_for_evaluation(self) -> Content:
         if edited := self._record.edited_files():

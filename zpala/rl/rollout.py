@@ -7,11 +7,14 @@ observations        dtype[T + 1, N, ...]           action t was chosen from obse
 actions             dtype[T, N, ...]               depending on the action space: i64[T, N], i64[T, N, K] or f32[T, N, D]
 rewards             f32[T, N]                      raw; with ``clip_rewards``, they are clipped before the update
 terminated          bool[T, N]                     the episode ended
-truncated           bool[T, N]                     a time limit ended the episode: use the value of its final observation
-valid               bool[T, N]                     False: a reset step that the algorithm must not learn from
+truncated           bool[T, N]                     the episode leaves the column: use the value of its final observation
+valid               bool[T, N]                     False: no step to learn from (a reset, a crash, an absent agent)
 final_observations  dtype[T, N, ...]               the last observation of an episode, where terminated or truncated
 extra               by name: PerStep[T, N, ...]    further tensors of the algorithm, on its device; actors don't use them
 ==================  =============================  =======================================================================
+
+A step is truncated by a time limit, by a crash in the step after it, or because the column continues with another environment's steps
+(``step_queue.py``).
 """
 
 from __future__ import annotations
@@ -29,6 +32,8 @@ from torch import Tensor
 from zpala.rl.environments.action_spaces import Box
 from zpala.rl.environments.stepping import EnvironmentSpec, StepRow
 
+NO_STEP = -(2**62)  # a predecessor that lies before all rollouts
+
 
 @dataclass(frozen=True, slots=True)
 class PerStep:
@@ -44,6 +49,10 @@ class Rollout:
     Args:
         pinned: page-locked memory, from which a CUDA device copies asynchronously.
         extra: the algorithm's tensors by name, created on ``device``.
+
+    Attributes:
+        predecessors: i64[T, N], the cell t * N + n of the same environment's previous step. Cells of earlier rollouts are negative.
+        split: bool[T, N], the step is truncated only here: its episode continues in another cell or a later rollout.
     """
 
     def __init__(
@@ -74,6 +83,8 @@ class Rollout:
         }
         if taken := self.extra.keys() & self._arrays.keys():
             raise ValueError(f"the rollout has {', '.join(sorted(taken))} already: the algorithm's own tensors need other names")
+        self.predecessors = np.arange(num_steps * num_envs).reshape(cells) - num_envs
+        self.split = np.zeros(cells, np.bool_)
         self.restarted()
 
     def tensors(self) -> dict[str, Tensor]:
@@ -116,7 +127,7 @@ class Rollout:
         )
 
     def valid_steps(self) -> int:
-        """env_steps in the rollout: every cell but the masked reset steps."""
+        """env_steps in the rollout: the number of valid cells."""
         return int(np.count_nonzero(self._arrays["valid"]))
 
     def has_illegal_actions(self) -> bool:
@@ -129,6 +140,16 @@ class Rollout:
         positions = offsets + self._arrays["actions"][valid].reshape(-1, len(sizes))
         steps, columns = valid.nonzero()
         return not self._arrays["observations"][steps[:, None], columns[:, None], positions].all()
+
+    def truncate_before_gaps(self) -> None:
+        """Truncates the episodes whose next step is invalid, because the simulator has crashed or the agent has vanished."""
+        arrays = self._arrays
+        valid, truncated = arrays["valid"], arrays["truncated"]
+        if valid.all():
+            return
+        before_gap = valid[:-1] & ~valid[1:] & ~arrays["terminated"][:-1] & ~truncated[:-1]
+        truncated[:-1] |= before_gap
+        arrays["final_observations"][:-1][before_gap] = arrays["observations"][1:-1][before_gap]
 
     def restarted(self) -> None:
         """All environments have restarted: their first observations are in row 0, and all earlier episodes have ended."""

@@ -53,6 +53,11 @@ class Worker:
         self._start_error: Error | None = None
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
 
+    def launch(self) -> None:
+        """Starts the thread, unless it has been started, and returns at once."""
+        if self._thread.ident is None:
+            self._thread.start()
+
     def start(self, limit_s: float = 10.0, progress: Callable[[], bool] = lambda: False) -> None:
         """Starts the thread; returns when its body has called ``ready()``.
 
@@ -60,7 +65,7 @@ class Worker:
             progress: polled while waiting; may raise; true restarts the timeout of ``limit_s`` seconds.
         Raises: ``failure`` if the body fails before it is ready, with its exception as the cause, or after the timeout.
         """
-        self._thread.start()
+        self.launch()
         deadline = time.monotonic() + limit_s
         while not self._started.wait(LOOK_S):
             if progress():

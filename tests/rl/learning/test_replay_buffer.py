@@ -457,17 +457,6 @@ def test_a_batch_has_memory_of_its_own() -> None:
     assert batch.observations.shape == (16, 4, 4, 4)
 
 
-@pytest.mark.parametrize("size", [0, 4])
-def test_a_rollout_with_other_first_observations_is_rejected(size: int) -> None:
-    environments, _ = recorded(scripts(2, seed=1), AutoresetMode.SAME_STEP, size)
-    player, replay = Player(environments), Replay(environments.spec, 40, 2)
-    replay.add(player.play(5))
-    player.play(1)
-    with pytest.raises(ValueError, match="first observations of the rollout differ"):
-        replay.add(player.play(5))
-    assert len(replay) == 10
-
-
 @pytest.mark.cuda
 def test_batches_of_a_pinned_replay_are_page_locked_and_not_written_while_they_are_copied() -> None:
     environments, _ = recorded(scripts(4, seed=1), AutoresetMode.SAME_STEP, 84)

@@ -50,6 +50,11 @@ def play(agent: PolicyGradient, environments: Environments, rollout: Rollout, gr
         environments.step(rollout.action(t, 0, rollout.num_envs), rollout.row(t, 0, rollout.num_envs))
 
 
+def states_before(fresh: Tensor, first: Tensor) -> Tensor:
+    """Returns ``first`` [N, S] for every step [T, N], but zeros where an episode begins."""
+    return torch.where(fresh.unsqueeze(-1), 0.0, first)
+
+
 def test_it_is_torchs_lstm() -> None:
     ours = LSTM(5, 7)
     ours.initialise(torch.Generator().manual_seed(1))
@@ -59,7 +64,7 @@ def test_it_is_torchs_lstm() -> None:
             theirs.get_parameter(f"{name}_l0").copy_(parameter.add_(0.01))
     x, state = torch.randn(9, 3, 5), torch.randn(3, 14)
     expected, (hidden, cell) = theirs(x, (state[None, :, :7].contiguous(), state[None, :, 7:].contiguous()))
-    torch.testing.assert_close(ours(x, torch.zeros(9, 3, dtype=torch.bool), state), expected)
+    torch.testing.assert_close(ours(x, torch.zeros(9, 3, dtype=torch.bool), state.expand(9, 3, 14)), expected)
     for t in range(9):
         state = ours.step(x[t], torch.zeros(3, dtype=torch.bool), state)
         torch.testing.assert_close(state[:, :7], expected[t])
@@ -84,7 +89,7 @@ def test_a_sequence_equals_its_steps(beginnings: float) -> None:
         return torch.stack(outputs)
 
     found = []
-    for way in (slow, lambda x, state: core(x, fresh, state)):
+    for way in (slow, lambda x, state: core(x, fresh, states_before(fresh, state))):
         leaves = [x.clone().requires_grad_(), state.clone().requires_grad_()]
         outputs = way(*leaves)
         found.append([outputs, *torch.autograd.grad((outputs * weight).sum(), [*leaves, *core.parameters()], materialize_grads=True)])
@@ -99,11 +104,11 @@ def test_one_long_game_beside_many_short_ones(monkeypatch: pytest.MonkeyPatch) -
     x, state = torch.randn(40, 2, 5), torch.randn(2, 14)
     fresh = torch.zeros(40, 2, dtype=torch.bool)
     fresh[:, 1] = True
-    outputs = core(x, fresh, state)
-    torch.testing.assert_close(core._step_by_step(x, fresh, state), outputs, rtol=0.0, atol=0.0)
+    outputs = core(x, fresh, states_before(fresh, state))
+    torch.testing.assert_close(core._step_by_step(x, fresh, states_before(fresh, state)), outputs, rtol=0.0, atol=0.0)
     monkeypatch.setattr("zpala.rl.models.lstm.FILLING", 1000)
     monkeypatch.setattr(core, "_step_by_step", None)
-    torch.testing.assert_close(core(x, fresh, state), outputs)
+    torch.testing.assert_close(core(x, fresh, states_before(fresh, state)), outputs)
 
 
 def test_a_new_game_forgets() -> None:
@@ -112,12 +117,12 @@ def test_a_new_game_forgets() -> None:
     core.initialise(torch.Generator().manual_seed(1))
     x, state = torch.randn(9, 2, 5), torch.randn(2, 14)
     fresh = torch.zeros(9, 2, dtype=torch.bool)
-    through = core(x, fresh, state)
+    through = core(x, fresh, states_before(fresh, state))
     fresh[4, 0] = True
-    outputs = core(x, fresh, state)
+    outputs = core(x, fresh, states_before(fresh, state))
     torch.testing.assert_close(outputs[:4], through[:4])
     torch.testing.assert_close(outputs[:, 1], through[:, 1])
-    alone = core(x[4:, :1], fresh[4:, :1] & False, torch.zeros(1, 14))
+    alone = core(x[4:, :1], fresh[4:, :1] & False, torch.zeros(5, 1, 14))
     torch.testing.assert_close(outputs[4:, :1], alone)
     assert not torch.allclose(outputs[4:, 0], through[4:, 0])
 
@@ -137,7 +142,7 @@ def test_a_rollout_equals_playing_every_game_step_by_step(mode: str, separate: b
     resets, games = 0, 0
     for _ in range(3):
         play(agent, environments, rollout, groups)
-        outputs, values = agent._forward(rollout.observations[:-1])
+        outputs, values = agent._forward(agent._fixed(rollout))
         for t in range(5):
             for n in range(4):
                 if begins[n]:
@@ -184,7 +189,7 @@ def test_values_behind_a_rollout_remember_its_games(kind: type[PolicyGradient], 
     def value(observations: list[Tensor]) -> float:
         sequence = torch.stack(observations)[:, None]
         fresh = torch.zeros(len(observations), 1, dtype=torch.bool)
-        return float(network.unroll(sequence, fresh, torch.zeros(1, network.state_size)).values[-1].detach())
+        return float(network.unroll(sequence, fresh, torch.zeros(len(observations), 1, network.state_size)).values[-1].detach())
 
     o, f = rollout.observations, rollout.final_observations
     assert final is not None
@@ -219,7 +224,7 @@ def test_ppo_learns_from_every_valid_step_once_per_epoch(monkeypatch: pytest.Mon
     play(agent, environments, rollout)
     assert isinstance(agent, PPO)
     valid = rollout.valid.flatten().nonzero().squeeze(-1)
-    values = agent._forward(rollout.observations[:-1]).values
+    values = agent._forward(agent._fixed(rollout)).values
     chosen: list[int] = []
     descent = agent._descent
 

@@ -2,9 +2,9 @@
 
 ``PolicyGradient`` chooses actions, also for PPO; ``a2c_loss`` computes the loss; ``A2C`` makes one optimiser step per rollout.
 
-The state of a recurrent network continues from rollout to rollout, and is reset where an episode begins. The rollout has the state after
-every step, for bootstrap values. Learning runs the network again over the whole rollout, from its first state, so that gradients reach back
-to the first step.
+The state of a recurrent network continues from rollout to rollout, and is reset where an episode begins. The rollout has the states
+before and after every step. Learning runs the network again over every sequence in the rollout, from its first state, so that gradients
+reach back to the sequence's first step.
 """
 
 from __future__ import annotations
@@ -26,6 +26,8 @@ from zpala.rl.rollout import PerStep, Rollout
 
 # Tensors that ``act`` can store in the rollout; an algorithm's ``per_step`` chooses.
 STATES, DRAWS, LOG_PROBABILITIES, VALUES = "states", "draws", "log_probabilities", "values"
+STATES_BEFORE = "states_before"
+BEGINS = "begins"  # in ``fixed``: bool[T, N], a sequence of a recurrent network begins
 
 
 class PolicyGradientSettings(AlgorithmSettings):
@@ -54,6 +56,7 @@ class PolicyGradient(Algorithm):
 
     SUPPORTS_LSTM = True
     SUPPORTS_SQUASHING = True
+    SUPPORTS_UNEVEN_STEPS = True
     Settings = PolicyGradientSettings
     network: ActorCritic
 
@@ -64,33 +67,24 @@ class PolicyGradient(Algorithm):
         self._generator = self._streams["generator"] = torch.Generator(self.device).manual_seed(seed)
         self._kept: tuple[str, ...] = ()  # tensors that ``act`` stores in the rollout
         self._noise = torch.empty(0)
-        self._state = self._first_state = torch.empty(0)  # f32[N, S], now and before the rollout
-        self._fresh = torch.empty(0)  # bool[T, N]: observation t begins an episode
         self._remembered: Tensor | None = None  # f32[B, S], in evaluation
 
     def per_step(self) -> dict[str, PerStep]:
         found = {}
         if self.network.state_size:
-            found[STATES] = PerStep(shape=(self.network.state_size,))
+            found[STATES] = found[STATES_BEFORE] = PerStep(shape=(self.network.state_size,))
         if self.policy.latent:
             found[DRAWS] = PerStep(shape=self.policy.noise_shape)
         return found
 
     def begin(self, rollout: Rollout, progress: float) -> None:
         """Draws the noise of the whole rollout: actions don't depend on how the environments are grouped."""
-        cells = (rollout.num_steps, rollout.num_envs)
-        shape = (*cells, *self.policy.noise_shape)
+        shape = (rollout.num_steps, rollout.num_envs, *self.policy.noise_shape)
         if self._noise.shape != shape:
             self._kept = tuple(name for name in self.per_step() if name in (STATES, DRAWS, LOG_PROBABILITIES, VALUES))
             self._noise = torch.empty(shape, dtype=torch.float32, device=self.device)
-            if self.network.state_size:
-                self._state = torch.zeros((rollout.num_envs, self.network.state_size), dtype=torch.float32, device=self.device)
-                self._first_state = torch.empty_like(self._state)
-                self._fresh = torch.ones(cells, dtype=torch.bool, device=self.device)
         self.policy.fill(self._noise, self._generator)
         self._entropy_coefficient.fill_(value_at(self.settings.entropy_coefficient, progress))
-        if self.network.state_size:
-            self._first_state.copy_(self._state)
 
     def act(self, rollout: Rollout, t: int, start: int, stop: int) -> Tensor:
         cells = t, slice(start, stop)
@@ -99,14 +93,13 @@ class PolicyGradient(Algorithm):
             if self.network.state_size:
                 # Row t - 1 tells whether an episode has ended. For row 0 it is the last row, which still belongs to the last rollout.
                 # In a new buffer every episode has just ended.
-                self._fresh[cells].copy_(_ended(rollout, t - 1)[start:stop], non_blocking=True)
-                fresh, state = self._fresh[cells], self._state[start:stop]
+                fresh = self._move(_ended(rollout, t - 1)[start:stop])
+                state = torch.where(fresh.unsqueeze(-1), 0.0, rollout.extra[STATES][t - 1, start:stop])
+                rollout.extra[STATES_BEFORE][cells] = state
             inputs = ActInputs(self._observation(rollout, t, start, stop), self._noise[cells], fresh, state)
             actions, *kept = self.executor.run(self._act, inputs, {})
             for name, tensor in zip(self._kept, kept, strict=True):
                 rollout.extra[name][cells] = tensor
-            if self.network.state_size:
-                self._state[start:stop] = rollout.extra[STATES][cells]
         return actions
 
     @torch.inference_mode()
@@ -166,15 +159,18 @@ class PolicyGradient(Algorithm):
 
     def _fixed(self, rollout: Rollout) -> Fixed:
         """Tensors for learning whose addresses on the device don't change."""
-        memory = {"fresh": self._fresh, "first_state": self._first_state} if self.network.state_size else {}
-        return {"observations": self._seen(rollout), **memory, **rollout.extra}
+        fixed = {"observations": self._seen(rollout), **rollout.extra}
+        if self.network.state_size:
+            fixed[BEGINS] = self.executor.hold(BEGINS, _ended(rollout, slice(None)).roll(1, dims=0))
+        return fixed
 
-    def _forward(self, observations: Tensor) -> Output:
-        """The network's outputs for the whole rollout [T, N, ...]: f32[T * N, P] and f32[T * N]."""
+    def _forward(self, fixed: Fixed) -> Output:
+        """The network's outputs for the whole rollout: f32[T * N, P] and f32[T * N]."""
+        observations = fixed["observations"]
         with self._learning():
             if not self.network.state_size:
                 return cast(Output, self.network(observations.flatten(0, 1)))
-            return self.network.unroll(observations, self._fresh, self._first_state)
+            return self.network.unroll(observations, fixed[BEGINS], fixed[STATES_BEFORE])
 
     def _returns(self, batch: Batch, values: Tensor) -> Tensor:
         """The targets of ``values`` f32[T, N]; minus ``values`` they are the advantages."""
@@ -182,8 +178,8 @@ class PolicyGradient(Algorithm):
         return lambda_returns(batch.rewards, discount, values, batch.final_values, batch.bootstrap_values, self.settings.gae_lambda)
 
 
-def _ended(rollout: Rollout, t: int) -> Tensor:
-    """bool[N]: observation t + 1 begins an episode. The observation after a reset step does, too."""
+def _ended(rollout: Rollout, t: int | slice) -> Tensor:
+    """Returns whether observation t + 1 begins a new sequence in each column. The observation after an invalid step does, too."""
     return rollout.terminated[t] | rollout.truncated[t] | ~rollout.valid[t]
 
 
@@ -264,7 +260,7 @@ class A2C(PolicyGradient):
     settings: A2CSettings
 
     def update(self, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
-        """One optimiser step from the whole rollout. ``act`` must have chosen all actions with the present parameters.
+        """One optimiser step from the whole rollout.
 
         ``value_loss`` is the mean squared error, ``grad_norm`` the L2 norm before clipping.
         """
@@ -277,7 +273,7 @@ class A2C(PolicyGradient):
 
     def _learn(self, batch: Batch, fixed: Fixed) -> Tensor:
         """The gradient, and the result of ``backward_and_clip`` with the statistics."""
-        outputs, values = self._forward(fixed["observations"])
+        outputs, values = self._forward(fixed)
         evaluated = self.policy.evaluate(outputs, batch.actions.flatten(0, 1))
         returns, valid = self._returns(batch, values.detach().view_as(batch.rewards)).flatten(), batch.valid.flatten()
         loss = a2c_loss(

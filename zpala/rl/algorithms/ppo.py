@@ -19,7 +19,15 @@ from pydantic import Field
 from torch import Tensor
 from torch.nn import functional
 
-from zpala.rl.algorithms.a2c import LOG_PROBABILITIES, VALUES, PolicyGradient, PolicyGradientSettings, explained_variance
+from zpala.rl.algorithms.a2c import (
+    BEGINS,
+    LOG_PROBABILITIES,
+    STATES_BEFORE,
+    VALUES,
+    PolicyGradient,
+    PolicyGradientSettings,
+    explained_variance,
+)
 from zpala.rl.learning.algorithm import Fixed, Statistics
 from zpala.rl.learning.hyperparameters import Schedule, value_at
 from zpala.rl.learning.optimizers import apply_step, backward_and_clip
@@ -133,7 +141,7 @@ class PPO(PolicyGradient):
         return {**super().per_step(), LOG_PROBABILITIES: PerStep(), VALUES: PerStep()}
 
     def update(self, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
-        """``epochs`` passes over the valid steps of the rollout. ``act`` must have chosen all actions with the present parameters.
+        """``epochs`` passes over the valid steps of the rollout.
 
         The statistics are means over the minibatches that were used; ``minibatches`` counts them.
         """
@@ -205,7 +213,7 @@ class PPO(PolicyGradient):
 
     def _learn_sequences(self, minibatch: Minibatch, fixed: Fixed) -> Tensor:
         columns = minibatch.chosen
-        output = self.network.unroll(fixed[OBSERVATIONS][:, columns], fixed["fresh"][:, columns], fixed["first_state"][columns])
+        output = self.network.unroll(fixed[OBSERVATIONS][:, columns], fixed[BEGINS][:, columns], fixed[STATES_BEFORE][:, columns])
         return self._descent(output, {name: fixed[name][:, columns].flatten(0, 1) for name in LEARNT}, minibatch)
 
     def _descent(self, output: Output, steps: Fixed, minibatch: Minibatch) -> Tensor:

@@ -51,6 +51,7 @@ class SAC(OffPolicy, TargetAlgorithm):
 
     HEADS: ClassVar[Heads] = "twin_critics"
     SUPPORTS_SQUASHING = True
+    SUPPORTS_UNEVEN_STEPS = True
     DEFAULTS: ClassVar[Mapping[str, object]] = {
         "environment.num_envs": 1,
         "network.hidden_sizes": [256, 256],

@@ -8,6 +8,10 @@ One turn of the loop (``node/learner.py``, which knows no algorithm by name) is 
     statistics = learn_from(algorithm, rollout, learning_rate, progress)  # calls algorithm.update
     gossip averages the parameters, or replaces them by another node's: then algorithm.adopted()
 
+With workers and ``SUPPORTS_UNEVEN_STEPS``, no environment waits for another. Then ``begin`` and ``act`` get a rollout of one row, again
+for every batch of actions, and ``update`` gets a rollout that is assembled from those steps (``step_queue.py``). Such an algorithm keeps
+everything that belongs to a step or an environment in ``rollout.extra``, and expects that some actions were chosen before the last update.
+
 ``start_run`` comes before the first turn of a new run. These two functions and the optimiser carry out the settings that all algorithms
 share: ``clip_rewards``, ``max_grad_norm``, ``normalize_observations`` and ``freeze``.
 
@@ -121,10 +125,16 @@ class Algorithm(ABC):
     HEADS: ClassVar[Heads] = "actor_critic"  # the kind of network
     SUPPORTS_LSTM: ClassVar[bool] = False  # it passes the state of an LSTM to ``ActorCritic.step`` and ``unroll``
     SUPPORTS_SQUASHING: ClassVar[bool] = False  # it acts with ``distribution.actions(draws)``, and learns from the draws
+    SUPPORTS_UNEVEN_STEPS: ClassVar[bool] = False  # see the top of this file; a subclass with its own ``act`` must set it again
     LEARNS_MEANWHILE: ClassVar[bool] = False  # ``learn_meanwhile`` makes optimiser steps
     ONE_STEP: ClassVar[bool] = False  # one optimiser step per rollout, so that learning can reuse the activations of acting
     Settings: ClassVar[type[AlgorithmSettings]] = AlgorithmSettings  # the table [algorithm] of the run file
     DEFAULTS: ClassVar[Mapping[str, object]] = {}  # of other sections: {"environment.num_envs": 1}
+
+    def __init_subclass__(cls, **arguments: Any) -> None:
+        super().__init_subclass__(**arguments)
+        if "act" in vars(cls) and "SUPPORTS_UNEVEN_STEPS" not in vars(cls):
+            cls.SUPPORTS_UNEVEN_STEPS = False
 
     def __init__(self, network: Network, flat: FlatParameters, optimizer: Optimizer, settings: Any, *, seed: int) -> None:
         self.network = network
@@ -137,6 +147,7 @@ class Algorithm(ABC):
         self.average: Callable[[], None] = lambda: None
         self.reuse_activations = False
         self._observations: Tensor | None = None  # of the whole rollout, on a device that is not the CPU
+        self._acted_on: Rollout | None = None  # the rollout of ``_observations``
         self._streams: dict[str, torch.Generator] = {}  # random streams, by their names in ``local_state``
 
     @classmethod  # noqa: B027 - optional
@@ -181,7 +192,7 @@ class Algorithm(ABC):
     def update(self, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
         """Learns from a full rollout, with any number of optimiser steps. Steps whose gradient is not finite must be skipped.
 
-        Steps with ``rollout.valid`` False are resets of an environment: don't learn from them.
+        Steps with ``rollout.valid`` False are resets, crashes or absent agents: don't learn from them.
         """
 
     def last_batch(self, rollout: Rollout) -> Mapping[str, NDArray[Any]]:
@@ -243,6 +254,7 @@ class Algorithm(ABC):
         observation = rollout.observations[t, start:stop]
         if self.device.type == "cpu":
             return observation
+        self._acted_on = rollout
         if self._observations is None or self._observations.shape != rollout.observations.shape:
             with torch.inference_mode(False):  # autograd needs it in ``update``
                 self._observations = torch.empty_like(rollout.observations, device=self.device)
@@ -250,7 +262,11 @@ class Algorithm(ABC):
 
     def _seen(self, rollout: Rollout) -> Tensor:
         """The observations [T, N, ...] that actions were chosen from, on the device."""
-        return (rollout.observations if self._observations is None else self._observations)[:-1]
+        if self.device.type == "cpu":
+            return rollout.observations[:-1]
+        if self._observations is not None and self._acted_on is rollout:
+            return self._observations[:-1]
+        return self.executor.hold("observations", rollout.observations[:-1])
 
     def _move(self, tensor: Tensor) -> Tensor:
         return tensor.to(self.device, non_blocking=True)

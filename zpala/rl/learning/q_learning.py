@@ -132,6 +132,7 @@ class QLearning(TargetAlgorithm):
     """Learns action values and acts epsilon-greedily on them. See ``Algorithm``."""
 
     HEADS: ClassVar[Heads] = "action_values"
+    SUPPORTS_UNEVEN_STEPS = True
     Settings = QLearningSettings
     network: ActionValues
 

@@ -5,7 +5,7 @@ observation after it is the final one where the episode was truncated, else the 
 the next episode, and its value must not be used. Reset steps are stored but never sampled.
 
 A transition of n steps (Sutton 1988, doi 10.1007/BF00115009; Hessel et al. 2018, arXiv 1710.02298) is computed when it is sampled. It ends
-early at the end of the episode and at the newest row. As in Rainbow, there is no correction for the later actions.
+early at the end of the episode and at the environment's newest step. As in Rainbow, there is no correction for the later actions.
 
 Frames. An Atari observation is a stack of the last C frames; two consecutive ones share C - 1 of them. Each frame is stored once, in a ring
 buffer, and an observation is a list of frame numbers. An observation that doesn't share frames with the one before is stored whole. Other
@@ -28,7 +28,17 @@ from zpala.rl.learning.sum_tree import Priorities, tree_bytes
 from zpala.rl.rollout import Rollout
 
 _ABSURD_BYTE = 173
-_STORED = ("frames", "stacks", "next_stacks", "actions", "rewards", "terminated", "ended", "valid")  # arrays that a checkpoint has
+_STORED = (
+    "frames",
+    "stacks",
+    "next_stacks",
+    "actions",
+    "rewards",
+    "terminated",
+    "ended",
+    "valid",
+    "following",
+)  # arrays that a checkpoint has
 _SPARE_BYTES = 16 * 2**20  # least room for frames beyond one per step; otherwise a thirty-second of the capacity
 _SMALLEST_ERROR = 1e-6  # so that a transition with error 0 can be sampled again
 
@@ -71,8 +81,9 @@ class Replay:
         self._actions = np.full((*cells, *spec.actions.shape), 0, dtype=_action_dtype(spec))
         self._rewards = np.full(cells, 0.0, dtype=np.float32)
         self._terminated = np.full(cells, False)
-        self._ended = np.full(cells, False)  # terminated or truncated: the next row belongs to another episode
+        self._ended = np.full(cells, False)  # the environment's next step belongs to another episode
         self._valid = np.full(cells, False)
+        self._following = np.full(cells, -1, dtype=np.int64)  # the number of the environment's next step, see ``indices``; -1: none yet
         self._priorities = Priorities(self.capacity) if priority_alpha else None
         self._largest = 1.0  # p of new transitions
         self.largest_weight = 1.0
@@ -86,11 +97,7 @@ class Replay:
         return self._size
 
     def add(self, rollout: Rollout) -> None:
-        """Stores a full rollout and removes the oldest transitions.
-
-        Raises:
-            ValueError: the rollout doesn't begin with the observations at the end of the last one.
-        """
+        """Stores a full rollout and removes the oldest transitions."""
         arrays = rollout.arrays()
         observations, finals = self._as_frames(arrays["observations"]), self._as_frames(arrays["final_observations"])
         cut_off = arrays["truncated"] & ~arrays["terminated"]
@@ -109,11 +116,13 @@ class Replay:
             self._actions[place] = arrays["actions"][t]
             self._rewards[place] = arrays["rewards"][t]
             self._terminated[place] = arrays["terminated"][t]
-            self._ended[place] = arrays["terminated"][t] | arrays["truncated"][t]
+            self._ended[place] = arrays["terminated"][t] | (arrays["truncated"][t] & ~rollout.split[t])
+            self._following[place] = -1
             self._valid[place] = arrays["valid"][t]
             self._size += int(np.count_nonzero(self._valid[place]))
             self._newest += 1
             self._head = head = following
+        self._link(rollout.predecessors.reshape(-1), was_newest * self.num_envs)
         if self._priorities is not None:
             self._priorities.set(self._cells(was_oldest, self._oldest), 0.0)
             added = self._cells(max(was_newest, self._oldest), self._newest)
@@ -139,7 +148,7 @@ class Replay:
         cells = self._draw_uniformly(batch_size, generator) if self._priorities is None else self._priorities.draw(batch_size, generator)
         rows, environments = np.divmod(cells, self.num_envs)
         rows = self._oldest + (rows - self._oldest) % self._layout.rows
-        rewards, last, steps = self._summed(cells, rows, n_steps, gamma)
+        rewards, last, steps = self._summed(cells, n_steps, gamma)
         return Transitions(
             observations=self._observations(self._stacks, cells),
             actions=self._ready(self._actions.reshape(self.capacity, *self._actions.shape[2:])[cells]),
@@ -169,8 +178,7 @@ class Replay:
 
     def interrupt(self) -> None:
         """The environments have restarted: marks the newest steps as truncated."""
-        if self._newest > self._oldest:
-            self._ended[(self._newest - 1) % self._layout.rows] = True
+        self._ended |= self._following < 0
         self._head = None
 
     def state(self) -> dict[str, Tensor]:
@@ -204,12 +212,24 @@ class Replay:
         return words.view(self._layout.word)
 
     def _begin(self, first: NDArray[Any]) -> NDArray[np.int64]:
-        """The stacks i64[N, C] of the rollout's first observations, which must equal the last ones of the rollout before."""
+        """Returns the stacks i64[N, C] of the rollout's first observations. Stores those that the last rollout didn't end with."""
         if self._head is None:
             return np.stack([self._store_whole(first[n]) for n in range(self.num_envs)])
-        if not np.array_equal(self._frames[self._head % self._layout.frames], first):
-            raise ValueError("the first observations of the rollout differ from the last ones of the rollout before")
-        return self._head
+        stacks = self._head.copy()
+        differs = (self._frames[stacks % self._layout.frames] != first).any(axis=(1, 2))
+        for n in np.flatnonzero(differs):
+            stacks[n] = self._store_whole(first[n])
+        return stacks
+
+    def _link(self, predecessors: NDArray[np.int64], first: int) -> None:
+        """Makes the new transitions, numbered from ``first``, follow their ``predecessors`` i64[T * N]; see ``Rollout``."""
+        following = self._following.reshape(-1)
+        numbers = first + np.arange(len(predecessors))
+        earlier = first + predecessors
+        places = earlier % self.capacity
+        # After a restart, the cell above may be a step that has a successor already.
+        linked = (earlier >= self._oldest * self.num_envs) & (following[places] < 0)
+        following[places[linked]] = numbers[linked]
 
     def _store_moved(self, stacks: NDArray[np.int64], before: NDArray[Any], after: NDArray[Any]) -> NDArray[np.int64]:
         """Stores the new frames of ``after`` [n, C, W] and returns its stacks i64[n, C]; ``stacks`` are those of ``before``."""
@@ -252,7 +272,7 @@ class Replay:
         return np.arange(first_row * self.num_envs, last_row * self.num_envs) % self.capacity
 
     def _draw_uniformly(self, count: int, generator: torch.Generator) -> NDArray[np.int64]:
-        """Random cells with a valid step. At most half of the cells are reset steps, so a few attempts are enough."""
+        """Random cells with a valid step. Draws again for those that are invalid."""
         first, cells = self._oldest * self.num_envs, (self._newest - self._oldest) * self.num_envs
         drawn = np.empty(0, dtype=np.int64)
         while len(drawn) < count:
@@ -261,16 +281,17 @@ class Replay:
         return drawn
 
     def _summed(
-        self, cells: NDArray[np.int64], rows: NDArray[np.int64], n_steps: int, gamma: float
+        self, cells: NDArray[np.int64], n_steps: int, gamma: float
     ) -> tuple[NDArray[np.float32], NDArray[np.int64], NDArray[np.float64]]:
-        """For transitions that begin at ``cells`` in ``rows``: sums of rewards, cells of the last steps, numbers of steps."""
+        """For transitions that begin at ``cells``: sums of rewards, cells of the last steps, numbers of steps."""
         ended, valid, rewards = self._ended.reshape(-1), self._valid.reshape(-1), self._rewards.reshape(-1)
         sums = rewards[cells].astype(np.float64)
         last, steps = cells.copy(), np.ones(len(cells))
         longer = np.arange(len(cells))  # which of the batch may have one step more
         for k in range(1, n_steps):
-            following = (last[longer] + self.num_envs) % self.capacity
-            goes_on = ~ended[last[longer]] & (rows[longer] + k < self._newest) & valid[following]
+            numbers = self._following.reshape(-1)[last[longer]]
+            following = numbers % self.capacity
+            goes_on = ~ended[last[longer]] & (numbers >= self._oldest * self.num_envs) & valid[following]
             longer, following = longer[goes_on], following[goes_on]
             if len(longer) == 0:
                 break
@@ -302,7 +323,7 @@ def bytes_needed(spec: EnvironmentSpec, capacity: int, num_envs: int, *, priorit
     """Bytes of memory that ``Replay`` needs with these arguments."""
     layout = _layout(spec, capacity, num_envs)
     cells = layout.rows * num_envs
-    per_cell = 2 * 8 * layout.stack + math.prod(spec.actions.shape) * _action_dtype(spec).itemsize + 4 + 1 + 1 + 1
+    per_cell = 2 * 8 * layout.stack + math.prod(spec.actions.shape) * _action_dtype(spec).itemsize + 4 + 1 + 1 + 1 + 8
     return layout.frames * layout.frame_bytes + cells * per_cell + (tree_bytes(cells) if priority_alpha else 0)
 
 

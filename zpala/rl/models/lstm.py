@@ -36,7 +36,7 @@ class LSTM(nn.Module):
         hidden, cell = torch.where(fresh.unsqueeze(-1), 0.0, state).chunk(2, dim=-1)
         return torch.cat(self.cell(x, (hidden, cell)), dim=-1)
 
-    def forward(self, x: Tensor, fresh: Tensor, state: Tensor) -> Tensor:
+    def forward(self, x: Tensor, begins: Tensor, states: Tensor) -> Tensor:
         """``step`` for T observations of N environments one after the other, by torch's kernel for whole sequences.
 
         Every part of an episode in a column is a sequence, padded to the longest. If that gives many more than T * N steps, ``step`` is
@@ -45,35 +45,36 @@ class LSTM(nn.Module):
 
         Args:
             x: f32[T, N, inputs].
-            fresh: bool[T, N]: see ``step``.
-            state: f32[N, 2 * size], before the first step.
+            begins: bool[T, N], a sequence begins here, with its state from ``states``. One always begins in row 0.
+            states: f32[T, N, 2 * size], the state before each step. It is only read where a sequence begins.
         Returns:
             f32[T, N, size].
         """
         if x.is_cuda:
-            return self._step_by_step(x, fresh, state)
+            return self._step_by_step(x, begins, states)
         steps, envs, _ = x.shape
-        begins = fresh.t().clone()
-        begins[:, 0] = True
-        sequence = begins.flatten().cumsum(0) - 1  # of each cell, column after column
-        starts = begins.flatten().nonzero().squeeze(-1)
+        begins_by_column = begins.t().clone()
+        begins_by_column[:, 0] = True
+        sequence = begins_by_column.flatten().cumsum(0) - 1  # of each cell, column after column
+        starts = begins_by_column.flatten().nonzero().squeeze(-1)
         position = torch.arange(steps * envs, device=x.device) - starts[sequence]
         longest, count = int(position.max()) + 1, len(starts)
         if longest * count > FILLING * steps * envs:
-            return self._step_by_step(x, fresh, state)
+            return self._step_by_step(x, begins, states)
         side_by_side = x.new_zeros((longest, count, x.shape[-1]))
         side_by_side[position, sequence] = x.transpose(0, 1).flatten(0, 1)
-        before = x.new_zeros((count, 2 * self.size))
-        before[sequence[::steps]] = torch.where(fresh[0].unsqueeze(-1), 0.0, state)
+        before = states[starts % steps, starts // steps]
         hidden, cell = before.unsqueeze(0).chunk(2, dim=-1)
         weights = [self.cell.weight_ih, self.cell.weight_hh, self.cell.bias_ih, self.cell.bias_hh]
         outputs, _, _ = torch.lstm(side_by_side, (hidden.contiguous(), cell.contiguous()), weights, True, 1, 0.0, True, False, False)
         return outputs[position, sequence].view(envs, steps, self.size).transpose(0, 1)
 
-    def _step_by_step(self, x: Tensor, fresh: Tensor, state: Tensor) -> Tensor:
+    def _step_by_step(self, x: Tensor, begins: Tensor, states: Tensor) -> Tensor:
         outputs = []
-        for x_t, fresh_t in zip(x.unbind(0), fresh.unbind(0), strict=True):
-            state = self.step(x_t, fresh_t, state)
+        state = states[0]
+        for x_t, begins_t, given in zip(x.unbind(0), begins.unbind(0), states.unbind(0), strict=True):
+            hidden, cell = torch.where(begins_t.unsqueeze(-1), given, state).chunk(2, dim=-1)
+            state = torch.cat(self.cell(x_t, (hidden, cell)), dim=-1)
             outputs.append(state[:, : self.size])
         return torch.stack(outputs)
 

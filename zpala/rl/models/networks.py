@@ -222,11 +222,11 @@ class ActorCritic(Network):
         features = [after.chunk(2, dim=-1)[0] for after in states]
         return Step(self._policy(features[0], observation), self.value(features[-1]).squeeze(-1), torch.cat(states, dim=-1))
 
-    def unroll(self, observations: Tensor, fresh: Tensor, state: Tensor) -> Output:
-        """``step`` for T observations [T, N, ...] one after the other, ``fresh`` bool[T, N]: the outputs of T * N observations."""
+    def unroll(self, observations: Tensor, begins: Tensor, states: Tensor) -> Output:
+        """Returns the T * N outputs of ``step`` for ``observations`` [T, N, ...]. For the other arguments, see ``LSTM.forward``."""
         flat = observations.flatten(0, 1)
         x = self.inputs(flat)
-        features = [core(tower(x).view(*fresh.shape, -1), fresh, part).flatten(0, 1) for core, tower, part in self._memories(state)]
+        features = [core(tower(x).view(*begins.shape, -1), begins, part).flatten(0, 1) for core, tower, part in self._memories(states)]
         return Output(self._policy(features[0], flat), self.value(features[-1]).squeeze(-1))
 
     def describe(self) -> str:

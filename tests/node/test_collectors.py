@@ -1,0 +1,218 @@
+"""Environments at different speeds: every step is learned from once, with the right successor, LSTM state and n-step target."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+import gymnasium
+import numpy as np
+import pytest
+import torch
+
+from zpala.config.precedence import load_config
+from zpala.node.actor import Actor, set_args_of, start_actors, stop_actors
+from zpala.node.build import build_collector, build_parts
+from zpala.node.collectors import Collector, FirstReady, LockStep
+from zpala.node.metrics import Report
+from zpala.rl.algorithms.a2c import LOG_PROBABILITIES, VALUES
+from zpala.rl.algorithms.ppo import PPO
+from zpala.rl.environments.make import environment_spec
+from zpala.rl.environments.stepping import Environments, PlainEnvironments
+from zpala.rl.learning.replay_buffer import Replay
+from zpala.rl.rollout import Rollout
+from zpala.system.threads import Supervisor
+
+EPISODE_STEPS = 7
+NUM_STEPS = 6
+STEP_S = (0.0, 0.004, 0.0, 0.02)  # the mean duration of each environment's steps
+
+
+class Numbered(gymnasium.Env[Any, Any]):
+    """Shows its number, its steps so far, and the step of its episode. Even episodes terminate, odd ones are truncated.
+
+    The reward is the number of steps before this one. While ``running`` is cleared, a step doesn't return.
+    """
+
+    observation_space = gymnasium.spaces.Box(0, np.inf, (3,), np.float32)
+    action_space = gymnasium.spaces.Discrete(5)
+    level = 0
+
+    def __init__(self, number: int = 0) -> None:
+        self.number = number
+        self.actions: list[int] = []
+        self.running = threading.Event()
+        self.running.set()
+
+    def reset(self, *, seed: int | None = None, options: Any = None) -> tuple[Any, dict[str, Any]]:
+        super().reset(seed=seed)
+        return observation_at(self.number, len(self.actions)), {}
+
+    def step(self, action: Any) -> Any:
+        assert self.running.wait(30)
+        time.sleep(self.np_random.exponential(STEP_S[self.number]))
+        step = len(self.actions)
+        self.actions.append(int(action))
+        ended = step % EPISODE_STEPS == EPISODE_STEPS - 1
+        return observation_after(self.number, step), step, terminates(step), ended and not terminates(step), {}
+
+
+def observation_at(number: int, step: int) -> np.ndarray:
+    return np.array([number, step, step % EPISODE_STEPS], np.float32)
+
+
+def observation_after(number: int, step: int) -> np.ndarray:
+    return np.array([number, step + 1, step % EPISODE_STEPS + 1], np.float32)
+
+
+def terminates(step: int) -> bool:
+    return step % (2 * EPISODE_STEPS) == EPISODE_STEPS - 1
+
+
+def collector_for(algorithm: str, **settings: object) -> Collector:
+    given = {"algorithm.name": algorithm, "algorithm.num_steps": NUM_STEPS, "environment.num_envs": 4, "environment.workers": 4}
+    config = load_config(None, given | {name.replace("__", "."): value for name, value in settings.items()}, {})
+    spec = environment_spec(f"{__name__}:Numbered")
+    parts = build_parts(config, spec, 0, torch.device("cpu"))
+    return build_collector(config, spec, parts.algorithm, Report(1, 1.0, 0.0))
+
+
+@contextmanager
+def running(collector: Collector) -> Iterator[tuple[list[Numbered], list[Actor]]]:
+    """Gives each environment an actor. Threads are enough here, because the environments only sleep."""
+    envs = [Numbered(number) for number in range(len(STEP_S))]
+
+    def make(env: Numbered, alive: Callable[[], None]) -> Environments:
+        return PlainEnvironments([env], collector.rollout.spec, [env.number], alive)
+
+    supervisor = Supervisor()
+    actors = [Actor(supervisor, "actor", partial(make, env), collector.buffer, range(n, n + 1)) for n, env in enumerate(envs)]
+    try:
+        start_actors(actors)
+        yield envs, actors
+    finally:
+        for env in envs:
+            env.running.set()
+        assert stop_actors(actors)
+
+
+def rollouts(collector: Collector, actors: list[Actor], count: int) -> Iterator[Rollout]:
+    for _ in range(count):
+        collector.collect(actors, 0.0, lambda env_steps, time_left: None)
+        yield collector.rollout
+
+
+def steps_of(rollout: Rollout) -> Iterator[tuple[tuple[int, int], int, int]]:
+    """Yields each cell with the number of its environment and of its step."""
+    for t, n in np.ndindex(rollout.num_steps, rollout.num_envs):
+        number, step, _ = rollout.observations[t, n].int().tolist()
+        yield (t, n), number, step
+
+
+@pytest.mark.parametrize("algorithm", ["ppo", "a2c"])
+def test_every_step_is_in_one_rollout_with_its_action_reward_and_next_observation(algorithm: str) -> None:
+    collector = collector_for(algorithm)
+    seen: list[list[int]] = [[] for _ in STEP_S]
+    splits = 0
+    with running(collector) as (envs, actors):
+        for rollout in rollouts(collector, actors, 30):
+            assert rollout.valid.all()
+            splits += rollout.split.sum()
+            for (t, n), number, step in steps_of(rollout):
+                seen[number].append(step)
+                assert rollout.actions[t, n] == envs[number].actions[step]
+                assert rollout.rewards[t, n] == step
+                assert rollout.terminated[t, n] == terminates(step)
+                following = rollout.final_observations[t, n] if rollout.truncated[t, n] else rollout.observations[t + 1, n]
+                assert terminates(step) or following.tolist() == observation_after(number, step).tolist()
+    for env, steps in zip(envs, seen, strict=True):
+        assert sorted(steps) == list(range(len(steps)))
+        assert len(env.actions) - len(steps) <= NUM_STEPS + 1, "the others wait for the next rollout"
+    assert 0 < len(seen[3]) < len(seen[0]) / 2
+    assert (splits == 0) == (algorithm == "a2c"), "the returns of short rollouts don't depend on which steps were slow"
+
+
+def test_a_step_that_lasts_for_several_updates_holds_up_nothing_and_is_kept() -> None:
+    collector = collector_for("ppo")
+    with running(collector) as (envs, actors):
+        envs[0].running.clear()
+        for rollout in rollouts(collector, actors, 3):
+            assert 0 not in [number for _, number, _ in steps_of(rollout)]
+            set_args_of(actors, {"level": 3}, [])
+        first_log_probability = collector.buffer.extra[LOG_PROBABILITIES][0, 0].item()
+        collector.algorithm.flat.parameters.add_(0.1)
+        envs[0].running.set()
+        rollout = next(rollout for rollout in rollouts(collector, actors, 50) if rollout.observations[0, 0, 0] == 0)
+        assert rollout.observations[0, 0].tolist() == [0, 0, 0]
+        assert rollout.extra[LOG_PROBABILITIES][0, 0] == first_log_probability, "it is that of the policy that chose the action"
+        assert any(all(env.level == 3 for env in envs) for _ in rollouts(collector, actors, 500))
+
+
+def test_an_lstm_remembers_exactly_the_episode_of_each_step() -> None:
+    collector = collector_for("ppo", network__lstm_size=8)
+    agent = collector.algorithm
+    assert isinstance(agent, PPO)
+
+    @torch.no_grad()
+    def value_of(number: int, step: int, *further: np.ndarray) -> float:
+        """Plays the episode from its beginning up to ``step``."""
+        episode = [observation_at(number, earlier) for earlier in range(step - step % EPISODE_STEPS, step + 1)]
+        state = torch.zeros(1, agent.network.state_size)
+        for observation in [*episode, *further]:
+            _, value, state = agent.network.step(torch.from_numpy(observation)[None], torch.zeros(1, dtype=torch.bool), state)
+        return float(value)
+
+    splits = 0
+    with running(collector) as (_, actors):
+        for rollout in rollouts(collector, actors, 6):
+            splits += rollout.split.sum()
+            learned_values = agent._forward(agent._fixed(rollout)).values.detach().view(NUM_STEPS, -1)
+            batch = agent._batch(rollout)
+            for (t, n), number, step in steps_of(rollout):
+                expected = pytest.approx(value_of(number, step), abs=1e-5)
+                assert rollout.extra[VALUES][t, n] == expected
+                assert learned_values[t, n] == expected
+                expected_next = pytest.approx(value_of(number, step, observation_after(number, step)), abs=1e-5)
+                if rollout.truncated[t, n]:
+                    assert batch.final_values is not None
+                    assert batch.final_values[t, n] == expected_next
+                elif t == NUM_STEPS - 1 and not terminates(step):
+                    assert batch.bootstrap_values[n] == expected_next
+    assert splits > 0
+
+
+def test_n_step_targets_follow_an_environment_through_columns_and_rollouts() -> None:
+    collector = collector_for("dqn")
+    replay = Replay(collector.rollout.spec, 200, len(STEP_S))
+    stored = [0] * len(STEP_S)
+    with running(collector) as (_, actors):
+        for rollout in rollouts(collector, actors, 20):
+            replay.add(rollout)
+            for _, number, _ in steps_of(rollout):
+                stored[number] += 1
+    batch = replay.sample(2000, torch.Generator().manual_seed(0), n_steps=3, gamma=0.5)
+    shortened = 0
+    for observation, reward, following, discount in zip(
+        batch.observations, batch.rewards, batch.next_observations, batch.discounts, strict=True
+    ):
+        number, first, position = observation.int().tolist()
+        count = round(float(-discount.log2()))
+        assert reward == sum(0.5**k * (first + k) for k in range(count))
+        assert terminates(first + count - 1) or following.tolist() == observation_after(number, first + count - 1).tolist()
+        shortened += count != min(3, EPISODE_STEPS - position, stored[number] - first)
+    assert shortened < 0.03 * len(batch.rewards), "only in the oldest rollout, of which the buffer has dropped a part"
+
+
+class OwnActing(PPO):
+    def act(self, rollout: Rollout, t: int, start: int, stop: int) -> torch.Tensor:
+        return super().act(rollout, t, start, stop)
+
+
+def test_environments_stay_in_lock_step_where_results_would_change() -> None:
+    assert isinstance(collector_for("ppo"), FirstReady)
+    assert isinstance(collector_for("ppo", run__deterministic=True), LockStep)
+    assert isinstance(collector_for(f"{__name__}:OwnActing"), LockStep)

@@ -1,0 +1,141 @@
+"""Builds rollouts from environments that step at different speeds (variable experience rollout, Wijmans et al. 2022, arXiv 2210.05064).
+
+A rollout has T * N steps, whichever environments made them. The first T steps of environment n are in column n. Further steps of fast
+environments fill the rest of the slow ones' columns:
+
+    a0 b0 c0        Environment a has made 6 steps, b has made 2, and c has made 4.
+    a1 b1 c1        Step b1 is marked as truncated, so its return bootstraps from b's next observation, as at the end of any rollout.
+    a2 a4 c2        Step b2 is still under way, and will be the first step of column 1 in the next rollout.
+    a3 a5 c3
+
+So an algorithm learns from an ordinary rollout, and every step is in exactly one of them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from zpala.rl.rollout import NO_STEP, PerStep, Rollout
+
+
+class StepQueue:
+    """Keeps the finished steps of all columns until they fill ``rollout``.
+
+    Args:
+        segment_steps: The steps of an environment enter rollouts in segments of this length, 1 or T. With 1, a rollout has the newest
+            steps. But it tends to end during a slow step, whose reward then reaches the earlier steps only through the values. With T,
+            returns don't depend on the duration of steps at all, but a segment may have begun several updates ago.
+
+    Attributes:
+        current: A rollout of one row with the current step of every column. The algorithm acts on it, and the actors write into it.
+    """
+
+    def __init__(self, rollout: Rollout, segment_steps: int, extra: Mapping[str, PerStep], device: torch.device) -> None:
+        columns = rollout.num_envs
+        self._rollout = rollout
+        self._cells = rollout.num_steps * columns
+        self._segment_steps = segment_steps
+        self.current = Rollout(rollout.spec, 1, columns, pinned=device.type == "cuda", extra=extra, device=device)
+        # The finished steps lie side by side, in the order of their arrival.
+        capacity = self._cells + segment_steps * columns
+        self._finished = Rollout(rollout.spec, 1, capacity, extra=extra, device=device)
+        self._origins = np.zeros(capacity, np.int64)  # the column that has made each finished step
+        self._size = 0
+        self._waiting = np.zeros(columns, np.int64)  # finished steps of each column that are not admitted to the next rollout
+        self._admitted = np.zeros(columns, np.int64)
+        self._last_cells = np.full(columns, NO_STEP)  # the cell of each column's last step, counted from the next rollout's first cell
+
+    def __len__(self) -> int:
+        """Returns the number of steps that the next rollout has so far."""
+        return int(self._admitted.sum())
+
+    @property
+    def full(self) -> bool:
+        return len(self) == self._cells
+
+    def add(self, columns: range) -> None:
+        """Takes the finished step of ``columns`` from ``current``, and prepares their next one. The queue must not be full."""
+        source = slice(columns.start, columns.stop)
+        target = slice(self._size, self._size + len(columns))
+        for finished, current in zip(_tensors(self._finished), _tensors(self.current), strict=True):
+            finished[:, target] = current[:, source]
+        self.current.observations[0, source] = self.current.observations[1, source]
+        self._origins[target] = columns
+        self._size += len(columns)
+        self._waiting[source] += 1
+        self._admit()
+
+    def fill_rollout(self) -> None:
+        """Moves the admitted steps into the rollout. Any number of them will do: the remaining cells become invalid."""
+        origins = self._origins[: self._size]
+        by_origin = np.argsort(origins, kind="stable")
+        ranks = np.arange(self._size) - np.searchsorted(origins[by_origin], origins[by_origin])
+        admitted = ranks < self._admitted[origins[by_origin]]
+        places, ranks = by_origin[admitted], ranks[admitted]
+        cells = self._cells_for(origins[places], ranks)
+        self._copy_to_rollout(places, cells)
+        self._link(places, cells, ranks)
+        self._keep(np.sort(by_origin[~admitted]))
+        self._admitted[:] = 0
+        self._admit()
+
+    def _admit(self) -> None:
+        """Admits complete segments to the next rollout, as far as it has room."""
+        room = (self._cells - len(self)) // self._segment_steps
+        complete = np.flatnonzero(self._waiting >= self._segment_steps)[:room]
+        self._waiting[complete] -= self._segment_steps
+        self._admitted[complete] += self._segment_steps
+
+    def _cells_for(self, origins: NDArray[np.int64], ranks: NDArray[np.int64]) -> NDArray[np.int64]:
+        """Returns the cell t * N + n for each step. The steps are sorted by ``origins``, and ``ranks`` counts those of one origin."""
+        num_steps, num_envs = self._rollout.num_steps, self._rollout.num_envs
+        cells = ranks * num_envs + origins
+        surplus = ranks >= num_steps
+        free_columns, free_rows = np.nonzero(np.arange(num_steps) >= self._admitted[:, np.newaxis])
+        cells[surplus] = (free_rows * num_envs + free_columns)[: np.count_nonzero(surplus)]
+        return cells
+
+    def _copy_to_rollout(self, places: NDArray[np.int64], cells: NDArray[np.int64]) -> None:
+        rollout = self._rollout
+        source, target = torch.from_numpy(places), torch.from_numpy(cells)
+        for flags in (rollout.valid, rollout.terminated, rollout.truncated):
+            flags.fill_(False)
+        # A step's next observation stays only where no other step lies in the row below it.
+        rollout.observations[1:].flatten(0, 1)[target] = self._finished.observations[1, source]
+        for tensor, finished in zip(_tensors(rollout), _tensors(self._finished), strict=True):
+            tensor.flatten(0, 1)[target] = finished[0, source]
+
+    def _link(self, places: NDArray[np.int64], cells: NDArray[np.int64], ranks: NDArray[np.int64]) -> None:
+        """Notes the predecessor of every step, and truncates episodes where a column doesn't continue with their next step."""
+        rollout, origins = self._rollout, self._origins[places]
+        predecessors = np.full(self._cells, NO_STEP)
+        predecessors[cells] = np.where(ranks > 0, np.roll(cells, 1), self._last_cells[origins])
+        rollout.predecessors = predecessors.reshape(rollout.num_steps, rollout.num_envs)
+        newest = ranks == self._admitted[origins] - 1
+        self._last_cells[origins[newest]] = cells[newest]
+        self._last_cells -= self._cells
+
+        arrays = rollout.arrays()
+        continues = arrays["valid"] & ~arrays["terminated"] & ~arrays["truncated"]
+        cells_above = np.arange(self._cells - rollout.num_envs).reshape(-1, rollout.num_envs)
+        rollout.split[:-1] = continues[:-1] & (rollout.predecessors[1:] != cells_above)
+        arrays["truncated"] |= rollout.split
+        split = rollout.split.reshape(-1)[cells]
+        next_observations = self._finished.observations[1, torch.from_numpy(places[split])]
+        rollout.final_observations.flatten(0, 1)[torch.from_numpy(cells[split])] = next_observations
+
+    def _keep(self, places: NDArray[np.int64]) -> None:
+        """Removes all finished steps but those at ``places``."""
+        self._size = len(places)
+        self._origins[: self._size] = self._origins[places]
+        for finished in _tensors(self._finished):
+            finished[:, : self._size] = finished[:, torch.from_numpy(places)]
+
+
+def _tensors(rollout: Rollout) -> list[Tensor]:
+    return [*rollout.tensors().values(), *rollout.extra.values()]
