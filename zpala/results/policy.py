@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import re
 import warnings
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
 from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
+from zpala.errors import UnsupportedEnvironment
 from zpala.results.agent import checked_specification, load_agent
+from zpala.rl.environments.agents import AgentEnvironments
 from zpala.rl.environments.make import make_environments
 from zpala.rl.environments.stepping import MASK
 from zpala.rl.environments.wrapper_state import load_learned
@@ -25,6 +28,10 @@ class Policy:
     If the run had ``environment.wrappers``, observations and actions are those of the wrapped environment.
     An environment with action masks needs the mask, too, unless it is a part of the observation:
     ``policy(observation, info["action_mask"])``.
+
+    For a PettingZoo environment, observations, masks and actions are dictionaries by agent:
+    ``env.step(policy({agent: observations[agent] for agent in env.agents}))``. Every agent has an LSTM state of its own, which starts
+    anew if the previous call had no observation of that agent.
 
     Attributes:
         module: the network with the trained parameters.
@@ -41,16 +48,19 @@ class Policy:
         spec = checked_specification(config, record)
         masked = spec.masked is not None
         self._environments = make_environments(settings.id, 1, seeds=[0], action_masks=masked, stepped=False, **settings.options())
+        self._columns: dict[Hashable, int] = {}  # by agent; empty for a Gymnasium environment
+        if isinstance(self._environments, AgentEnvironments):
+            self._columns = {name: column for column, name in enumerate(self._environments.possible_agents)}
         self._environments.close()
         self._agent = load_agent(config, spec, parameters, torch.device("cpu"))
         self.module: torch.nn.Module = self._agent.network
-        self._stored = np.zeros((1, *spec.observation_shape), spec.observation_dtype)
+        self._stored = np.zeros((spec.agents, *spec.observation_shape), spec.observation_dtype)
         self._sampler = torch.Generator().manual_seed(seed) if stochastic else None
         self.reset()
 
     def reset(self) -> None:
         """The next observation begins an episode."""
-        self._begins = torch.ones(1, dtype=torch.bool)
+        self._begins = torch.ones(len(self._stored), dtype=torch.bool)
 
     def restore(self, env: Any) -> None:
         """Gives the wrappers of ``env``, such as ``NormalizeObservation``, the running statistics that they had after training, and fixes
@@ -66,10 +76,30 @@ class Policy:
             text = f"in training, the environment had learned {', '.join(self.statistics)}. Call policy.restore(env) before env.reset()"
             warnings.warn(text, stacklevel=3)  # no_grad adds a call
             self._restored = True
-        self._environments.pack(observation, self._stored)
-        if action_mask is None and isinstance(observation, Mapping):
-            action_mask = observation.get(MASK)
-        self._environments.pack_mask(self._stored[0], action_mask)
+        if self._columns:
+            return self._act_for_agents(observation, action_mask)
+        self._store(0, observation, action_mask)
+        return self._choose([0])[0]
+
+    def _act_for_agents(self, observations: Any, masks: Any) -> dict[Hashable, Any]:
+        masks = {} if masks is None else masks
+        for given in (observations, masks):
+            if not isinstance(given, Mapping) or not given.keys() <= self._columns.keys():
+                raise UnsupportedEnvironment(f"the policy takes dictionaries whose keys are among {list(self._columns)}, not {given!r}")
+        for name, observation in observations.items():
+            self._store(self._columns[name], observation, masks.get(name))
+        actions = self._choose([self._columns[name] for name in observations])
+        return {name: actions[self._columns[name]] for name in observations}
+
+    def _store(self, column: int, observation: Any, mask: Any) -> None:
+        self._environments.pack(observation, self._stored[column : column + 1])
+        if mask is None and isinstance(observation, Mapping):
+            mask = observation.get(MASK)
+        self._environments.pack_mask(self._stored[column], mask)
+
+    def _choose(self, present: list[int]) -> NDArray[Any]:
+        """The actions of all columns. Those that are not ``present`` begin an episode in the next call."""
         actions = self._agent.choose(torch.from_numpy(self._stored), self._begins, self._sampler)
-        self._begins = torch.zeros(1, dtype=torch.bool)
-        return self._environments.for_simulator(actions.numpy())[0]
+        self._begins = torch.ones(len(self._stored), dtype=torch.bool)
+        self._begins[present] = False
+        return self._environments.for_simulator(actions.numpy())

@@ -172,6 +172,11 @@ class AgentEnvironments(PlainEnvironments):
     statistics see only observations that the simulator has made.
     """
 
+    @property
+    def possible_agents(self) -> list[Hashable]:
+        """The agents of a simulation in the order of their columns."""
+        return list(self._simulators[0].possible_agents)
+
     def reset(self, observation_out: NDArray[Any]) -> None:
         cells = (self.num_envs, self.spec.agents)
         self._present = np.zeros(cells, np.bool_)
@@ -204,11 +209,15 @@ class AgentEnvironments(PlainEnvironments):
 
     def _store(self, i: int, observation: Scene, info: Any, rows: NDArray[Any], terminated: bool = False) -> None:
         scene = observation
+        if len(scene.present) != self.spec.agents:
+            raise UnsupportedEnvironment(
+                f"it has {len(scene.present)} possible_agents, but another has {self.spec.agents}. Use one list for all"
+            )
         for number in scene.observations:
             try:
-                self._store_agent(self._newest[i, number : number + 1], scene, number)
+                self._store_agent(i, number, scene)
             except UnsupportedEnvironment as error:
-                raise UnsupportedEnvironment(f"agent {self._simulators[i].possible_agents[number]!r}: {error}") from None
+                raise UnsupportedEnvironment(f"{self._name(i, number)}: {error}") from None
         rows[i] = self._newest[i]
         if scene.outcome is not None:
             self._agents.reward[i], self._agents.terminated[i], self._agents.truncated[i] = scene.outcome
@@ -217,14 +226,20 @@ class AgentEnvironments(PlainEnvironments):
         if scene.present.any():
             rows[i, ~scene.present] = rows[i, scene.present.argmax()]
 
-    def _store_agent(self, row: NDArray[Any], scene: Scene, number: int) -> None:
-        """Writes the observation and the action mask of one agent into ``row`` [1, ...]."""
+    def _store_agent(self, i: int, number: int, scene: Scene) -> None:
+        """Keeps the observation and the action mask of one agent of simulation ``i``."""
+        row = self._newest[i, number : number + 1]
         terminated = scene.outcome is not None and bool(scene.outcome.terminated[number])
         mask = scene.masks[number]
         self.pack(scene.observations[number], row)
         self.pack_mask(row[0], mask, terminated or (mask is None and not scene.present[number]))
-        if terminated and self._packing.not_finite(self._seen(row)):  # see ``_check_observations``
+        if problem := self._packing.not_finite(self._seen(row)):
             self._seen(row)[...] = 0
+            if not terminated:  # see ``_check_observations``
+                raise ValueError(f"{self._name(i, number)}: {problem}, {NOT_FINITE}")
+
+    def _name(self, i: int, number: int) -> str:
+        return f"agent {self._simulators[i].possible_agents[number]!r}"
 
     def _by_simulation(self, columns: NDArray[Any]) -> NDArray[Any]:
         """A view [n, A, ...] of ``columns`` [n x A, ...]."""

@@ -10,12 +10,12 @@ import gymnasium
 
 def is_parallel(env: object) -> bool:
     """Whether ``env`` is a ``pettingzoo.ParallelEnv``, whose agents act at once."""
-    return "pettingzoo" in sys.modules and isinstance(env, sys.modules["pettingzoo"].ParallelEnv)
+    return isinstance(env, getattr(sys.modules.get("pettingzoo"), "ParallelEnv", ()))
 
 
 def is_turn_based(env: object) -> bool:
     """Whether ``env`` is a ``pettingzoo.AECEnv``, whose agents act one after the other."""
-    return "pettingzoo" in sys.modules and isinstance(env, sys.modules["pettingzoo"].AECEnv)
+    return isinstance(env, getattr(sys.modules.get("pettingzoo"), "AECEnv", ()))
 
 
 def is_pettingzoo(env: object) -> bool:

@@ -74,6 +74,11 @@ class OffPolicy(Algorithm):
     @classmethod
     def check_memory(cls, settings: Any, spec: EnvironmentSpec, num_envs: int, available_bytes: int) -> None:
         """Checks the size of the full replay buffer, which is allocated at the start. See ``Algorithm``."""
+        if settings.capacity < settings.num_steps * num_envs:  # the settings alone don't tell the number of agents
+            raise ConfigError(
+                f"algorithm.capacity = {settings.capacity:,} is less than one rollout of {settings.num_steps} steps in {num_envs} columns, "
+                f"one for each agent of each environment. Use at least {settings.num_steps * num_envs:,}."
+            )
         needed = bytes_needed(spec, settings.capacity, num_envs, priority_alpha=cls._priority_alpha(settings))
         if needed > available_bytes:
             fits = int(0.95 * settings.capacity * available_bytes / needed)  # memory is nearly proportional to the capacity
