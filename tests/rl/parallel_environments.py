@@ -55,8 +55,8 @@ class Scripted(ParallelEnv[Any, Any, Any]):
         self._step += 1
         self.agents = self._with("+")
         rewards = {agent: 10 * self._number(agent) + self._step + self.bonus for agent in self._with("+TtCc")}
-        terminations = dict.fromkeys(self._with("Tt"), True)
-        truncations = dict.fromkeys(self._with("Cc"), True)
+        terminations = {agent: agent in self._with("Tt") for agent in rewards}
+        truncations = {agent: agent in self._with("Cc") for agent in rewards}
         return self._observations(), rewards, terminations, truncations, {**self._infos(), "steps": self._step}
 
     def render(self) -> Any:
