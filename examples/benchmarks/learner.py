@@ -7,8 +7,9 @@ from pathlib import Path
 
 from examples.benchmarks.speeds import append_row
 from zpala.config.sections import Config
-from zpala.node.build import build_parts, choose_device, specification, with_own_environments
+from zpala.node.build import build_parts, choose_device, with_own_environments
 from zpala.node.metrics import Report
+from zpala.node.probe import specification
 from zpala.rl.environments.make import make_environments
 from zpala.rl.learning.algorithm import learn_from, start_run
 from zpala.rl.learning.hyperparameters import value_at

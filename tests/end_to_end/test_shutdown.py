@@ -21,7 +21,7 @@ from zpala.runs.checkpoints import load_checkpoint
 HERE = Path(__file__).parent
 LIMIT_S = 10.0  # between the event and the end
 LONG = ("--total-env-steps", "2_000_000")  # minutes: nothing but the event ends it, and a process that is left behind ends too
-FAULTY = ("--env", f"{HERE / 'faulty_environment.py'}:make", *LONG)
+FAULTY = ("--env", f"{HERE / 'faulty_environment.py'}:make", "--workers", "0", *LONG)
 
 
 def status_of(directory: Path) -> object:

@@ -28,10 +28,10 @@ from zpala.node.build import (
     check_evaluation,
     check_parts,
     choose_device,
-    specification,
     with_own_environments,
 )
 from zpala.node.metrics import Report
+from zpala.node.probe import specification
 from zpala.rl.learning.algorithm import learn_from
 from zpala.rl.learning.cuda_graphs import Graphs
 from zpala.rl.registry import ALGORITHMS

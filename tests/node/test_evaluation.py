@@ -17,6 +17,7 @@ from zpala.config.options_and_variables import parse_argument
 from zpala.config.sections import RunConfig
 from zpala.node import evaluation
 from zpala.node.evaluation import Evaluations
+from zpala.rl.environments.instances import numbered_instances
 from zpala.runs.checkpoints import CheckpointFolder, Content, best_checkpoint, checkpoint_paths, load_checkpoint
 
 # In place of ``zpala eval``: the model's only parameter is its return; -1 fails, -2 hangs.
@@ -63,7 +64,8 @@ def make(tmp_path: Path, model: Model) -> Iterator[Make]:
         run = RunConfig.model_validate({"eval_every": 100, **settings})
         folder = CheckpointFolder(directory / "checkpoints", node, 1.0)
         play = functools.partial(run_python, PLAY)
-        made.append(Evaluations(run, directory, folder, model, step_s=step_s, env_steps=env_steps, child_main=play))
+        instances = numbered_instances(0, run.eval_episodes, directory, evaluation=True)
+        made.append(Evaluations(run, directory, folder, model, step_s=step_s, instances=instances, env_steps=env_steps, child_main=play))
         return made[-1]
 
     yield factory

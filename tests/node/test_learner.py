@@ -23,9 +23,10 @@ from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.network.binding import claim_line, free_ports
 from zpala.network.topology_files import load_topology
 from zpala.node.actor import stop_actors
-from zpala.node.build import build_actors, build_collector, build_parts, specification
+from zpala.node.build import build_actors, build_collector, build_parts
 from zpala.node.learner import _save_batch, train
 from zpala.node.metrics import Report
+from zpala.node.probe import specification
 from zpala.rl.rollout import Rollout
 from zpala.system.threads import Supervisor
 

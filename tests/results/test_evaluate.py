@@ -255,7 +255,7 @@ def test_nodes_with_run_directories_of_their_own(tmp_path: Path) -> None:
 
 
 def test_short_games_are_not_counted_more_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(evaluate, "ENVIRONMENTS_MAX", 3)
+    monkeypatch.setattr(evaluate, "EVALUATION_MAX", 3)
     config = configure(LENGTHS)
     games = play(config, parameters_of(config, 0), episodes=12)
     per_environment = [[game.length for game in games if game.environment == index] for index in range(3)]
@@ -292,7 +292,7 @@ def test_endless_episodes_are_cut_off(
     settings: dict[str, int], trained_length: int, length: int, warns: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(evaluate, "CUT_OFF_STEPS", 50)
-    monkeypatch.setattr(evaluate, "ENVIRONMENTS_MAX", 2)
+    monkeypatch.setattr(evaluate, "EVALUATION_MAX", 2)
     config = configure(LENGTHS, endless=True)
     save(tmp_path / "run", "n0", config, parameters_of(config, 0), report={"episodes": [[0.0, trained_length, {}]]})
     evaluation = evaluate_runs([tmp_path / "run"], episodes=3, overrides=settings)

@@ -18,6 +18,7 @@ from zpala.cli.commands import app
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError
 from zpala.results.video import InColour, WithScore, _open, film
+from zpala.rl.environments.instances import Instance
 from zpala.rl.environments.make import environment_spec
 
 
@@ -68,9 +69,9 @@ def test_an_atari_film_is_in_colour(tmp_path: Path) -> None:
     assert count_frames_and_secs(tmp_path / "film.mp4") == (30, 2.0)  # 60 frames per second, of which the agent sees every fourth
 
 
-def test_an_atari_film_shows_a_new_game_after_a_time_limit() -> None:
+def test_an_atari_film_shows_a_new_game_after_a_time_limit(tmp_path: Path) -> None:
     settings = {"environment.id": "pong", "environment.max_episode_steps": 9}
-    environments, render, _ = _open(load_config(None, settings, {}), environment_spec("pong"), 0)
+    environments, render, _ = _open(load_config(None, settings, {}), environment_spec("pong"), 0, Instance(0, tmp_path))
     environments.close()
     pictures = [np.array(render(np.array([2]))) for _ in range(20)]
     assert [step for step in range(20) if np.array_equal(pictures[step], pictures[0])] == [0, 9, 18]

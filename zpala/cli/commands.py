@@ -182,6 +182,12 @@ def evaluate(
         int, typer.Option("--seed", metavar="N", min=0, help="Seed of the environments; they always differ from those of training.")
     ] = 0,
     device: Annotated[str, typer.Option("--device", metavar="TEXT", help="cpu, cuda or cuda:1.")] = "cpu",
+    num_envs: Annotated[
+        int | None,
+        typer.Option("--num-envs", metavar="N", min=1, max=16, help="Environments at once (default: as in training, at most 16)."),
+    ] = None,
+    first_instance: Annotated[int | None, typer.Option("--first-instance", hidden=True)] = None,  # a node sets these two
+    instance_folder: Annotated[Path | None, typer.Option("--instance-folder", hidden=True)] = None,
     as_json: Json = False,
     trust: Trust = False,
 ) -> None:
@@ -189,8 +195,14 @@ def evaluate(
     from zpala.system.tables_and_progress import progress
 
     overrides = dict(parse_argument("environment.args", text) for text in env_arg or [])
+    if num_envs is not None:
+        overrides["environment.num_envs"] = num_envs
     with progress("loading PyTorch"):
         from zpala.results.evaluate import evaluate_runs
+        from zpala.rl.environments.instances import EVALUATION_MAX, numbered_instances
+    instances = []
+    if first_instance is not None and instance_folder is not None:
+        instances = numbered_instances(first_instance, EVALUATION_MAX, instance_folder, evaluation=True)
     evaluation = evaluate_runs(
         runs,
         episodes=episodes,
@@ -200,6 +212,7 @@ def evaluate(
         stochastic=stochastic,
         seed=seed,
         device=device,
+        instances=instances,
         trust=trust,
     )
     print_result(evaluation.json() if as_json else evaluation.table())

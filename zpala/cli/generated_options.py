@@ -48,6 +48,8 @@ def _metavar(annotation: object) -> str:
     text = str(annotation)
     if "all" in text:
         return "all|N"
+    if "auto" in text and "int" in text:
+        return "auto|N"
     return "N" if text in ("<class 'int'>", "int | None") else "X" if "float" in text else "PATH" if "Path" in text else "TEXT"
 
 

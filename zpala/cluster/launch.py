@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from multiprocessing.connection import Connection
 from pathlib import Path
 from types import FrameType
-from typing import IO, NamedTuple
+from typing import IO, TYPE_CHECKING, NamedTuple
 
 from zpala.cluster.launch_display import Display, ShownNode
 from zpala.cluster.preload import preload_nodes
@@ -45,6 +45,9 @@ from zpala.system.line_buffer import PIPE_BYTES, ProcessOutput
 from zpala.system.signals import SAME_SIGNAL_S, ending_signals, signal_name, status_after
 from zpala.system.stdio import own_stdout
 from zpala.system.tables_and_progress import progress
+
+if TYPE_CHECKING:
+    from zpala.node.probe import Probe
 
 STOP_LIMIT_S = 25.0  # time for the children to save a checkpoint after a signal, before they are killed
 REPLAY_LIMIT_S = 600.0  # the same with a replay buffer
@@ -97,7 +100,9 @@ def launch(
     load_topology(config.gossip.topology, nodes)
     start_method = preload_nodes()  # the fork server prepares while the settings are checked
     with progress("loading PyTorch"):
-        spaces, record = _check_parts(config, nodes, bool(resume))
+        probe, record = _check_parts(config, nodes, bool(resume))
+    spec = probe.spec
+    spaces = f"observations {'images ' if spec.images else ''}{spec.observation()}, actions {spec.actions.describe()}"
     addresses = "".join(f"n{rank} 127.0.0.1:{port}\n" for rank, port in enumerate(free_ports(nodes)))
     command = Command(config, record, LAUNCH_HEADER + addresses, node=None)
     names = [host.name for host in command.hosts]
@@ -115,7 +120,9 @@ def launch(
             for rank, name in enumerate(names):
                 files = NodeFollower(node_path(run, name))
                 process = ChildProcess(
+                    _run_node,
                     node_main,
+                    probe,
                     _node_arguments(config, run, rank, name, resume),
                     start_method=start_method,
                     stdout=subprocess.DEVNULL,
@@ -175,16 +182,16 @@ def _write_run(command: Command, run: Path, resume: bool) -> None:
             raise RunDirectoryError(f"{run / file}: this run directory belongs to another run. Give another --run-dir.")
 
 
-def _check_parts(config: Config, nodes: int, resume: bool) -> tuple[str, Record]:
-    """Reports wrong settings once, where every node would report them. Returns how observations and actions are read, and the record."""
-    from zpala.node.build import check_evaluation, check_memory, check_parts, specification, with_own_environments
+def _check_parts(config: Config, nodes: int, resume: bool) -> tuple[Probe, Record]:
+    """Reports wrong settings once, where every node would report them. Returns the probe of the environment, and the record."""
+    from zpala.node.build import check_environment, check_memory, check_parts, with_own_environments
     from zpala.node.callbacks import find_callback
     from zpala.node.init_from import weights
     from zpala.node.save_and_restore import check_resumable
     from zpala.system.memory import free_bytes
 
-    spec = specification(config.environment)
-    check_evaluation(config, spec)
+    probe = check_environment(with_own_environments(config, nodes - 1, nodes), 0)  # the last node has the most environments
+    spec = probe.spec
     with torch_threads(1):  # a forked worker of a pool waits forever for the OpenMP threads of its parent
         network = check_parts(config, spec)
     if config.run.init_from is not None and not resume:
@@ -199,7 +206,15 @@ def _check_parts(config: Config, nodes: int, resume: bool) -> tuple[str, Record]
     note_as_trusted(record)
     for line in range(nodes):
         check_memory(with_own_environments(config, line, nodes), spec, nodes, free_bytes())
-    return f"observations {'images ' if spec.images else ''}{spec.observation()}, actions {spec.actions.describe()}", record
+    return probe, record
+
+
+def _run_node(connection: Connection, node_main: NodeMain, probe: Probe, arguments: Sequence[str]) -> None:
+    """Runs in the process of a node."""
+    from zpala.node.probe import inherit_probe
+
+    inherit_probe(probe)
+    node_main(connection, arguments)
 
 
 def _node_arguments(config: Config, run: Path, rank: int, name: str, resume: bool) -> list[str]:

@@ -87,6 +87,12 @@ class RunConfig(Section):
         None, ge=1, description="Evaluate the model after every so many env_steps of all nodes together, and keep the best one."
     )
     eval_episodes: int = Field(10, ge=1, description="Episodes of each evaluation.")
+    eval_envs: int | None = Field(
+        None,
+        ge=1,
+        le=16,
+        description="Environments of each evaluation, in addition to those of training. By default 1 with workers, else num_envs up to 16.",
+    )
     eval_args: dict[str, Any] = Field(
         default_factory=dict,
         description="Arguments of the environment that differ in evaluations; --eval-arg key=value sets one.",
@@ -184,11 +190,9 @@ class EnvironmentConfig(Section):
     cluster_envs: int | None = Field(
         None, ge=1, description="Number of environments of all nodes together, divided among the lines of hosts.txt. Replaces num_envs."
     )
-    workers: int = Field(
-        0,
-        ge=0,
-        le=1024,
-        description="Processes that step a node's environments; 0: the node does it. For environments that need 1 ms or more per step.",
+    workers: Annotated[int, Field(ge=0, le=1024)] | Literal["auto"] = Field(
+        "auto",
+        description="Processes that step a node's environments; 0: the node does it; auto: one for each environment if steps are slow.",
     )
     sticky_action_probability: float = Field(0.0, ge=0, lt=1, description="Atari: probability that the last action is repeated.")
     life_loss: bool = Field(
@@ -222,6 +226,11 @@ class EnvironmentConfig(Section):
         """The id without the folder of a file."""
         return file_label(self.id)
 
+    @property
+    def worker_count(self) -> int:
+        """The number of workers. It is 0 as long as "auto" is not decided, see ``Config.with_workers``."""
+        return 0 if self.workers == "auto" else self.workers
+
     def with_args(self, args: Mapping[str, Any]) -> EnvironmentConfig:
         """These settings with further arguments, or other values of them."""
         return self.model_copy(update={"args": {**self.args, **args}})
@@ -233,7 +242,7 @@ class EnvironmentConfig(Section):
             "atari": self.atari_settings(),
             "max_episode_steps": self.max_episode_steps,
             "wrappers": self.wrappers,
-            "workers": self.workers,
+            "workers": self.worker_count,
         }
 
     def atari_settings(self) -> AtariSettings:
@@ -381,6 +390,10 @@ class Config(Section):
                 f"Set algorithm.capacity to at least {rollout}"
             )
         return self
+
+    def with_workers(self, workers: int) -> Config:
+        """These settings with a number of workers, such as the decision of "auto"."""
+        return self.model_copy(update={"environment": self.environment.model_copy(update={"workers": workers})})
 
     def own_names(self) -> list[str]:
         """The settings that may name functions or classes of the user."""

@@ -28,13 +28,15 @@ from typing import Any
 import gymnasium
 import numpy as np
 from gymnasium.utils.env_checker import check_env
-from numpy.typing import NDArray
 
 from zpala.config.sections import Config, EnvironmentConfig
 from zpala.diagnostics.environment_report import Examination
 from zpala.errors import ConfigError, UnsupportedEnvironment, describe_status
-from zpala.node.build import check_parts, specification
-from zpala.rl.environments.action_spaces import ActionSpace, Box
+from zpala.node.build import check_parts
+from zpala.node.probe import probe_environment, specification
+from zpala.node.step_timing import SLOW_STEP_S, legal_action
+from zpala.rl.environments.action_spaces import Box
+from zpala.rl.environments.instances import FIRST_OF_COMMANDS, Instance, temporary_instances
 from zpala.rl.environments.make import helpful_wrappers, make_environments
 from zpala.rl.environments.names import resolve
 from zpala.rl.environments.observations import is_image, unpack
@@ -44,6 +46,7 @@ from zpala.rl.rollout import Rollout
 from zpala.system.cgroups import available_cores
 from zpala.system.child_process import START_LIMIT_S, ChildProcess
 from zpala.system.line_buffer import KEPT_LINES, LINE_MAX, PIPE_BYTES, Lines
+from zpala.system.memory import free_bytes
 from zpala.system.stdio import end_process, print_error, separate_output
 from zpala.system.threads import call_in_thread
 from zpala.system.user_code.imports import describe
@@ -52,7 +55,6 @@ STEPS = 4_000  # of all environments together
 LIMIT_S = 5.0  # slow environments take fewer steps within this time
 LARGE_OBSERVATION = 100.0
 LARGE_IMAGE = 160 * 160  # pixels
-SLOW_STEP_S = 1e-3
 MARGIN_S = 10.0  # beyond environment.timeout_s, after which the child itself names the call that hangs
 ADVICE_LIMIT_S = 20.0  # for the search for wrappers and options that help, when there is an error
 _FIRST_SEED = 1_000
@@ -152,7 +154,8 @@ def examine(
                 found.use = _find_workers(config, max(2, steps // config.num_envs))
         if not found.errors and not masked:  # it takes any action
             reached(Stage.CHECKING, found)
-            found.warnings += _warnings_alone(config)
+            with temporary_instances(1) as (instance,):
+                found.warnings += _warnings_alone(config, instance)
     return found
 
 
@@ -169,12 +172,16 @@ def _play(config: EnvironmentConfig, spec: EnvironmentSpec, n: int, steps: int) 
             _alive()
         return progress
 
-    return call_in_thread(lambda: _steps(config, spec, n, steps, returned.set), config.timeout_s, progress)
+    with temporary_instances(n) as instances:
+        return call_in_thread(lambda: _steps(config, spec, instances, steps, returned.set), config.timeout_s, progress)
 
 
-def _steps(config: EnvironmentConfig, spec: EnvironmentSpec, n: int, steps: int, alive: Callable[[], None]) -> Played:
+def _steps(config: EnvironmentConfig, spec: EnvironmentSpec, instances: list[Instance], steps: int, alive: Callable[[], None]) -> Played:
+    n = len(instances)
     seeds = [_FIRST_SEED + i for i in range(n)]
-    environments = make_environments(config.id, n, seeds=seeds, action_masks=spec.masked is not None, alive=alive, **config.options())
+    environments = make_environments(
+        config.id, n, seeds=seeds, instances=instances, action_masks=spec.masked is not None, alive=alive, **config.options()
+    )
     try:
         rollout = Rollout(spec, 1, n)
         row = rollout.row(0, 0, n)
@@ -186,7 +193,7 @@ def _steps(config: EnvironmentConfig, spec: EnvironmentSpec, n: int, steps: int,
         for t in range(steps):
             if spec.masked is not None:
                 masks = unpack(spec.masked, rollout.observation(min(t, 1), 0, n))[MASK]
-                actions[t] = [_legal(action, mask, spec.actions) for action, mask in zip(actions[t], masks, strict=True)]
+                actions[t] = [legal_action(action, mask, spec.actions) for action, mask in zip(actions[t], masks, strict=True)]
             before = time.perf_counter()
             played.episodes += environments.step(actions[t], row)
             taken.append((time.perf_counter() - before) / n)
@@ -212,17 +219,6 @@ def _global_random() -> tuple[object, ...]:
     """The state of the random numbers that all code of a process shares."""
     state = np.random.get_state(legacy=False)["state"]
     return random.getstate(), bytes(state["key"]), state["pos"]
-
-
-def _legal(action: NDArray[Any], mask: NDArray[np.uint8], space: ActionSpace) -> NDArray[Any]:
-    """``action`` i64[...] with the next legal one for every choice that ``mask`` forbids."""
-    if isinstance(space, Box):
-        return action
-    choices = np.ravel(action).copy()
-    for k, legal in enumerate(np.split(mask, np.cumsum(space.sizes)[:-1])):
-        allowed = np.flatnonzero(legal)
-        choices[k] = allowed[np.searchsorted(allowed, choices[k]) % len(allowed)]
-    return choices.reshape(np.shape(action))
 
 
 def _has_limit(config: EnvironmentConfig) -> bool:
@@ -258,7 +254,7 @@ def _summarise(config: EnvironmentConfig, spec: EnvironmentSpec, played: Played,
             found.warnings.append(
                 f"images of {shape[1]} x {shape[2]} pixels need a large, slow network. Shrink them to about 84 x 84, {resize}"
             )
-    if played.step_s > SLOW_STEP_S and not played.vector and not config.workers and available_cores() > 1:
+    if played.step_s > SLOW_STEP_S and not played.vector and not config.worker_count and available_cores() > 1:
         found.warnings.append(f"a step takes {1000 * played.step_s:.1f} ms. --workers N steps the environments in N processes")
 
 
@@ -327,11 +323,12 @@ class OwnRandomNumbers(gymnasium.Wrapper[Any, Any, Any, Any]):
 def _find_wrappers(config: EnvironmentConfig) -> list[str]:
     """Options for wrappers with which the environment works."""
     try:
-        env = plain_environment(config.id, config.args, config.max_episode_steps, config.wrappers)
-        if env is None:
-            return []
-        candidates = helpful_wrappers(env.observation_space)
-        env.close()
+        with temporary_instances(1) as (instance,):
+            env = plain_environment(config.id, config.args, config.max_episode_steps, config.wrappers, instance)
+            if env is None:
+                return []
+            candidates = helpful_wrappers(env.observation_space)
+            env.close()
     except Exception:  # the error is known already
         return []
     found = []
@@ -348,7 +345,7 @@ def _find_wrappers(config: EnvironmentConfig) -> list[str]:
 def _find_workers(config: EnvironmentConfig, steps: int) -> list[str]:
     """The option that helps if a process can have only one such environment, or needs it in the main thread."""
     n = config.num_envs
-    if n > 1 and config.workers < n:
+    if n > 1 and config.worker_count < n:
         with suppress(Exception):  # then it doesn't help
             with_workers = config.model_copy(update={"workers": n})
             _play(with_workers, specification(with_workers), n, steps)
@@ -356,9 +353,9 @@ def _find_workers(config: EnvironmentConfig, steps: int) -> list[str]:
     return []
 
 
-def _warnings_alone(config: EnvironmentConfig) -> list[str]:
+def _warnings_alone(config: EnvironmentConfig, instance: Instance) -> list[str]:
     """Warnings about a single environment: ignored action masks, and those of Gymnasium's checker."""
-    env = plain_environment(config.id, config.args, config.max_episode_steps, config.wrappers)
+    env = plain_environment(config.id, config.args, config.max_episode_steps, config.wrappers, instance)
     if env is None:
         return []
     found = []
@@ -368,7 +365,7 @@ def _warnings_alone(config: EnvironmentConfig) -> list[str]:
         warnings.simplefilter("always")
         refusal: list[BaseException] = []
         try:
-            check_env(env, skip_render_check=True)
+            check_env(env, skip_render_check=True, skip_close_check=True)  # that would create a second one
         except (Exception, SystemExit) as error:  # AssertionError and whatever the environment raises
             refusal = [error]
         finally:
@@ -387,9 +384,18 @@ def _plain_text(value: object) -> str:
 def examine_in_child(config: EnvironmentConfig, steps: int) -> Examination:
     """Runs ``examine`` in a child process, and prints the last output of the environment on stderr.
 
+    With ``workers = "auto"``, the environments get the workers that a run would give them.
+
     Raises:
         ConfigError: The name is unknown.
     """
+    decision = None
+    if config.workers == "auto":
+        with suppress(ConfigError):  # the check explains it
+            probe = probe_environment(Config(environment=config), FIRST_OF_COMMANDS)
+            if not probe.failed:  # workers would hide the failure that the check is to report
+                config = config.model_copy(update={"workers": probe.workers(config.num_envs, free_bytes())})
+                decision = f"{config.workers}, because {probe.reason}"
     output: deque[str] = deque(maxlen=KEPT_LINES)
     last = Reached(Stage.CREATING, Examination(config.id, config.wrappers, num_envs=config.num_envs))
     with ChildProcess(_examine_for_parent, config, steps, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE) as child:
@@ -399,6 +405,7 @@ def examine_in_child(config: EnvironmentConfig, steps: int) -> Examination:
             last = message
         status = child.poll()
     stage, findings = last.stage, last.findings
+    findings.workers = decision
     if stage is Stage.DONE or not findings.errors:  # otherwise the output is that of a failed search for advice
         for line in output:
             print_error(line)

@@ -15,6 +15,7 @@ class Examination:
     observation: str | None = None
     action: str | None = None
     num_envs: int = 1
+    workers: str | None = None  # the decision of "auto" with its reason
     steps: int = 0
     reward_min: float | None = None
     reward_max: float | None = None
@@ -47,6 +48,7 @@ class Examination:
             ("action", self.action),
             ("reward", rewards),
             ("episodes", episodes),
+            ("workers", self.workers),
             ("speed", speed),
             *(("error", text) for text in self.errors),
             *(("works with", text) for text in self.use),

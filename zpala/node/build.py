@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -25,10 +24,10 @@ from zpala.gossip.topology import Topology
 from zpala.node.actor import Actor, shards
 from zpala.node.collectors import Collector, FirstReady, LockStep
 from zpala.node.metrics import Report
+from zpala.node.probe import Probe, probe_environment, specification
 from zpala.rl.compatibility import refuse_combinations
-from zpala.rl.environments.instances import BLOCK, Instance, numbered_instances
-from zpala.rl.environments.make import environment_spec, make_environments
-from zpala.rl.environments.names import resolve
+from zpala.rl.environments.instances import BLOCK, EVALUATION_MAX, TRAINING_MAX, Instance, numbered_instances, temporary_instances
+from zpala.rl.environments.make import make_environments
 from zpala.rl.environments.stepping import Environments, EnvironmentSpec
 from zpala.rl.environments.wrapper_state import Learned
 from zpala.rl.learning.algorithm import Algorithm
@@ -40,11 +39,11 @@ from zpala.rl.models.networks import Network, build_network
 from zpala.rl.registry import ALGORITHMS, build_algorithm, find_algorithm
 from zpala.rl.rollout import Rollout
 from zpala.rl.seeding import environment_seeds, seed_process, torch_seed
+from zpala.runs.record import Record
 from zpala.system.locks import ForkSafeLock
 from zpala.system.memory import STOP_SHARE
-from zpala.system.threads import Supervisor, call_in_thread
+from zpala.system.threads import Supervisor
 from zpala.system.user_code.files import file_label
-from zpala.system.user_code.imports import install_advice, raised_at
 from zpala.system.user_code.sources import checksum, source_files
 
 network_lock = ForkSafeLock()  # held while a network is built: PyTorch draws its weights from the generator of the process
@@ -55,37 +54,43 @@ ACTORS_MAX = 128  # each needs about five file descriptors, and a process often 
 _log = logging.getLogger(__name__)
 
 
-def specification(config: EnvironmentConfig, call: Callable[..., EnvironmentSpec] = call_in_thread) -> EnvironmentSpec:
-    """Spaces and limits of the environment that ``config`` names. ``call`` creates it, by default in a new thread, as a run does.
+def check_environment(config: Config, rank: int) -> Probe:
+    """Probes the environment of the node ``rank``, and that of its evaluations. Raises ConfigError."""
+    probe = probe_environment(config, BLOCK * rank)
+    check_evaluation(config.with_workers(1) if probe.needs_workers else config, probe.spec, rank)
+    return probe
 
-    Raises:
-        ConfigError: the name is unknown, zpala doesn't support the environment, or its constructor raised or hangs.
+
+def choose_workers(config: Config, probe: Probe, record: Record, earlier: Record | None, free_bytes: int) -> tuple[int, str]:
+    """Returns the number of workers and the reason. "auto" keeps the decision in the ``earlier`` record if the environments are the same.
+
+    Args:
+        free_bytes: This node's share of the free memory.
     """
-    try:
-        resolve(config.id)  # imports its module: some expect the main thread
-        return call(lambda: environment_spec(config.id, **config.options()), config.timeout_s)
-    except ConfigError as error:
-        raise ConfigError(f"environment.id: {error}") from error
-    except TimeoutError as error:
-        raise ConfigError(f"environment.id: {config.id!r}: {error}") from error
-    except (Exception, SystemExit) as error:
-        if config.workers:
-            with suppress(Exception, SystemExit):  # some need the main thread, which they have in a worker
-                return environment_spec(config.id, **config.options())
-        given = ", ".join(f"{name}={value!r}" for name, value in config.args.items())
-        advice = install_advice(error) or "If it needs other arguments, set them with --env-arg, or write a function that creates it"
-        raise ConfigError(
-            f"environment.id: {config.id!r} can't be created with {given or 'no arguments'}: {type(error).__name__}: {error}"
-            f"{raised_at(error)}. {advice}."
-        ) from error
+    settings = config.environment
+    if settings.workers != "auto":
+        return settings.workers, probe.reason
+    if earlier is not None and earlier.task == record.task:
+        deciding = {"environment.workers", "environment.num_envs", "run.deterministic"}
+        if deciding.isdisjoint(earlier.differences(record)):
+            return earlier.workers, "the run has decided so before"
+    return probe.workers(settings.num_envs, free_bytes), probe.reason
 
 
-def check_evaluation(config: Config, spec: EnvironmentSpec) -> None:
+def evaluation_instances(config: Config, rank: int, folder: Path) -> list[Instance]:
+    """The instances of the node's evaluations. A simulator in a worker may be large or need a licence, so one is the default there."""
+    settings = config.environment
+    default = 1 if settings.worker_count else min(settings.num_envs, EVALUATION_MAX)
+    return numbered_instances(BLOCK * rank + TRAINING_MAX, config.run.eval_envs or default, folder, evaluation=True)
+
+
+def check_evaluation(config: Config, spec: EnvironmentSpec, rank: int = 0) -> None:
     """Raises ConfigError if the model for ``spec`` can't be evaluated with ``run.eval_args``."""
     if not config.run.eval_args:
         return
     try:
-        other = specification(config.environment.with_args(config.run.eval_args))
+        with temporary_instances(1, BLOCK * rank + TRAINING_MAX, evaluation=True) as (instance,):
+            other = specification(config.environment.with_args(config.run.eval_args), instance)
     except ConfigError as error:
         raise ConfigError(f"run.eval_args: {str(error).replace('--env-arg', '--eval-arg')}") from error
     spaces = (
@@ -219,7 +224,7 @@ def build_collector(config: Config, spec: EnvironmentSpec, algorithm: Algorithm,
     settings, device = config.environment, algorithm.device
     columns = spec.columns(settings.num_envs)
     rollout = Rollout(spec, config.algorithm.num_steps, columns, pinned=device.type == "cuda", extra=algorithm.per_step(), device=device)
-    if min(settings.workers, settings.num_envs) < 2 or config.run.deterministic:
+    if min(settings.worker_count, settings.num_envs) < 2 or config.run.deterministic:
         return LockStep(algorithm, rollout, report)
     if not algorithm.SUPPORTS_UNEVEN_STEPS:
         _log.info("every step waits for the slowest environment, because %s doesn't set SUPPORTS_UNEVEN_STEPS", config.algorithm.label)
@@ -264,13 +269,13 @@ def build_actors(
         )
 
     actors = []
-    worker_shares = shards(max(settings.workers, count), count)
+    worker_shares = shards(max(settings.worker_count, count), count)
     for number, share in enumerate(shards(settings.num_envs, count)):
         seeds = environment_seeds(config.run.seed, rank, number, len(share), updates)
         states = [learned[environment % len(learned)] for environment in share] if learned else []
         instances = numbered_instances(BLOCK * rank + share.start, len(share), folder)
         name = f"actor {number}"
-        workers = len(worker_shares[number]) if settings.workers else 0
+        workers = len(worker_shares[number]) if settings.worker_count else 0
         create = partial(make, seeds, instances, workers)
         columns = range(spec.columns(share.start), spec.columns(share.stop))
         actors.append(
@@ -282,7 +287,7 @@ def build_actors(
 def _number_of_actors(settings: EnvironmentConfig, collector: Collector) -> int:
     """Each worker has an actor if it steps at its own pace. In lock step, a second actor lets a GPU act while the CPU steps."""
     if isinstance(collector, FirstReady):
-        return min(settings.workers, settings.num_envs, ACTORS_MAX)
+        return min(settings.worker_count, settings.num_envs, ACTORS_MAX)
     if collector.algorithm.device.type == "cuda":
         return min(2, settings.num_envs)
     return 1

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import os
 import resource
 import shutil
@@ -23,13 +24,14 @@ from typing import Any
 from zpala.config.sections import RunConfig
 from zpala.config.toml_files import toml_value
 from zpala.node.metrics import Row
+from zpala.rl.environments.instances import Instance
 from zpala.runs.checkpoints import EVALUATION, CheckpointFolder, Content, best_checkpoint, evaluated_score, task_of
 from zpala.runs.metrics_log import EVAL, EVAL_CRASHED, EVAL_ENV_STEPS, EVAL_RETURN, format_evaluation
 from zpala.runs.ranking import best_of, is_measured
 from zpala.system.child_process import ChildProcess, run_command
 
 NICE = 5  # a quarter of a core that training uses, too; with less, only loading PyTorch would take minutes
-TIMEOUTS = 10.0  # longest evaluation, in timeouts of one step
+TIMEOUTS = 10.0  # longest episode of an evaluation, in timeouts of one step
 STOP_S = 2.0
 SEED = 2**32 - 1  # no seed that a user gives to ``zpala eval``: on the episodes that chose it, the best model scores too high
 
@@ -42,7 +44,9 @@ class Evaluations:
     Args:
         node: the node's directory.
         capture: copies the model.
-        step_s: timeout of one step of the environment; an evaluation may take ``TIMEOUTS`` times as long.
+        step_s: timeout of one step of the environment; an evaluation may take ``TIMEOUTS`` times as long for each episode of an
+            instance.
+        instances: The identities of an evaluation's environments.
         env_steps: of all nodes, when this one starts.
         child_main: runs in the evaluation's process, with the arguments of the command ``zpala``; tests replace it.
     """
@@ -55,6 +59,7 @@ class Evaluations:
         capture: Callable[[], Content],
         *,
         step_s: float,
+        instances: Sequence[Instance],
         env_steps: int = 0,
         child_main: Callable[[Connection, Sequence[str]], object] = run_command,
     ) -> None:
@@ -62,7 +67,8 @@ class Evaluations:
         self._node = node
         self._folder = folder
         self._capture = capture
-        self._limit_s = TIMEOUTS * step_s
+        self._instances = instances
+        self._limit_s = TIMEOUTS * step_s * math.ceil(run.eval_episodes / len(instances))
         self._child_main = child_main
         self._working_directory = Path.cwd()  # environments change it for a time
         self._passed = env_steps // run.eval_every if run.eval_every else 0
@@ -190,6 +196,9 @@ class Evaluations:
         arguments = [f"{name}={toml_value(value)}" for name, value in self._run.eval_args.items()]
         options = ["--trust", "--seed", str(SEED), "--json", "--episodes", str(self._run.eval_episodes)]
         options += [word for argument in arguments for word in ("--env-arg", argument)]
+        first = self._instances[0]
+        options += ["--num-envs", str(len(self._instances)), "--first-instance", str(first.index)]
+        options += ["--instance-folder", str(first.directory.parent)]
         output = self._node / "evaluation.txt"
         with (path / EVALUATION).open("wb") as result, output.open("wb") as errors:
             process = self._process = ChildProcess(

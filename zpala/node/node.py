@@ -38,10 +38,11 @@ from zpala.node.build import (
     build_collector,
     build_parts,
     check_deterministic,
-    check_evaluation,
+    check_environment,
     check_memory,
     choose_device,
-    specification,
+    choose_workers,
+    evaluation_instances,
     with_own_environments,
 )
 from zpala.node.callbacks import Callbacks
@@ -51,6 +52,7 @@ from zpala.node.ignored_settings import warn_of_ignored_settings
 from zpala.node.init_from import Weights, are_others
 from zpala.node.learner import train
 from zpala.node.metrics import Report, Row, cluster_return_row, gossip_row
+from zpala.node.probe import inherited_probe
 from zpala.node.prometheus import Monitor
 from zpala.node.resume import Command, choose_run, known_nodes, starts_anew
 from zpala.node.save_and_restore import Saver, content_of, find_checkpoint, restore
@@ -63,6 +65,7 @@ from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, Content, checkp
 from zpala.runs.directory import NodeDirectory, Resume, create_node_directory, node_path
 from zpala.runs.metrics_log import EVAL, MetricsLog
 from zpala.runs.record import Record, add_revision, make_record
+from zpala.runs.trained_models import record_of
 from zpala.runs.trust import note_as_trusted
 from zpala.runs.wandb_upload import WandbUpload
 from zpala.system.logging_guard import restore_loggers
@@ -102,7 +105,7 @@ def run_node(
         built = _build(config, hosts, hosts_text, hosts_source, name, resume, read_weights, stack)
         requested = config
         config, host, run = built.config, built.host, built.run
-        directory = create_node_directory(run, host.name, config_toml=config.to_toml(), hosts_text=hosts_text, resume=built.resumes)
+        directory = create_node_directory(run, host.name, config_toml=built.config_toml, hosts_text=hosts_text, resume=built.resumes)
         ending.preparing = False
         stack.callback(lambda: directory.finish(ending.exit_code))
         console.log_to(directory.log_path)
@@ -113,6 +116,8 @@ def run_node(
         _log.info("%s: %s, %s, %s, %d thread(s), in %s", host.name, where, built.spec.id, built.device, built.threads, run)
         kind = "images" if built.spec.images else "vectors"
         _log.info("%s: observations: %s, %s; network: %s", host.name, kind, built.spec.observation(), built.parts.network)
+        if requested.environment.workers == "auto":
+            _log.info("%s: workers = %d, because %s", host.name, built.record.workers, built.workers_reason)
         if built.claim.key is not None:
             _log.info("connections are encrypted and authenticated with the secret key %s", built.claim.key.path)
         warn_of_ignored_settings(requested, built.spec, built.parts.algorithm.network, hosts)
@@ -127,10 +132,12 @@ class _Built:
     """What a node needs for training, before anything is written or started.
 
     ``resumes``: ``run`` may have a directory of this node. ``starts_anew``: see ``History``. ``initial``: parameters that a new run starts
-    from.
+    from. ``config`` has the number of workers, while ``config_toml`` keeps "auto".
     """
 
     config: Config
+    config_toml: str
+    workers_reason: str
     record: Record
     run: Path
     resumes: bool
@@ -161,14 +168,14 @@ def _build(
     stack: ExitStack,
 ) -> _Built:
     """Builds everything, so that errors are reported before anything is written and before this node connects to peers."""
-    spec = specification(config.environment)
-    check_evaluation(config, spec)
     check_deterministic(config, len(hosts))
     machine = Machine()
     claim = _claim(config, hosts, hosts_source, name, machine, known_nodes(config, hosts))
     stack.callback(claim.close)
     monitor = Monitor(config.node.metrics_port, claim.listener.getsockname()[0])
     config = with_own_environments(config, claim.rank, len(hosts))
+    probe = inherited_probe() or check_environment(config, claim.rank)
+    spec = probe.spec
     here = [other.rank for other, own in machine.own_addresses(hosts).items() if own]
     nodes_here = max(1, len(here))
     device = choose_device(config.node, sum(rank < claim.rank for rank in here))
@@ -196,9 +203,13 @@ def _build(
         weights = read_weights()
         initial = weights.chosen(parts.algorithm.network, config.run.init_parts)
         weights.compare(record, config.run.init_parts)
+    earlier = find_checkpoint(run, host.name, resume)
+    workers, reason = choose_workers(config, probe, record, record_of(earlier) if earlier else None, free_bytes() // nodes_here)
     return _Built(
-        config=config,
-        record=record,
+        config=config.with_workers(workers),
+        config_toml=config.to_toml(),
+        workers_reason=reason,
+        record=record.model_copy(update={"workers": workers}),
         run=run,
         resumes=resume is not Resume.NEVER,
         starts_anew=anew,
@@ -212,7 +223,7 @@ def _build(
         callbacks=callbacks,
         parts=parts,
         report=Report(spec.frame_skip, config.run.log_interval_s, time.monotonic(), [target.measure for target in config.run.targets]),
-        earlier=find_checkpoint(run, host.name, resume),
+        earlier=earlier,
         weights=weights,
         initial=initial,
     )
@@ -282,6 +293,7 @@ class _Node:
             folder,
             self._capture_for_evaluation,
             step_s=self._config.environment.timeout_s,
+            instances=evaluation_instances(self._config, built.claim.rank, directory.instances_path),
             env_steps=0 if earlier is None else int(earlier.state["cluster_env_steps"]),
         )
         stack.callback(self._evaluations.stop)

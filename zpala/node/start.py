@@ -12,7 +12,9 @@ from zpala.config.sections import Config
 from zpala.errors import ConfigError
 from zpala.network.discovery import hosts_at_start, is_file, own_name
 from zpala.network.topology_files import load_topology
+from zpala.node.console import FOLLOWED_VARIABLE
 from zpala.runs.directory import Resume
+from zpala.system.child_process import start_fork_server
 from zpala.system.signals import end_on_signals
 
 
@@ -25,6 +27,8 @@ def start_node(config: Config, *, peers: Path, resume: Resume = Resume.NEVER, en
     if resume in (Resume.AUTO, Resume.MUST) and config.run.directory is None:
         raise ConfigError(f"--resume {resume}: give the run's directory with --run-dir, so that its checkpoints are found.")
     check_wandb(config)
+    if ":" in config.environment.id and config.environment.workers != 0 and FOLLOWED_VARIABLE not in os.environ:
+        start_fork_server("zpala.node.probe")  # it imports PyTorch for the probe while this process does
     text, hosts = hosts_at_start(peers, config.gossip.wait_for, config.gossip.start_timeout_s, environ)
     load_topology(config.gossip.topology, len(hosts))
     from zpala.node.node import run_node  # slow to import, so only after the checks

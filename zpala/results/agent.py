@@ -11,7 +11,9 @@ from numpy.typing import NDArray
 
 from zpala.config.sections import Config, EnvironmentConfig
 from zpala.errors import ConfigError, RunDirectoryError
-from zpala.node.build import network_lock, specification
+from zpala.node.build import network_lock
+from zpala.node.probe import specification
+from zpala.rl.environments.instances import Instance
 from zpala.rl.environments.stepping import Environments, EnvironmentSpec, Episode
 from zpala.rl.environments.wrapper_state import Learned
 from zpala.rl.learning.algorithm import Algorithm
@@ -54,18 +56,23 @@ def turns(agent: Algorithm, environments: Environments, learned: Sequence[Learne
         rollout.carry()
 
 
-def specification_here(config: EnvironmentConfig) -> EnvironmentSpec:
+def specification_here(config: EnvironmentConfig, instance: Instance | None = None) -> EnvironmentSpec:
     """The spec of a trained run's environment. Raises ConfigError if this machine can't create it, such as without its package."""
-    return specification(config, lambda create, limit_s: create())
+    return specification(config, instance, lambda create, limit_s: create())
 
 
-def checked_specification(config: Config, record: Record) -> EnvironmentSpec:
+def checked_specification(config: Config, record: Record, instance: Instance | None = None) -> EnvironmentSpec:
     """As ``specification_here``, and compares spaces, code and versions with the ``record`` of training. Raises ConfigError."""
-    spec = specification_here(config.environment)
+    spec = specification_here(config.environment, instance)
+    compare_with_training(config, spec, record)
+    return spec
+
+
+def compare_with_training(config: Config, spec: EnvironmentSpec, record: Record) -> None:
+    """Logs what differs from the ``record`` of training. Raises ConfigError if the observation has other parts."""
     now = make_record(config, spec)
     refuse_other_parts(record, now, "the model")
     warn_of_changes(record, now, "the model")
-    return spec
 
 
 def load_agent(config: Config, spec: EnvironmentSpec, parameters: Parameters, device: torch.device) -> Algorithm:

@@ -26,6 +26,7 @@ from zpala.config.sections import Config, EnvironmentConfig
 from zpala.errors import ConfigError
 from zpala.results.agent import Turn, checked_specification, load_agent, specification_here, turns
 from zpala.rl.environments.episode_metrics import MetricFilter, metric_means
+from zpala.rl.environments.instances import EVALUATION_MAX, Instance, temporary_instances
 from zpala.rl.environments.make import make_environments
 from zpala.rl.environments.names import AtariGame, resolve
 from zpala.rl.environments.stepping import Environments, EnvironmentSpec, Episode
@@ -48,7 +49,6 @@ from zpala.system.tables_and_progress import METRICS_SHOWN, progress, text_of
 from zpala.system.user_code.files import file_label
 
 MEAN = "average"
-ENVIRONMENTS_MAX = 16  # parallel episodes, without workers
 CUT_OFF_STEPS = 10_000  # an episode without a time limit may always have this many env_steps
 CUT_OFF_FACTOR = 10  # it may also be this many times as long as the longest recent episode of training
 _PURPOSE = 0x6576616C  # makes the seeds of evaluation differ from those of training
@@ -133,6 +133,7 @@ def evaluate_runs(
     stochastic: bool = False,
     seed: int = 0,
     device: str = "cpu",
+    instances: Sequence[Instance] = (),
     overrides: Mapping[str, object] = MappingProxyType({}),
     trust: bool = False,
 ) -> Evaluation:
@@ -142,6 +143,7 @@ def evaluate_runs(
         runs, checkpoint: see ``agents``.
         node: only this node's agent, named as in hosts.txt or as its directory; distances are 0 then.
         stochastic: sample from the policy instead of taking its most probable action.
+        instances: See ``play``.
         overrides: settings that differ from the run's: dotted name -> value.
         trust: See ``trained``.
 
@@ -158,7 +160,7 @@ def evaluate_runs(
     checkpoints, missing = load_agents(runs, node, checkpoint)
     record = record_of(*checkpoints)
     config = settings_for_playing(record, runs[0], overrides, trust=trust)
-    spec = checked_specification(config, record)
+    spec = checked_specification(config, record, instances[0] if instances else None)
     mean = mean_parameters(checkpoints)
     players: list[tuple[str, Parameters, Sequence[Learned]]] = [(each.node, each.model, each.learned) for each in checkpoints]
     if len(players) > 1:
@@ -185,6 +187,7 @@ def evaluate_runs(
                 device=device,
                 played=played,
                 spec=spec,
+                instances=instances,
             )
             scores.append(_score(name, games, relative_distance(parameters, mean), finite))
             cut_off += len([game for game in games if game.length >= limit])
@@ -230,25 +233,30 @@ def play(
     device: str = "cpu",
     played: Callable[[int], None] = lambda count: None,
     spec: EnvironmentSpec | None = None,
+    instances: Sequence[Instance] = (),
 ) -> list[Episode]:
     """Plays exactly ``episodes`` episodes with one agent, a fixed share of them in each environment.
+
+    At most ``environment.num_envs`` environments, and at most ``EVALUATION_MAX``, exist at once.
 
     Args:
         learned: by the wrappers of environments in training. Their running statistics stay as they are.
         limit: An episode is cut off after this many env_steps.
         played: called with the number of episodes that have ended.
         spec: The environment's spec, if the caller has it already.
+        instances: ``EVALUATION_MAX`` identities for the environments. The default is those of a command outside a run.
     """
     settings = config.environment
     spec = spec or specification_here(settings)
     # Small networks gain nothing from a second thread, and would wait for it on a busy machine.
     threads = 1 if len(spec.observation_shape) <= 1 else min(torch.get_num_threads(), available_cores())
-    with torch_threads(threads):
+    with torch_threads(threads), temporary_instances(EVALUATION_MAX, evaluation=True) as temporary:
+        instances = instances or temporary
         agent = load_agent(config, spec, parameters, torch.device(device))
         games: list[Episode] = []
         while remaining := episodes - len(games):  # new environments take over the shares of those that were cut off
-            count = min(remaining, settings.num_envs if settings.workers else ENVIRONMENTS_MAX)
-            environments, sampler = _environments_and_sampler(settings, spec, count, (seed, len(games)))
+            count = min(remaining, settings.num_envs, EVALUATION_MAX)
+            environments, sampler = _environments_and_sampler(settings, spec, instances[:count], (seed, len(games)))
             with closing(environments):
                 steps = turns(agent, environments, learned, sampler if stochastic else None)
                 for game in _equal_shares(steps, environments, remaining, limit):
@@ -278,23 +286,25 @@ def _equal_shares(steps: Iterator[Turn], environments: Environments, episodes: i
 
 
 def _environments_and_sampler(
-    settings: EnvironmentConfig, spec: EnvironmentSpec, count: int, seed: Sequence[int]
+    settings: EnvironmentConfig, spec: EnvironmentSpec, instances: Sequence[Instance], seed: Sequence[int]
 ) -> tuple[Environments, torch.Generator]:
-    """Creates ``count`` environments, or one if several fail, and the generator that samples actions. ``seed`` determines both."""
+    """Creates the environments, or one if several fail, and the generator that samples actions. ``seed`` determines both."""
+    count = len(instances)
     *words, sampler_seed = np.random.SeedSequence([_PURPOSE, *seed]).generate_state(count + 1).tolist()
     try:
         environments = make_environments(
             settings.id,
             count,
             seeds=[word & 0x7FFFFFFF for word in words],
+            instances=instances,
             num_threads=torch.get_num_threads(),
             action_masks=spec.masked is not None,
             **settings.options(),
         )
     except Exception:
-        if count == 1 or settings.workers:
+        if count == 1 or settings.worker_count:
             raise
-        return _environments_and_sampler(settings, spec, 1, seed)  # some emulators work only once in a process
+        return _environments_and_sampler(settings, spec, instances[:1], seed)  # some emulators work only once in a process
     return environments, torch.Generator().manual_seed(sampler_seed)
 
 

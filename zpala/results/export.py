@@ -26,9 +26,10 @@ from torch import Tensor, nn
 from torch.onnx.errors import OnnxExporterError
 
 from zpala.errors import ConfigError, RunDirectoryError
-from zpala.results.agent import load_agent, specification_here
+from zpala.results.agent import load_agent
 from zpala.results.policy import Policy
 from zpala.rl.environments.action_spaces import sizes, starts
+from zpala.rl.environments.instances import FIRST_OF_COMMANDS, temporary_instances
 from zpala.rl.environments.observations import Choices, Leaf, Numbers, Packing
 from zpala.rl.environments.simulators import plain_environment, vector_environment
 from zpala.rl.environments.stepping import MASK, mask_of
@@ -143,19 +144,22 @@ def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool =
         raise ConfigError(f"zpala export needs onnxruntime and onnxscript ({error}). Install it: pip install 'zpala[onnx]'.") from None
     agent = trained(run, checkpoint=checkpoint, trust=trust)
     settings = agent.config.environment
-    spec = specification_here(settings)
-    masked, policy = spec.masked is not None, Policy(agent)
-    env: Any = plain_environment(settings.id, settings.args, settings.max_episode_steps, settings.wrappers)
-    if env is None:
-        env = vector_environment(settings.id, 1, args=settings.args, atari=settings.atari_settings())
-    try:
-        single = "single_" if isinstance(env, VectorEnv) else ""
-        packing, space = Packing(getattr(env, f"{single}observation_space")), getattr(env, f"{single}action_space")
-        graph = Graph(load_agent(agent.config, spec, agent.parameters, torch.device("cpu")), packing, space, masked).eval()
-        policy.restore(env)
-        steps = list(islice(_steps(env, policy, packing, masked), OBSERVATIONS))
-    finally:
-        env.close()
+    policy = Policy(agent)
+    spec = policy.spec
+    masked = spec.masked is not None
+    # The policy has had the first index, and a simulator's port may stay in use for a while after its end.
+    with temporary_instances(1, FIRST_OF_COMMANDS + 1, evaluation=True) as (instance,):
+        env: Any = plain_environment(settings.id, settings.args, settings.max_episode_steps, settings.wrappers, instance)
+        if env is None:
+            env = vector_environment(settings.id, 1, args=settings.args, atari=settings.atari_settings(), instance=instance)
+        try:
+            single = "single_" if isinstance(env, VectorEnv) else ""
+            packing, space = Packing(getattr(env, f"{single}observation_space")), getattr(env, f"{single}action_space")
+            graph = Graph(load_agent(agent.config, spec, agent.parameters, torch.device("cpu")), packing, space, masked).eval()
+            policy.restore(env)
+            steps = list(islice(_steps(env, policy, packing, masked), OBSERVATIONS))
+        finally:
+            env.close()
     partial = out.with_name(f".{out.name}-{secrets.token_hex(4)}.tmp")
     try:
         create_folder_of(out)  # PyTorch's exporter needs temporary files

@@ -12,9 +12,11 @@ import torch
 from numpy.typing import NDArray
 
 from zpala.errors import UnsupportedEnvironment
-from zpala.results.agent import checked_specification, load_agent
+from zpala.node.probe import creation_errors
+from zpala.results.agent import compare_with_training, load_agent
 from zpala.rl.environments.agents import AgentEnvironments
-from zpala.rl.environments.make import make_environments
+from zpala.rl.environments.instances import temporary_instances
+from zpala.rl.environments.make import probed_environment
 from zpala.rl.environments.stepping import MASK
 from zpala.rl.environments.wrapper_state import load_learned
 from zpala.runs.trained_models import Trained
@@ -35,6 +37,7 @@ class Policy:
 
     Attributes:
         module: the network with the trained parameters.
+        spec: The description of the environment's observations and actions.
         statistics: names of running statistics that the environment's wrappers have learned and that may change observations: see
             ``restore``.
     """
@@ -45,13 +48,17 @@ class Policy:
         self.statistics = [name for name in (learned[0] if learned else ()) if not re.search("reward|return", name, re.IGNORECASE)]
         self._restored = not self.statistics
         settings = config.environment
-        spec = checked_specification(config, record)
-        masked = spec.masked is not None
-        self._environments = make_environments(settings.id, 1, seeds=[0], action_masks=masked, stepped=False, **settings.options())
         self._columns: dict[Hashable, int] = {}  # by agent; empty for a Gymnasium environment
-        if isinstance(self._environments, AgentEnvironments):
-            self._columns = {name: column for column, name in enumerate(self._environments.possible_agents)}
-        self._environments.close()
+        with (
+            temporary_instances(1, evaluation=True) as (instance,),
+            creation_errors(settings),
+            probed_environment(settings.id, instance=instance, **settings.options()) as environments,
+        ):
+            if isinstance(environments, AgentEnvironments):
+                self._columns = {name: column for column, name in enumerate(environments.possible_agents)}
+        self._environments = environments  # it converts observations and actions also when it is closed
+        spec = self.spec = environments.spec
+        compare_with_training(config, spec, record)
         self._agent = load_agent(config, spec, parameters, torch.device("cpu"))
         self.module: torch.nn.Module = self._agent.network
         self._stored = np.zeros((spec.agents, *spec.observation_shape), spec.observation_dtype)

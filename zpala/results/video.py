@@ -19,6 +19,7 @@ from zpala.config.sections import Config
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.results.agent import checked_specification, load_agent, turns
 from zpala.rl.environments.atari import atari_vector
+from zpala.rl.environments.instances import Instance, temporary_instances
 from zpala.rl.environments.make import make_environments
 from zpala.rl.environments.names import AtariGame, Factory, resolve
 from zpala.rl.environments.simulators import plain_environment
@@ -69,40 +70,41 @@ def film(
         raise ConfigError(f"zpala video needs imageio-ffmpeg and Pillow ({error}). Install them: pip install 'zpala[video]'.") from None
     config, parameters, learned, record = trained(run, checkpoint=checkpoint, overrides=overrides, trust=trust)
     spec = checked_specification(config, record)
-    environments, render, rate = _open(config, spec, seed)
-    is_gif = out.suffix.lower() == ".gif"
-    limit = max(1, int(rate * min(seconds, GIF_SECONDS if is_gif else seconds)))
-    agent = load_agent(config, spec, parameters, torch.device("cpu"))
-    sampler = torch.Generator().manual_seed(seed) if stochastic else None
-    returns: list[float] = []
-    score, count, with_score = 0.0, 0, WithScore()
+    with temporary_instances(1, evaluation=True) as (instance,):
+        environments, render, rate = _open(config, spec, seed, instance)
+        is_gif = out.suffix.lower() == ".gif"
+        limit = max(1, int(rate * min(seconds, GIF_SECONDS if is_gif else seconds)))
+        agent = load_agent(config, spec, parameters, torch.device("cpu"))
+        sampler = torch.Generator().manual_seed(seed) if stochastic else None
+        returns: list[float] = []
+        score, count, with_score = 0.0, 0, WithScore()
 
-    def pictures(advance: Callable[[float], None]) -> Iterator[Picture]:
-        nonlocal score, count
-        for turn in turns(agent, environments, learned, sampler):
-            returns.extend(episode.return_ for episode in turn.ended)
-            score = float(environments.returns[0])
-            if len(returns) >= episodes or count >= limit:
-                return
-            count += 1
-            advance(max(count / limit, len(returns) / episodes))
-            picture = render(turn.actions)
-            if picture is not None:
-                yield with_score(picture, score)
+        def pictures(advance: Callable[[float], None]) -> Iterator[Picture]:
+            nonlocal score, count
+            for turn in turns(agent, environments, learned, sampler):
+                returns.extend(episode.return_ for episode in turn.ended)
+                score = float(environments.returns[0])
+                if len(returns) >= episodes or count >= limit:
+                    return
+                count += 1
+                advance(max(count / limit, len(returns) / episodes))
+                picture = render(turn.actions)
+                if picture is not None:
+                    yield with_score(picture, score)
 
-    partial = out.with_name(f".{secrets.token_hex(4)}-{out.name}")
-    try:
-        out.parent.mkdir(parents=True, exist_ok=True)
-        with closing(environments), progress(f"filming {config.environment.label}") as advance:
-            (_write_gif if is_gif else _write_mp4)(partial, pictures(advance), rate)
-        partial.replace(out)
-    except OSError as error:
-        raise RunDirectoryError(
-            f"{out}: can't be written ({error.strerror or str(error).partition(chr(10))[0]}). Choose another --out."
-        ) from None
-    finally:
-        with suppress(OSError):
-            partial.unlink()
+        partial = out.with_name(f".{secrets.token_hex(4)}-{out.name}")
+        try:
+            out.parent.mkdir(parents=True, exist_ok=True)
+            with closing(environments), progress(f"filming {config.environment.label}") as advance:
+                (_write_gif if is_gif else _write_mp4)(partial, pictures(advance), rate)
+            partial.replace(out)
+        except OSError as error:
+            raise RunDirectoryError(
+                f"{out}: can't be written ({error.strerror or str(error).partition(chr(10))[0]}). Choose another --out."
+            ) from None
+        finally:
+            with suppress(OSError):
+                partial.unlink()
     scores = ", ".join(f"{value:g}" for value in returns) or f"{score:g} so far"
     return f"{out}: {count / rate:.0f} s of {config.environment.label}, return {scores}"
 
@@ -129,7 +131,9 @@ def _write_mp4(path: Path, pictures: Iterator[Picture], rate: float) -> None:
         raise OSError("ffmpeg did not finish the file") from None  # it has printed why, such as a full disk
 
 
-def _open(config: Config, spec: EnvironmentSpec, seed: int) -> tuple[Environments, Callable[[NDArray[Any]], Picture | None], float]:
+def _open(
+    config: Config, spec: EnvironmentSpec, seed: int, instance: Instance
+) -> tuple[Environments, Callable[[NDArray[Any]], Picture | None], float]:
     """One environment, a function that renders it before it takes ``actions``, and its pictures per second."""
     settings = config.environment
     named = resolve(settings.id)
@@ -159,7 +163,7 @@ def _open(config: Config, spec: EnvironmentSpec, seed: int) -> tuple[Environment
         )
     args = {**settings.args, "render_mode": "rgb_array"}
     try:
-        env = plain_environment(settings.id, args, settings.max_episode_steps, settings.wrappers)
+        env = plain_environment(settings.id, args, settings.max_episode_steps, settings.wrappers, instance)
     except Exception as error:  # of any type: it has worked without render_mode
         raise ConfigError(f'{settings.label}: can\'t be filmed, render_mode="rgb_array" raised {describe(error)}.') from None
     if env is None:

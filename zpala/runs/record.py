@@ -65,6 +65,7 @@ class Record(BaseModel, frozen=True):
         revision: Its number in the node's directory, from 1; 0 before it is written.
         task: A checksum of everything that decides the return of a policy: the environment with its arguments, wrappers and code.
         settings: All settings by dotted name, also those that are None.
+        workers: The number of worker processes, which is the decision if the setting is "auto".
         spaces: See ``EnvironmentSpec.spaces``.
         versions: The versions of Python and of packages.
         sources: The user's files that the run imports, by a name that is equal on all machines.
@@ -74,6 +75,7 @@ class Record(BaseModel, frozen=True):
     revision: int = 0
     task: str
     settings: dict[str, Any]
+    workers: int = 0
     spaces: dict[str, str]
     versions: dict[str, str]
     sources: dict[str, SourceFile]
@@ -104,6 +106,7 @@ def make_record(config: Config, spec: EnvironmentSpec) -> Record:
     return Record(
         task=_task(config),
         settings=config.values(),
+        workers=config.environment.worker_count,
         spaces={name: shortened(space) for name, space in spec.spaces.items()},
         versions=package_versions(),
         sources={name: _source_file(path) for name, path in source_files(names).items()},

@@ -58,6 +58,8 @@ def note_as_trusted(record: Record) -> None:
 def settings_for_playing(record: Record, place: Path, overrides: Mapping[str, object], *, trust: bool) -> Config:
     """The environment, network and algorithm of ``record``, which is from ``place``, with ``overrides``.
 
+    With ``workers = "auto"``, each environment gets a worker if training had workers.
+
     Raises:
         RunDirectoryError: The settings need trust.
         ConfigError: They are invalid.
@@ -70,7 +72,10 @@ def settings_for_playing(record: Record, place: Path, overrides: Mapping[str, ob
         settings = _without_code(settings, overrides, place)
     if not trust:
         _refuse_unknown_files(settings, overrides, place)
-    return load_config(Source(f"the record of {place}", settings, {}), overrides, {})
+    config = load_config(Source(f"the record of {place}", settings, {}), overrides, {})
+    if config.environment.workers == "auto":
+        return config.with_workers(config.environment.num_envs if record.workers else 0)
+    return config
 
 
 def settings_for_resuming(run: Path, overrides: Mapping[str, object], environ: Mapping[str, str], *, trust: bool) -> Config:

@@ -203,6 +203,17 @@ def start_fork_server(*modules: str) -> StartMethod:
     return "forkserver"
 
 
+def has_children() -> bool:
+    """Whether this process has started other processes, and has not waited for their end."""
+    if sys.platform != "linux":  # macOS has no waitid before Python 3.13
+        return False
+    try:
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    except ChildProcessError:
+        return False
+    return True
+
+
 # ---- in the parent --------------------------------------------------------------------------------------------------------------------
 
 

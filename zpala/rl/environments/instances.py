@@ -11,6 +11,8 @@ Each node has a block of ``BLOCK`` indices, so an index doesn't depend on the se
 
 from __future__ import annotations
 
+import secrets
+import shutil
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -50,5 +52,17 @@ def numbered_instances(first: int, count: int, folder: Path, *, evaluation: bool
 @contextmanager
 def temporary_instances(count: int, first: int = FIRST_OF_COMMANDS, *, evaluation: bool = False) -> Iterator[list[Instance]]:
     """Yields instances whose directories are deleted at the end of the block."""
-    with tempfile.TemporaryDirectory(prefix="zpala-", ignore_cleanup_errors=True) as folder:
-        yield numbered_instances(first, count, Path(folder), evaluation=evaluation)
+    folder = temporary_folder()
+    try:
+        yield numbered_instances(first, count, folder, evaluation=evaluation)
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+def temporary_folder() -> Path:
+    """Returns an unused path among the temporary files. It isn't created, because most environments also work without such files."""
+    name = f"zpala-instances-{secrets.token_hex(8)}"
+    try:
+        return Path(tempfile.gettempdir(), name)
+    except FileNotFoundError:
+        return Path(name)

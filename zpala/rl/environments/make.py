@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import tempfile
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
 from dataclasses import asdict, replace
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import gymnasium
@@ -19,7 +17,7 @@ from zpala.errors import UnsupportedEnvironment
 from zpala.rl.environments.action_spaces import CHOICES_MAX, action_space
 from zpala.rl.environments.agents import AgentEnvironments, Simulation
 from zpala.rl.environments.atari import AtariEnvironments, AtariSettings
-from zpala.rl.environments.instances import Instance, numbered_instances
+from zpala.rl.environments.instances import Instance, numbered_instances, temporary_folder
 from zpala.rl.environments.names import AtariGame, Factory, resolve
 from zpala.rl.environments.observations import ONE_HOT_MAX, Packing, describe_spaces
 from zpala.rl.environments.simulators import plain_environment, vector_environment
@@ -72,7 +70,7 @@ def make_environments(
     """
     if num_envs < 1 or len(seeds) != num_envs:
         raise ValueError(f"{num_envs} environments need as many seeds, not {len(seeds)}")
-    instances = instances or numbered_instances(0, num_envs, Path(tempfile.gettempdir(), "zpala-instances"))
+    instances = instances or numbered_instances(0, num_envs, temporary_folder())
     named, args, atari = resolve(env_id), args or {}, atari or AtariSettings()
     is_atari = isinstance(named, AtariGame)
     if isinstance(named, AtariGame):
@@ -141,21 +139,27 @@ def environment_spec(
     max_episode_steps: int | None = None,
     wrappers: Sequence[str] = (),
     workers: int = 0,
+    instance: Instance | None = None,
 ) -> EnvironmentSpec:
-    """The spec of an environment. Creates, resets and closes one. Raises the exceptions of ``make_environments``.
+    """The spec of an environment. Creates, resets and closes one. Raises the exceptions of ``make_environments``."""
+    with probed_environment(
+        env_id, instance=instance, args=args, atari=atari, max_episode_steps=max_episode_steps, wrappers=wrappers, workers=workers
+    ) as environments:
+        return environments.spec
 
-    The reset shows whether there are action masks; Atari games and Box actions have none.
+
+@contextmanager
+def probed_environment(env_id: str, *, instance: Instance | None, **options: Any) -> Iterator[Environments]:
+    """Yields one environment in this process, whose spec has action masks if it offers any. ``options``: see ``make_environments``.
+
+    A reset shows whether there are action masks; Atari games and Box actions have none.
     """
-    environments = make_environments(
-        env_id, 1, seeds=[0], args=args, atari=atari, max_episode_steps=max_episode_steps, wrappers=wrappers, workers=workers, stepped=False
-    )
-    spec = environments.spec
-    try:
-        with own_settings_kept():
-            environments.learned()  # raises if a checkpoint couldn't have it
-            return spec.with_masks() if not spec.atari and environments.offers_masks(seed=0) else spec
-    finally:
-        environments.close()
+    environments = make_environments(env_id, 1, seeds=[0], instances=[instance] if instance else (), stepped=False, **options)
+    with closing(environments), own_settings_kept():
+        environments.learned()  # raises if a checkpoint couldn't have it
+        if not environments.spec.atari and environments.offers_masks(seed=0):
+            environments.spec = environments.spec.with_masks()
+        yield environments
 
 
 def _packing(env_id: str, space: spaces.Space[Any]) -> Packing:

@@ -124,6 +124,12 @@ def plain_environment(
     return wrap(env if max_episode_steps is None else TimeLimit(env, max_episode_steps), wrappers)
 
 
+def takes_num_envs(env_id: str) -> bool:
+    """Whether ``env_id`` names a factory of vector environments."""
+    named = resolve(env_id)
+    return isinstance(named, Factory) and _is_vector_factory(named)
+
+
 def takes_instance(env_id: str) -> bool:
     """Whether the factory or the registered class of ``env_id`` has the parameter for its ``Instance``."""
     named = resolve(env_id)

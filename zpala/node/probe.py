@@ -1,0 +1,310 @@
+"""Creates an environment once before a run, to learn its spaces and to decide ``environment.workers = "auto"``.
+
+The user's environment is probed in a child process, unless it is known to run without workers. When the child ends, so does everything
+that the simulator has left behind: its programs, ports, licences and global state.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass
+from multiprocessing.connection import Connection
+
+import gymnasium
+
+from zpala.config.sections import Config, EnvironmentConfig
+from zpala.errors import ConfigError, EnvironmentFailed, Error, UnsupportedEnvironment
+from zpala.node.step_timing import SLOW_STEP_S, slow_step_s
+from zpala.rl.environments.instances import BLOCK, PARAMETER, TRAINING_MAX, Instance, temporary_instances
+from zpala.rl.environments.make import environment_spec, probed_environment
+from zpala.rl.environments.names import AtariGame, resolve
+from zpala.rl.environments.simulators import takes_instance, takes_num_envs
+from zpala.rl.environments.stepping import Environments, EnvironmentSpec, VectorEnvironments
+from zpala.rl.rollout import Rollout
+from zpala.system.child_process import START_LIMIT_S, ChildProcess, has_children, start_fork_server
+from zpala.system.threads import LOOK_S, call_in_thread
+from zpala.system.user_code.imports import describe, install_advice, raised_at
+
+SLOW_START_S = 10.0  # without workers, the environments of a node start one after the other
+CLOSE_S = 10.0  # after the child's result, until it is killed
+WORKERS_MAX = 128
+WORKERS_ALWAYS = 16  # the memory never limits the workers to fewer
+WORKER_BYTES = 100_000_000  # memory of a worker without its simulator, with a margin
+
+
+@dataclass(frozen=True, slots=True)
+class Probe:
+    """The spec of an environment, whether "auto" gives it workers, and the reason for the log.
+
+    ``failed`` tells that the environment crashed or hung before the probe could decide.
+    """
+
+    spec: EnvironmentSpec
+    needs_workers: bool
+    reason: str
+    failed: bool = False
+
+    def workers(self, num_envs: int, free_bytes: int) -> int:
+        """The number of workers for "auto": none, or one for each environment as far as ``WORKERS_MAX`` and the memory allow."""
+        if not self.needs_workers:
+            return 0
+        return min(num_envs, WORKERS_MAX, max(WORKERS_ALWAYS, free_bytes // WORKER_BYTES))
+
+
+@dataclass(frozen=True, slots=True)
+class _Task:
+    """What a probe does. It only finds the spec unless it ``decides``; the clock takes part only if it ``measures``."""
+
+    config: EnvironmentConfig
+    instances: list[Instance]  # one or two
+    decides: bool = False
+    measures: bool = False
+
+
+def specification(
+    config: EnvironmentConfig, instance: Instance | None = None, call: Callable[..., EnvironmentSpec] = call_in_thread
+) -> EnvironmentSpec:
+    """Spaces and limits of the environment that ``config`` names.
+
+    Args:
+        instance: The identity of the environment that is created. The default is that of an evaluation outside a run.
+        call: Creates an environment that has no workers, by default in a new thread, as a run does.
+    Raises:
+        ConfigError: the name is unknown, zpala doesn't support the environment, or its constructor raised or hangs.
+    """
+    with creation_errors(config):
+        resolve(config.id)  # imports its module: some expect the main thread
+        in_child = config.worker_count > 0 and not _is_shipped(config)
+    with temporary_instances(1, evaluation=True) as (temporary,):
+        if in_child:
+            return _probe_in_child(_Task(config, [instance or temporary])).spec
+        with creation_errors(config):
+            return call(lambda: environment_spec(config.id, instance=instance or temporary, **config.options()), config.timeout_s)
+
+
+def probe_environment(config: Config, first: int) -> Probe:
+    """Probes the environment of a node, with at most ``num_envs`` instances at once, from the index ``first`` on.
+
+    Raises:
+        ConfigError: See ``specification``. Or the node has more instances than indices.
+    """
+    settings = config.environment
+    with creation_errors(settings):
+        resolve(settings.id)
+        is_numbered = takes_instance(settings.id)
+    if is_numbered and settings.num_envs > TRAINING_MAX:
+        raise ConfigError(
+            f"environment.num_envs: {settings.num_envs} is too many for an environment with the parameter {PARAMETER}, because a node has "
+            f"{TRAINING_MAX} of its {BLOCK} indices for training. Use at most {TRAINING_MAX}, and more nodes."
+        )
+    with temporary_instances(min(2, settings.num_envs), first) as instances:
+        if settings.workers != "auto":
+            return Probe(specification(settings, instances[0]), settings.workers > 0, "the settings say so")
+        task = _Task(settings, instances, decides=True, measures=not config.run.deterministic)
+        return _probe_in_thread(task) if _is_shipped(settings) else _probe_in_child(task)
+
+
+def _is_shipped(config: EnvironmentConfig) -> bool:
+    """Whether the environment and its wrappers are Gymnasium's own or an Atari game. These leave nothing behind in a process."""
+    named = resolve(config.id)
+    if any(":" in wrapper.partition("(")[0] for wrapper in config.wrappers):
+        return False
+    if isinstance(named, str):
+        return str(gymnasium.registry[named].entry_point).startswith("gymnasium.")
+    return isinstance(named, AtariGame)
+
+
+@contextmanager
+def creation_errors(config: EnvironmentConfig) -> Iterator[None]:
+    """Turns the exceptions of importing and creating an environment into a ConfigError with advice."""
+    try:
+        yield
+    except ConfigError as error:
+        raise ConfigError(f"environment.id: {error}") from error
+    except TimeoutError as error:
+        raise ConfigError(f"environment.id: {config.id!r}: {error}") from error
+    except (Exception, SystemExit) as error:
+        given = ", ".join(f"{name}={value!r}" for name, value in config.args.items())
+        advice = install_advice(error) or "If it needs other arguments, set them with --env-arg, or write a function that creates it"
+        raise ConfigError(
+            f"environment.id: {config.id!r} can't be created with {given or 'no arguments'}: {type(error).__name__}: {error}"
+            f"{raised_at(error)}. {advice}."
+        ) from error
+
+
+# ---- the decision ---------------------------------------------------------------------------------------------------------------------
+
+
+def _open(task: _Task, instance: Instance, alive: Callable[[], None]) -> AbstractContextManager[Environments]:
+    return probed_environment(task.config.id, instance=instance, alive=alive, **task.config.options())
+
+
+def _is_vector(task: _Task, environments: Environments) -> bool:
+    return environments.spec.atari or isinstance(environments, VectorEnvironments) or takes_num_envs(task.config.id)
+
+
+def _decide_by_speed(task: _Task, environments: Environments) -> Probe:
+    """The decision for an environment that works with and without workers."""
+    spec = environments.spec
+    if _is_vector(task, environments):
+        return Probe(spec, False, "a vector environment steps all its environments itself")
+    if not task.measures:
+        return Probe(spec, False, "a deterministic run doesn't depend on a measured speed; --workers N helps if steps are slow")
+    try:
+        step_s = slow_step_s(environments)
+    except EnvironmentFailed as error:
+        return Probe(spec, True, f"the probe crashed before it knew the speed: {error}", failed=True)
+    except UnsupportedEnvironment:  # the run reports it
+        return Probe(spec, False, "the environment's results are not supported")
+    if step_s is None:
+        return Probe(spec, False, f"a step takes less than {1000 * SLOW_STEP_S:g} ms")
+    return Probe(spec, True, f"a step takes about {1000 * step_s:,.0f} ms, resets included")
+
+
+def _decide(task: _Task, environments: Environments, start_s: float, alive: Callable[[], None]) -> Probe:
+    """The decision for the user's environment, which took ``start_s`` seconds to create. Call it in the main thread of the child."""
+    spec = environments.spec
+    if _is_vector(task, environments):
+        return _decide_by_speed(task, environments)
+    if takes_instance(task.config.id):
+        return Probe(spec, True, f"the environment takes {PARAMETER}, so it holds resources of its own")
+    if task.measures and start_s > SLOW_START_S:
+        return Probe(spec, True, f"the environment needs {start_s:.0f} s to start")
+    probe = _decide_by_speed(task, environments)
+    if probe.needs_workers:
+        return probe
+    if has_children():
+        return Probe(spec, True, "the environment starts other programs, which end with its worker")
+    if len(task.instances) == 1:
+        environments.close()
+    try:
+        call_in_thread(lambda: _reset_another(task, alive), task.config.timeout_s)
+    except (Exception, SystemExit) as error:
+        return Probe(spec, True, f"a second environment in another thread of the same process failed: {describe(error)}")
+    return probe
+
+
+def _reset_another(task: _Task, alive: Callable[[], None]) -> None:
+    """Creates and resets an environment as an actor without workers would. Some need the main thread, or a process of their own."""
+    with _open(task, task.instances[-1], alive) as environments:
+        columns = environments.spec.columns(1)
+        environments.reset(Rollout(environments.spec, 1, columns).observation(0, 0, columns))
+
+
+# ---- where the probe runs -------------------------------------------------------------------------------------------------------------
+
+
+def _probe_in_thread(task: _Task) -> Probe:
+    returned = threading.Event()
+
+    def probe() -> Probe:
+        with _open(task, task.instances[0], returned.set) as environments:
+            return _decide_by_speed(task, environments)
+
+    def progress() -> bool:
+        has_returned = returned.is_set()
+        returned.clear()
+        return has_returned
+
+    with creation_errors(task.config):
+        return call_in_thread(probe, task.config.timeout_s, progress)
+
+
+@dataclass(frozen=True, slots=True)
+class _Alive:
+    """The child's message that the environment has returned from a call."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Rejected:
+    """The child's message that the environment can't be created. A pickle of ``error`` lacks its ``cause``."""
+
+    error: ConfigError
+    cause: BaseException | None
+
+
+def _probe_in_child(task: _Task) -> Probe:
+    """An environment that crashes or hangs after its spec is known gets workers, because only they survive that."""
+    config = task.config
+    spec: EnvironmentSpec | None = None
+    with ChildProcess(_probe_for_parent, task, start_method=start_fork_server(__name__)) as child:
+        for message in _messages(child, config.timeout_s):
+            if isinstance(message, _Rejected):
+                raise message.error from message.cause
+            if isinstance(message, EnvironmentSpec):
+                spec = message
+            if isinstance(message, Probe):
+                child.wait(CLOSE_S)
+                return message
+        status = child.poll()
+    if status is None:
+        failure = f"the environment has not returned from a call for {config.timeout_s:g} s"
+    else:
+        failure = f"the environment ended its process with exit status {status}"
+    if spec is not None:
+        return Probe(spec, True, f"in the probe, {failure}", failed=True)
+    if status is None:
+        with creation_errors(config):
+            raise TimeoutError(f"{failure}. If it is just slow, increase environment.timeout_s")
+    raise ConfigError(f"environment.id: {config.id!r} can't be created: {failure}. Examine it with zpala env check.")
+
+
+def _messages(child: ChildProcess, limit_s: float) -> Iterator[object]:
+    """Yields the child's messages until it ends or is silent for ``limit_s`` seconds."""
+    deadline = time.monotonic() + START_LIMIT_S
+    try:
+        while time.monotonic() < deadline:
+            has_ended = child.poll() is not None  # its programs may keep the connection open
+            if child.connection.poll(LOOK_S):
+                yield child.connection.recv()
+                deadline = time.monotonic() + limit_s
+            elif has_ended:
+                return
+    except (EOFError, ConnectionError):
+        child.wait(CLOSE_S)
+
+
+def _probe_for_parent(parent: Connection, task: _Task) -> None:
+    """Runs in the child. Sends the spec, then the ``Probe``, and only then closes the environment, which may hang."""
+    told_at = -math.inf
+
+    def alive() -> None:
+        nonlocal told_at
+        if time.monotonic() - told_at > LOOK_S:  # a full connection would delay the steps that are measured
+            told_at = time.monotonic()
+            parent.send(_Alive())
+
+    try:
+        with creation_errors(task.config):
+            resolve(task.config.id)
+            alive()
+            began = time.monotonic()
+            with _open(task, task.instances[0], alive) as environments:
+                parent.send(environments.spec)
+                if task.decides:
+                    parent.send(_decide(task, environments, time.monotonic() - began, alive))
+                else:
+                    parent.send(Probe(environments.spec, True, "the settings say so"))
+    except ConfigError as error:
+        is_portable = isinstance(error.__cause__, Error) or type(error.__cause__) is ModuleNotFoundError
+        parent.send(_Rejected(error, error.__cause__ if is_portable else None))
+
+
+# ---- from zpala launch to its nodes ---------------------------------------------------------------------------------------------------
+
+_launchers_probe: Probe | None = None
+
+
+def inherit_probe(probe: Probe) -> None:
+    """Gives the node in this process the probe of ``zpala launch``, so that it creates no environment beyond those that it trains with."""
+    global _launchers_probe
+    _launchers_probe = probe
+
+
+def inherited_probe() -> Probe | None:
+    """The argument of ``inherit_probe``, or None in a node that ``zpala launch`` has not started."""
+    return _launchers_probe
