@@ -42,7 +42,7 @@ class Heavier(zpala.Callback):
     def load_state_dict(self, state):
         self.episodes = state
 """
-DQN = ("--algorithm", "dqn", "--total-env-steps", "5000", "--set", "algorithm.keep_replay=true", "--set", "algorithm.capacity=2000")
+DQN = ("--algorithm", "dqn", "--total-env-steps", "5000", "--set", "algorithm.capacity=2000")
 
 
 @pytest.mark.parametrize(

@@ -10,16 +10,26 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
+from safetensors.numpy import load_file
 
 from tests.runs.evaluations import evaluation_json
 from tests.soak.checkpoints import kill_while_writing
 from zpala.errors import RunDirectoryError
-from zpala.runs.checkpoints import CheckpointFolder, Content, best_checkpoint, checkpoint_paths, load_checkpoint, result_path
+from zpala.runs.checkpoints import (
+    CheckpointFolder,
+    Content,
+    best_checkpoint,
+    checkpoint_paths,
+    load_checkpoint,
+    result_path,
+    verified_replay,
+)
 
 MODEL = {"a.weight": np.arange(6, dtype=np.float32).reshape(2, 3), "a.bias": np.zeros(3, dtype=np.float32)}
 OPTIMIZER = {"square_average": np.full(16, 0.5, dtype=np.float32)}
@@ -46,7 +56,8 @@ def test_a_checkpoint_is_read_back_bit_for_bit(tmp_path: Path) -> None:
     found = load_checkpoint(tmp_path, complete=True)
     assert (found.node, found.state["saved_at"]) == ("n0", 1.0)
     assert found.learned == load_checkpoint(tmp_path).learned == saved.learned
-    for part in ("model", "optimizer", "local", "replay"):
+    np.testing.assert_array_equal(load_file(verified_replay(found.path))["rewards"], whole)
+    for part in ("model", "optimizer", "local"):
         arrays, expected = getattr(found, part), getattr(saved, part)
         assert arrays.keys() == expected.keys()
         for name, array in expected.items():
@@ -200,6 +211,21 @@ def test_a_full_disk_costs_no_complete_checkpoint_and_the_last_one_keeps_its_mod
     with pytest.raises(RunDirectoryError, match=r"incomplete: missing optimizer\.safetensors"):
         load_checkpoint(paths[3], complete=True)
     assert sorted((tmp_path / "copy").iterdir()) == paths
+
+
+def test_a_replay_buffer_that_fills_the_disk_costs_neither_the_checkpoint_nor_the_older_buffer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def fill_disk(arrays: object, file: Path) -> None:
+        assert updates(tmp_path) == [1, 2], "the checkpoint is complete before"
+        file.write_bytes(b"a part")
+        raise OSError("No space left on device")
+
+    first = folder(tmp_path).write(replace(content(1), replay=MODEL))
+    monkeypatch.setattr("zpala.runs.checkpoints.save_file", fill_disk)
+    folder(tmp_path).write(replace(content(2), replay=MODEL), final=True)
+    assert "the replay buffer can't be written (No space" in caplog.text
+    assert list(tmp_path.rglob("replay.safetensors")) == [verified_replay(first)]
 
 
 def test_only_an_evaluated_model_is_the_best(tmp_path: Path) -> None:

@@ -109,7 +109,7 @@ class RunConfig(Section):
     )
     deterministic: bool = Field(
         False,
-        description="One node only: the same seed gives identical results, also after resuming (dqn, sac: only with keep_replay). "
+        description="One node only: the same seed gives identical results, also after resuming (dqn, sac: unless keep_replay is false). "
         "Checkpoints follow checkpoint_updates.",
     )
     checkpoint_updates: int = Field(

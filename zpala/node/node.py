@@ -54,6 +54,7 @@ from zpala.node.learner import train
 from zpala.node.metrics import Report, Row, cluster_return_row, gossip_row
 from zpala.node.probe import inherited_probe
 from zpala.node.prometheus import Monitor
+from zpala.node.replay_keeping import ReplayKeeping
 from zpala.node.resume import Command, choose_run, known_nodes, starts_anew
 from zpala.node.save_and_restore import Saver, content_of, find_checkpoint, restore
 from zpala.node.shutdown import Ending, exit_code_of, log_error
@@ -259,6 +260,10 @@ class _Node:
             stack.callback(WandbUpload(directory.path, self._config.run.wandb).close)
         stack.push(ending.take)
         history = History() if earlier is None else restore(earlier, self._config, built.record, parts, self._report)
+        self._replay_keeping = ReplayKeeping(self._config, directory.path, time.monotonic())
+        self._replay_keeping.announce(built.spec)
+        if earlier is not None:
+            parts.algorithm.load_replay_state(self._replay_keeping.load(earlier.path, built.record.task))
         note_as_trusted(built.record)
         self._record = add_revision(directory.path, built.record)
         if earlier is not None and history.resumed is not None:
@@ -299,7 +304,7 @@ class _Node:
         stack.callback(self._evaluations.stop)
         self._saver = Saver(
             folder,
-            self._capture,
+            self._capture_for_checkpoint,
             interval_s=self._config.run.checkpoint_interval_s,
             every_updates=self._config.run.checkpoint_updates if self._config.run.deterministic else None,
             last=self._written,
@@ -425,6 +430,14 @@ class _Node:
             raise EnvironmentFailed("an environment did not stop for the checkpoint")
         self._start_environments(updates)
         self._collector.restarted()
+
+    def _capture_for_checkpoint(self, reason: EndReason | None) -> Content:
+        content = self._capture(reason)
+        size = sum(array.nbytes for array in content.replay.values())
+        if content.replay and not self._replay_keeping.admit(size, time.monotonic()):
+            _log.info("this checkpoint leaves out the replay buffer of %.3g GB", size / 1e9)
+            return replace(content, replay={})
+        return content
 
     def _capture_for_evaluation(self) -> Content:
         if edited := self._record.edited_files():

@@ -209,7 +209,7 @@ def check_resumable(checkpoint: Checkpoint, record: Record, network: Network) ->
 
 
 def restore(checkpoint: Checkpoint, config: Config, record: Record, parts: Parts, report: Report) -> History:
-    """Loads ``checkpoint`` into a new node, and logs the settings that have changed.
+    """Loads ``checkpoint`` into a new node, without the replay buffer, and logs the settings that have changed.
 
     Raises:
         ConfigError: the checkpoint is of another network or algorithm.
@@ -223,7 +223,6 @@ def restore(checkpoint: Checkpoint, config: Config, record: Record, parts: Parts
         for slot, vector in parts.algorithm.optimizer.state.items():
             vector.copy_(torch.from_numpy(checkpoint.optimizer[slot]))
         parts.algorithm.load_local_state({name: torch.from_numpy(array) for name, array in checkpoint.local.items()})
-        parts.algorithm.load_replay_state({name: torch.from_numpy(array) for name, array in checkpoint.replay.items()})
         parts.algorithm.optimizer.steps = int(checkpoint.state["optimizer_steps"])
         report.load_state(checkpoint.state["report"], int(checkpoint.state["env_steps"]), int(checkpoint.state["updates"]))
         if trained.task != record.task:

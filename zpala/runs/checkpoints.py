@@ -8,7 +8,9 @@
         record.toml         what the run was when the model was trained, see ``record``
         model.safetensors   the network's parameters by name
         learned.json        what wrappers of the environments have learned, such as NormalizeReward; missing if they learn nothing
-        optimizer.safetensors, local.safetensors, replay.safetensors
+        optimizer.safetensors, local.safetensors
+        replay.safetensors  the replay buffer, in one checkpoint only. It is written last, so it can't take the model's space.
+        replay.xxh3         its digest; the buffer counts from the moment that this file exists
 
 No folder is ever renamed, because a mounted bucket can rename only files. The first file in a new folder is manifest.unfinished. When the
 other files are on the disk, it is renamed to manifest.json, and the checkpoint exists. Removal takes these steps in reverse. If the process
@@ -51,6 +53,7 @@ _NEXT_BEST = "next_best"  # holds the best model while the folder ``BEST`` is re
 _UNFINISHED = "manifest.unfinished"  # the manifest's name while a checkpoint is written or removed
 _CHUNK = 1 << 22  # bytes per read when a file is verified
 _RECORD = "record.toml"
+_REPLAY_DIGEST = "replay.xxh3"
 _MANIFEST, _STATE, _MODEL, _LEARNED, _OPTIMIZER, _LOCAL, _REPLAY = (
     "manifest.json",
     "state.json",
@@ -75,7 +78,7 @@ class Content:
         optimizer: the optimiser's vectors by name, f32[numel].
         state: must be JSON: counters, episode statistics, and the ``task`` of the record.
         local: other state of the algorithm: random generators, a target network.
-        replay: the replay buffer; empty unless ``keep_replay`` is set.
+        replay: the replay buffer, if it is to be written. Reading leaves it empty, see ``verified_replay``.
         learned: JSON for each environment: what its wrappers have learned. Empty if they learn nothing.
         record: The node's ``Record`` as TOML.
     """
@@ -136,6 +139,11 @@ class CheckpointFolder:
         target = self._path / (FINAL if final else self._next_name())
         with _creating(target):
             _write_files(target, content, self._node, allow_partial=final)
+            if not final:
+                _add_replay(target, content.replay)
+        if final and _read_state(target) is not None:  # the process may be killed soon, so the model doesn't wait for the buffer
+            _add_replay(target, content.replay)
+        self._remove_older_replays()
         self._remove_superseded()
         return target
 
@@ -158,12 +166,18 @@ class CheckpointFolder:
         numbers = [int(path.name) for path in self._path.glob("[0-9]*") if path.name.isdecimal()] if self._path.is_dir() else []
         return f"{max(numbers, default=0) + 1:06d}"
 
+    def _remove_older_replays(self) -> None:
+        newest = checkpoint_with_replay(self._path)
+        for path in checkpoint_paths(self._path):
+            if path != newest:
+                _remove_replay(path)
+
     def _remove_superseded(self) -> None:
         """Never raises: a checkpoint that can't be removed stays."""
         found = checkpoint_paths(self._path)
         states = {path: _read_state(path) for path in found}
         complete = [path for path in found if states[path] is not None]
-        keep = {*complete[-KEPT:], *found[-1:]}  # the newest may have only its model
+        keep = {*complete[-KEPT:], *found[-1:], checkpoint_with_replay(self._path)}  # the newest may have only its model
         if len(complete) < KEPT:
             return
         interval = -1
@@ -182,6 +196,22 @@ def checkpoint_paths(folder: Path) -> list[Path]:
     """The checkpoints in ``folder``, oldest first; ``final`` is always the newest. Unfinished ones are left out, damaged ones are not."""
     numbered = sorted((path for path in folder.glob("[0-9]*") if path.name.isdecimal()), key=lambda path: int(path.name))
     return [path for path in (*numbered, folder / FINAL) if path.is_dir() and not _is_unfinished(path)]
+
+
+def checkpoint_with_replay(folder: Path) -> Path | None:
+    """The newest checkpoint in ``folder`` that has a replay buffer; None if there is none."""
+    return next((path for path in reversed(checkpoint_paths(folder)) if (path / _REPLAY_DIGEST).exists()), None)
+
+
+def verified_replay(path: Path) -> Path:
+    """The safetensors file with the replay buffer of the checkpoint ``path``. Raises RunDirectoryError if it is damaged."""
+    file = path / _REPLAY
+    try:
+        if _digest_of(file).encode() != (path / _REPLAY_DIGEST).read_bytes():
+            raise RunDirectoryError(f"{file}: damaged: its checksum differs from {_REPLAY_DIGEST}")
+    except OSError as error:
+        raise RunDirectoryError(f"{file}: can't be read ({error})") from None
+    return file
 
 
 def newest_state(node: Path) -> dict[str, Any] | None:
@@ -308,7 +338,6 @@ def _read(path: Path, complete: bool) -> Checkpoint:
         optimizer=parts.get(_OPTIMIZER, {}),
         state=state,
         local=parts.get(_LOCAL, {}),
-        replay=parts.get(_REPLAY, {}),
         learned=parts.get(_LEARNED, ()),
         record=parts.get(_RECORD, ""),
         node=str(state.get("node", path.parent.parent.name)),
@@ -389,16 +418,13 @@ def _load(file: Path) -> Any:
 
 def _write_files(folder: Path, content: Content, node: str, *, allow_partial: bool) -> None:
     """Writes the most useful files first, in case the disk is full."""
-    digests: dict[str, str] = {}
-    if content.replay:
-        digests.update(_write_replay(folder, content.replay))
     document = {"node": node, "zpala_version": __version__, "saved_at": time.time(), **content.state}  # noqa: TID251
     lines = ",\n".join(f"{json.dumps(name)}: {json.dumps(value, allow_nan=False)}" for name, value in document.items())
     files = {_STATE: f"{{\n{lines}\n}}\n".encode(), _RECORD: content.record.encode(), _MODEL: _packed(content.model)}
     if content.learned:
         files[_LEARNED] = json.dumps(content.learned).encode()
     files |= {_OPTIMIZER: _packed(content.optimizer), _LOCAL: _packed(content.local)}
-    digests |= {name: xxhash.xxh3_128_hexdigest(data) for name, data in files.items()}
+    digests = {name: xxhash.xxh3_128_hexdigest(data) for name, data in files.items()}
     manifest = json.dumps({"format_version": FORMAT_VERSION, "files": digests}, indent=2).encode() + b"\n"
     for name, data in {_UNFINISHED: manifest, **files}.items():
         file = folder / name
@@ -417,17 +443,29 @@ def _write_files(folder: Path, content: Content, node: str, *, allow_partial: bo
             return
 
 
-def _write_replay(folder: Path, replay: Tensors) -> dict[str, str]:
-    """Writes the replay buffer without copying it. If the disk is full, it is left out with a warning."""
-    file = folder / _REPLAY
+def _add_replay(path: Path, replay: Tensors) -> None:
+    """Writes the replay buffer, if there is one, without copying it. If the disk is full, it is left out with a warning."""
+    if not replay:
+        return
+    file = path / _REPLAY
+    unfinished = path / f"{_REPLAY_DIGEST}.unfinished"
     try:
         save_file({name: np.asarray(array, order="C") for name, array in replay.items()}, file)
         flush_to_disk(file)
+        unfinished.write_bytes(_digest_of(file).encode())
+        flush_to_disk(unfinished)
+        os.replace(unfinished, path / _REPLAY_DIGEST)
+        flush_to_disk(path)
     except (OSError, SafetensorError) as error:
-        file.unlink(missing_ok=True)
+        _remove_replay(path)
         _log.warning("the replay buffer can't be written (%s): the checkpoint doesn't contain it", error)
-        return {}
-    return {_REPLAY: _digest_of(file)}
+
+
+def _remove_replay(path: Path) -> None:
+    """Never raises: a buffer that can't be removed stays."""
+    with suppress(OSError):
+        (path / _REPLAY_DIGEST).unlink(missing_ok=True)
+        (path / _REPLAY).unlink(missing_ok=True)
 
 
 def _packed(arrays: Tensors) -> bytes:

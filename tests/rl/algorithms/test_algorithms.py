@@ -177,9 +177,8 @@ def test_reset_steps_teach_nothing(name: str) -> None:
 @pytest.mark.parametrize("name", NAMES)
 def test_a_resumed_algorithm_continues_exactly(name: str) -> None:
     """With running statistics of observations, and a replay buffer in the checkpoint."""
-    options: dict[str, object] = {"algorithm.keep_replay": True} if name in ("dqn", "sac") else {}
     environments = environments_for(name, GUESS, 4)
-    first, second = (build(name, environments, True, **options) for _ in range(2))
+    first, second = (build(name, environments, True) for _ in range(2))
     learn(first, environments, 3)
     first.restarted()
     second.flat.parameters.copy_(first.flat.parameters)

@@ -207,6 +207,34 @@ def test_what_is_behind_the_end_of_a_transition_does_not_touch_it() -> None:
     assert seen == expected
 
 
+@pytest.mark.parametrize(("capacity", "num_envs"), [(39, 3), (200, 1), (20, 5)])
+@pytest.mark.parametrize("steps", [7, 30], ids=["partly filled", "wrapped"])
+@pytest.mark.parametrize("priority_alpha", [0.0, 0.6])
+def test_a_saved_buffer_keeps_its_transitions_in_any_layout(capacity: int, num_envs: int, steps: int, priority_alpha: float) -> None:
+    environments, _ = recorded(scripts(3, seed=4), AutoresetMode.NEXT_STEP, 4)
+    player = Player(environments)
+    saved = Replay(environments.spec, 39, 3, priority_alpha=0.6)
+    for _ in range(steps):
+        saved.add(player.play(1))
+    loaded = Replay(environments.spec, capacity, num_envs, priority_alpha=priority_alpha)
+    loaded.load_state(saved.state())
+
+    def transitions(replay: Replay) -> set[tuple[Told, float]]:
+        batch = replay.sample(1000, torch.Generator().manual_seed(0), n_steps=3, gamma=GAMMA)
+        return set(zip(told(batch), batch.discounts.tolist(), strict=True))
+
+    assert min(len(saved), capacity) - num_envs < len(loaded) <= len(saved)
+    assert len(transitions(loaded)) == len(loaded)
+    assert transitions(loaded) <= transitions(saved)
+
+
+def test_only_the_filled_part_is_saved() -> None:
+    environments, _ = recorded(scripts(3, seed=4), AutoresetMode.SAME_STEP)
+    replay = Replay(environments.spec, 100_000, 3, priority_alpha=0.6)
+    replay.add(Player(environments).play(10))
+    assert sum(tensor.nbytes for tensor in replay.state().values()) < 200 * 30
+
+
 def test_a_uniform_draw_is_uniform_over_the_steps_that_are_not_masked() -> None:
     environments, _ = recorded(scripts(3, seed=5), AutoresetMode.NEXT_STEP)
     replay = Replay(environments.spec, 60, 3)

@@ -21,7 +21,7 @@ The learner's thread alone uses it; environments step and gossip averages betwee
 ``flat.parameters``            averaged with the neighbours between ``update`` and ``begin``; nothing else is
 ``optimizer.state``, ``steps`` local; a node that joins takes them over with the parameters
 ``local_state()``              local and in checkpoints: a target network, a random stream. ``adopted``: its parameters were replaced
-``replay_state()``             local: a replay buffer, in a checkpoint only if the settings ask for it
+``replay_state()``             local: a replay buffer, kept in one checkpoint only
 ``per_step()``                 for one rollout: values that ``act`` computes and ``update`` needs
 =============================  =====================================================================================================
 
@@ -230,11 +230,11 @@ class Algorithm(ABC):
             normalizer.load_state(state[_STATISTICS])
 
     def replay_state(self) -> Mapping[str, Tensor]:
-        """The replay buffer for a checkpoint, by name: views of CPU memory. Empty unless the settings ask for it."""
+        """The replay buffer for a checkpoint, by name: views of CPU memory. Empty if the settings exclude it."""
         return {}
 
     def load_replay_state(self, state: Mapping[str, Tensor]) -> None:  # noqa: B027 - optional
-        """Loads a result of ``replay_state``, if its shapes still match."""
+        """Loads a result of ``replay_state``, which may be older than the checkpoint, or empty."""
 
     # -- for subclasses ----------------------------------------------------------------------------------------------------------------
 

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import logging
 import time
 from abc import abstractmethod
 from collections.abc import Callable, Mapping
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Literal
 
 import torch
 from numpy.typing import NDArray
@@ -23,8 +22,6 @@ from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import Network
 from zpala.rl.rollout import Rollout
 
-_log = logging.getLogger(__name__)
-
 
 class ReplaySettings(AlgorithmSettings):
     """Settings that DQN and SAC share."""
@@ -39,7 +36,9 @@ class ReplaySettings(AlgorithmSettings):
         "With run.deterministic it makes none.",
     )
     learning_starts: int = Field(1_000, ge=0, description="env_steps that a node stores before its first optimiser step.")
-    keep_replay: bool = Field(False, description="Save the replay buffer in checkpoints.")
+    keep_replay: bool | Literal["auto"] = Field(
+        "auto", description="Save the replay buffer in checkpoints. auto: as often as that costs little time, if the disk has room."
+    )
     scale_with_nodes: bool = Field(True, description="Increase lr with the number of live nodes.")
 
 
@@ -49,7 +48,7 @@ class OffPolicy(Algorithm):
     Optimiser steps that are due run while the environments step, if they can. If there is time left, more follow, up to one per
     ``min_train_frequency`` env_steps: with slow environments, SAC then needs fewer env_steps (Chen et al. 2021, arXiv 2101.05982).
 
-    A checkpoint has the replay buffer only with ``keep_replay``; without it a resumed node fills a new one first.
+    A node that resumes without a saved replay buffer fills a new one first.
 
     Attributes:
         NUMBERS: names of the statistics that ``_learn`` returns.
@@ -172,10 +171,8 @@ class OffPolicy(Algorithm):
             alpha, pinned = self._priority_alpha(self.settings), self.device.type == "cuda"
             self.replay = Replay(rollout.spec, self.settings.capacity, rollout.num_envs, priority_alpha=alpha, pinned=pinned)
             saved, self._saved = self._saved, {}
-            if saved and self.replay.load_state(saved):
+            if saved:
+                self.replay.load_state(saved)
                 self._env_steps, self._owed, *self._means = saved["progress"].tolist()
                 self._env_steps = int(self._env_steps)
-            elif saved:
-                text = "algorithm.capacity or environment.num_envs has changed since the checkpoint: starting with an empty replay buffer"
-                _log.warning(text)
         return self.replay

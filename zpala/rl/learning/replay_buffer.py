@@ -28,17 +28,8 @@ from zpala.rl.learning.sum_tree import Priorities, tree_bytes
 from zpala.rl.rollout import Rollout
 
 _ABSURD_BYTE = 173
-_STORED = (
-    "frames",
-    "stacks",
-    "next_stacks",
-    "actions",
-    "rewards",
-    "terminated",
-    "ended",
-    "valid",
-    "following",
-)  # arrays that a checkpoint has
+_PER_STEP = ("stacks", "next_stacks", "actions", "rewards", "terminated", "ended", "valid", "following")  # arrays [rows, N, ...]
+_COPIED_BYTES = 64 * 2**20  # frames are loaded in pieces of this size
 _SPARE_BYTES = 16 * 2**20  # least room for frames beyond one per step; otherwise a thirty-second of the capacity
 _SMALLEST_ERROR = 1e-6  # so that a transition with error 0 can be sampled again
 
@@ -182,27 +173,68 @@ class Replay:
         self._head = None
 
     def state(self) -> dict[str, Tensor]:
-        """Everything that is stored, by name: views, and the counters i64[4]."""
-        counters = [self._frame_count, self._oldest, self._newest, self._size]
-        arrays = {name: getattr(self, f"_{name}") for name in _STORED}
+        """The filled part of the buffer, by name: views, and counters."""
+        rows = min(self._newest, self._layout.rows)
+        arrays = {name: getattr(self, f"_{name}")[:rows] for name in _PER_STEP}
+        arrays["frames"] = self._frames[: self._frame_count].view(np.uint8)
         if self._priorities is not None:
-            arrays["priorities"] = self._priorities.get(np.arange(self.capacity))
-        found = {name: torch.from_numpy(array.view(np.uint8) if name == "frames" else array) for name, array in arrays.items()}
-        return {**found, "counters": torch.tensor(counters), "largest": torch.tensor(self._largest, dtype=torch.float64)}
+            arrays["priorities"] = self._priorities.get(np.arange(rows * self.num_envs))
+        arrays["counters"] = np.array([self._frame_count, self._oldest, self._newest, self._size])
+        arrays["layout"] = np.array([self._layout.rows, self.num_envs, self._layout.frames])
+        arrays["largest"] = np.array(self._largest)
+        return {name: torch.from_numpy(array) for name, array in arrays.items()}
 
-    def load_state(self, state: Mapping[str, Tensor]) -> bool:
-        """Loads a result of ``state`` and calls ``interrupt``. False, without a change, if the shapes differ."""
-        mine = self.state()
-        if mine.keys() != state.keys() - {"progress"} or any(state[name].shape != tensor.shape for name, tensor in mine.items()):
-            return False
-        self._frame_count, self._oldest, self._newest, self._size = state["counters"].tolist()
-        self._largest = float(state["largest"])
-        for name in _STORED:
-            mine[name].copy_(state[name])
+    def load_state(self, state: Mapping[str, Tensor]) -> None:
+        """Loads a result of ``state`` into an empty buffer and calls ``interrupt``.
+
+        With another capacity or number of environments, it keeps the newest transitions that fill whole rows.
+        """
+        saved = {name: tensor.numpy() for name, tensor in state.items()}
+        self._frame_count, self._oldest, self._newest, self._size = saved["counters"].tolist()
+        self._largest = float(saved["largest"])
+        self._load_frames(saved["frames"].view(self._layout.word))
+        if saved["layout"].tolist() != [self._layout.rows, self.num_envs, self._layout.frames]:
+            saved = self._rearranged(saved)
+            self._oldest = 0
+            self._newest = len(saved["valid"])
+            self._size = saved["valid"].size
+        for name in _PER_STEP:
+            getattr(self, f"_{name}")[: len(saved[name])] = saved[name]
         if self._priorities is not None:
-            self._priorities.set(np.arange(self.capacity), state["priorities"].numpy())
+            cells = self._cells(self._oldest, self._newest)
+            priorities = saved["priorities"][cells] if "priorities" in saved else self._largest
+            self._priorities.set(cells, np.where(self._valid.reshape(-1)[cells], priorities, 0.0))
         self.interrupt()
-        return True
+
+    def _load_frames(self, ring: NDArray[Any]) -> None:
+        """Copies the newest frames from a saved ``ring`` of any length. They keep their numbers."""
+        first = self._frame_count - min(len(ring), self._layout.frames)
+        piece = max(1, _COPIED_BYTES // self._layout.frame_bytes)
+        for start in range(first, self._frame_count, piece):
+            numbers = np.arange(start, min(start + piece, self._frame_count))
+            self._frames[numbers % self._layout.frames] = ring[numbers % len(ring)]
+
+    def _rearranged(self, saved: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
+        """The newest valid steps of a ``state`` with another layout, in rows of this buffer that begin with row 0."""
+        _, oldest, newest, _ = saved["counters"]
+        rows, num_envs, _ = saved["layout"]
+        steps = {name: saved[name].reshape(-1, *saved[name].shape[2:]) for name in _PER_STEP}
+        cells = np.arange(oldest * num_envs, newest * num_envs) % (rows * num_envs)
+        first_frames = steps["stacks"].min(axis=1)
+        cells = cells[steps["valid"][cells] & (first_frames[cells] >= self._frame_count - self._layout.frames)]
+        cells = cells[np.argsort(first_frames[cells], kind="stable")]  # ``_store`` expects the oldest frames in the oldest row
+        new_rows = min(len(cells) // self.num_envs, self._layout.rows)
+        cells = cells[len(cells) - new_rows * self.num_envs :]
+
+        kept = {name: array[cells] for name, array in steps.items()}
+        new_numbers = np.full(rows * num_envs, -1)
+        new_numbers[cells] = np.arange(len(cells))
+        is_stored = kept["following"] >= oldest * num_envs
+        kept["following"] = np.where(is_stored, new_numbers[kept["following"] % len(new_numbers)], -1)
+        rearranged = {name: array.reshape(new_rows, self.num_envs, *array.shape[1:]) for name, array in kept.items()}
+        if "priorities" in saved:
+            rearranged["priorities"] = saved["priorities"][cells]
+        return rearranged
 
     # -- writing -----------------------------------------------------------------------------------------------------------------------
 
