@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from pathlib import Path
 from unittest import mock
@@ -58,7 +59,7 @@ def test_a_node_says_why_it_resumes_without_a_buffer(tmp_path: Path, caplog: pyt
     last = write(tmp_path, 1.0)
     assert not keeping(tmp_path, False).load(last, "a")
     assert not keeping(tmp_path).load(last, "another task")
-    assert keeping(tmp_path, True).load(last, "another task")
+    assert keeping(tmp_path, True).load(Path(os.path.relpath(last)), "another task"), "without a warning"
     (last / "replay.safetensors").write_bytes(b"damaged")
     assert not keeping(tmp_path).load(last, "a")
     reasons = ("no checkpoint contains one", "keep_replay is false", "the environment has changed", "its checksum differs")

@@ -95,7 +95,7 @@ class ReplayKeeping:
             state = load_file(verified_replay(source))
         except RunDirectoryError as error:
             return _empty(str(error))
-        if source != checkpoint:
+        if source.name != checkpoint.name:
             _log.warning("%s doesn't contain the replay buffer: continuing with that of %s", checkpoint, source)
         return state
 
