@@ -61,7 +61,9 @@ def describe_status(status: int) -> str:
     text = f"killed by signal {number} ({signal.Signals(number).name})"
     if number == signal.SIGKILL:
         return f"{text}; probably out of memory (see dmesg): use fewer nodes or environments"
-    return f"{text}: native code of the environment or a library crashed" if number in _CRASHES else text
+    if number in _CRASHES:
+        return f"{text}: native code of the environment or a library crashed. With --workers, such a simulator is replaced"
+    return text
 
 
 class Error(Exception):
@@ -111,7 +113,7 @@ class SecurityError(Error):
 
 
 class EnvironmentFailed(Error):
-    """An environment raised an exception, returned a value that is not finite, or did not return in time."""
+    """An environment raised an exception, returned a value that is not finite, or did not return in time, and replacing it didn't help."""
 
     exit_code = ExitCode.ACTORS
 

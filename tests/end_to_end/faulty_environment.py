@@ -11,7 +11,12 @@ import numpy as np
 
 
 class Faulty(gymnasium.Env[np.ndarray, np.int64]):
-    """Observation f32[3], two actions, games of ten steps. At step ``after`` of its life the fault happens."""
+    """Observation f32[3], two actions, games of ten steps. At step ``after`` of its life the fault happens.
+
+    An exception or a bad reward then happens in every step of every instance, so that no replacement helps.
+    """
+
+    broken = False
 
     def __init__(self, fault: str, after: int) -> None:
         self.observation_space = gymnasium.spaces.Box(-1.0, 1.0, (3,), np.float32)
@@ -27,7 +32,8 @@ class Faulty(gymnasium.Env[np.ndarray, np.int64]):
     def step(self, action: np.int64) -> tuple[np.ndarray, float, bool, bool, dict[str, Any]]:
         self._steps += 1
         reward = float(action)
-        if self._steps == self._after:
+        if self._steps == self._after or (Faulty.broken and self._fault in ("exception", "reward")):
+            Faulty.broken = True
             print(f"step {self._steps}: {self._fault}", flush=True)
             match self._fault:
                 case "exception":

@@ -109,7 +109,8 @@ def directory_of(shared: Processes, fault: str) -> Path:
 def test_an_exception_in_an_actor_is_exit_7_with_the_environments_own_words(shared: Processes, failed: dict[str, Process]) -> None:
     node = failed["exception"]
     assert node.end() == ExitCode.ACTORS
-    node.wait_for("actor 0: .*env_step 50: RuntimeError: the joint of the arm is broken")
+    node.wait_for("env_step 50: RuntimeError: the joint of the arm is broken.* Replacing it")
+    node.wait_for("actor 0: .*RuntimeError: the joint of the arm is broken.* Most episodes crash")
     node.wait_for(r'File ".*/faulty_environment.py", line \d+, in step')
     directory = directory_of(shared, "exception")
     assert status_of(directory) == ExitCode.ACTORS

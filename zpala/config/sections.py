@@ -204,6 +204,13 @@ class EnvironmentConfig(Section):
     timeout_s: float = Field(
         60.0, gt=0, description="Timeout of one step or reset. It adapts to environments that have been slower before."
     )
+    crash_penalty: float | None = Field(
+        None,
+        ge=0,
+        allow_inf_nan=False,
+        description="Makes a crash of the simulator a terminal step with the reward -crash_penalty, for crashes that actions cause. "
+        "Without it, the episode is truncated.",
+    )
 
     @field_validator("id")
     @classmethod

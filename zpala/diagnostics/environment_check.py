@@ -179,8 +179,9 @@ def _play(config: EnvironmentConfig, spec: EnvironmentSpec, n: int, steps: int) 
 def _steps(config: EnvironmentConfig, spec: EnvironmentSpec, instances: list[Instance], steps: int, alive: Callable[[], None]) -> Played:
     n = len(instances)
     seeds = [_FIRST_SEED + i for i in range(n)]
-    environments = make_environments(
-        config.id, n, seeds=seeds, instances=instances, action_masks=spec.masked is not None, alive=alive, **config.options()
+    masked = spec.masked is not None
+    environments = make_environments(  # without a monitor, so a crash is reported and not hidden by a replacement
+        config.id, n, seeds=seeds, instances=instances, action_masks=masked, timeout_s=config.timeout_s, alive=alive, **config.options()
     )
     try:
         rollout = Rollout(spec, 1, n)

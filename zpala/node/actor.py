@@ -19,11 +19,12 @@ import zmq
 from zpala.errors import EnvironmentFailed, Interrupted, UnsupportedEnvironment
 from zpala.network import sockets
 from zpala.rl.environments.stepping import Environments, Episode
+from zpala.rl.environments.workers import PATIENCE
 from zpala.rl.environments.wrapper_state import Learned
 from zpala.rl.rollout import Rollout
+from zpala.system.child_process import START_LIMIT_S
 from zpala.system.threads import LOOK_S, Supervisor, Worker
 
-PATIENCE = 4.0  # the timeout of a call is at least this multiple of the longest call so far
 SLOW_START_S = 10.0  # between two log lines about environments that take long to start
 SMOOTHING = 0.1  # weight of a new duration in the mean
 STOP_LIMIT_S = 3.0  # for all actors together
@@ -83,7 +84,7 @@ class Actor:
         self._environments: Environments | None = None  # other threads may only read its ``recent_learned``
         self._make = make
         self._rollout = rollout
-        self._limit_s = limit_s
+        self._limit_s = limit_s + START_LIMIT_S if uses_workers else limit_s  # workers have their own timeouts, and take time to start
         self._interrupted = interrupted
         self._supervisor = supervisor
         self._worker = Worker(name, self._run, supervisor, failure=EnvironmentFailed)
@@ -149,7 +150,7 @@ class Actor:
             if waited_s > limit_s:
                 raise EnvironmentFailed(
                     f"{self.name}: an environment has not returned from step or reset for {limit_s:g} s. If it is just slow, "
-                    "increase environment.timeout_s."
+                    "increase environment.timeout_s. With --workers, a simulator that hangs is replaced."
                 )
 
     def learned(self, limit_s: float) -> list[Learned]:

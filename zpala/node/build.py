@@ -26,6 +26,7 @@ from zpala.node.collectors import Collector, FirstReady, LockStep
 from zpala.node.metrics import Report
 from zpala.node.probe import Probe, probe_environment, specification
 from zpala.rl.compatibility import refuse_combinations
+from zpala.rl.environments.crashes import CrashMonitor
 from zpala.rl.environments.instances import BLOCK, EVALUATION_MAX, TRAINING_MAX, Instance, numbered_instances, temporary_instances
 from zpala.rl.environments.make import make_environments
 from zpala.rl.environments.stepping import Environments, EnvironmentSpec
@@ -255,6 +256,7 @@ def build_actors(
     settings = config.environment
     count = _number_of_actors(settings, collector)
     seed_process(environment_seeds(config.run.seed, rank, 0, 1, updates)[0])
+    monitor = CrashMonitor(settings.num_envs, settings.crash_penalty)
 
     def make(seeds: list[int], instances: list[Instance], workers: int, alive: Callable[[], None]) -> Environments:
         return make_environments(
@@ -264,6 +266,8 @@ def build_actors(
             instances=instances,
             num_threads=max(1, threads // count),
             action_masks=spec.masked is not None,
+            monitor=monitor,
+            timeout_s=settings.timeout_s,
             alive=alive,
             **{**settings.options(), "workers": workers},
         )
@@ -338,6 +342,7 @@ def agreement(config: Config, spec: EnvironmentSpec, parts: Parts, hosts: HostLi
         **_source_fields(config),
         "gamma": repr(a.gamma),
         "clip_rewards": repr(a.clip_rewards),
+        "crash_penalty": repr(config.environment.crash_penalty),
         "optimizer": a.optimizer,
         "scale_with_nodes": repr(getattr(a, "scale_with_nodes", False)),
         "gossip": "on" if config.gossip.enabled else "off",

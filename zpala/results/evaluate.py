@@ -25,6 +25,7 @@ from zpala.config.measures import RETURN
 from zpala.config.sections import Config, EnvironmentConfig
 from zpala.errors import ConfigError
 from zpala.results.agent import Turn, checked_specification, load_agent, specification_here, turns
+from zpala.rl.environments.crashes import CrashMonitor
 from zpala.rl.environments.episode_metrics import MetricFilter, metric_means
 from zpala.rl.environments.instances import EVALUATION_MAX, Instance, temporary_instances
 from zpala.rl.environments.make import make_environments
@@ -280,7 +281,7 @@ def _equal_shares(steps: Iterator[Turn], environments: Environments, episodes: i
             length = step - began_at[index]
             if remaining[index] and length >= limit:
                 remaining[index] = 0
-                yield Episode(index, float(environments.returns[index]), length)
+                yield Episode(index, environments.running(index).return_, length)
         if not any(remaining):
             return
 
@@ -299,6 +300,8 @@ def _environments_and_sampler(
             instances=instances,
             num_threads=torch.get_num_threads(),
             action_masks=spec.masked is not None,
+            monitor=CrashMonitor(count, settings.crash_penalty),
+            timeout_s=settings.timeout_s,
             **settings.options(),
         )
     except Exception:

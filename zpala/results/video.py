@@ -83,7 +83,7 @@ def film(
             nonlocal score, count
             for turn in turns(agent, environments, learned, sampler):
                 returns.extend(episode.return_ for episode in turn.ended)
-                score = float(environments.returns[0])
+                score = environments.running(0).return_
                 if len(returns) >= episodes or count >= limit:
                     return
                 count += 1

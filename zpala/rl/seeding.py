@@ -12,7 +12,7 @@ import numpy as np
 import torch
 
 # First element of every spawn key: keeps the streams of different purposes apart.
-_ACTOR, _TORCH = 1, 2
+_ACTOR, _TORCH, _REPLACEMENT = 1, 2, 3
 
 
 def environment_seeds(seed: int, node_index: int, actor: int, count: int, updates: int = 0) -> list[int]:
@@ -25,6 +25,12 @@ def environment_seeds(seed: int, node_index: int, actor: int, count: int, update
     """
     sequence = np.random.SeedSequence(seed, spawn_key=(_ACTOR, node_index, actor, *([updates] if updates else [])))
     return [int(word) & 0x7FFFFFFF for word in sequence.generate_state(count, dtype=np.uint32)]
+
+
+def next_seed(seed: int) -> int:
+    """The seed in [0, 2**31) for the replacement of a simulator that had ``seed``. With the same seed it might crash in the same way."""
+    (word,) = np.random.SeedSequence(seed, spawn_key=(_REPLACEMENT,)).generate_state(1, dtype=np.uint32)
+    return int(word) & 0x7FFFFFFF
 
 
 def torch_seed(seed: int, node_index: int) -> int:

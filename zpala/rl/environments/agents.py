@@ -196,6 +196,12 @@ class AgentEnvironments(PlainEnvironments):
         )
         return super().step(actions, simulations)
 
+    def renew(self, environment: int, seed: int, observation_out: NDArray[Any]) -> None:
+        super().renew(environment, seed, self._by_simulation(observation_out))
+
+    def acting(self) -> NDArray[np.bool_]:
+        return self._present.flatten()
+
     def offers_masks(self, seed: Any) -> bool:
         try:
             scene, _ = self._simulators[0].reset(seed=seed)

@@ -17,9 +17,11 @@ from zpala.errors import UnsupportedEnvironment
 from zpala.rl.environments.action_spaces import CHOICES_MAX, action_space
 from zpala.rl.environments.agents import AgentEnvironments, Simulation
 from zpala.rl.environments.atari import AtariEnvironments, AtariSettings
+from zpala.rl.environments.crashes import CrashMonitor
 from zpala.rl.environments.instances import Instance, numbered_instances, temporary_folder
 from zpala.rl.environments.names import AtariGame, Factory, resolve
 from zpala.rl.environments.observations import ONE_HOT_MAX, Packing, describe_spaces
+from zpala.rl.environments.replacement import ReplacingEnvironments
 from zpala.rl.environments.simulators import plain_environment, vector_environment
 from zpala.rl.environments.stepping import (
     Environments,
@@ -27,7 +29,7 @@ from zpala.rl.environments.stepping import (
     PlainEnvironments,
     VectorEnvironments,
 )
-from zpala.rl.environments.workers import WorkerEnvironments
+from zpala.rl.environments.workers import Timeout, WorkerEnvironments
 from zpala.rl.environments.wrappers import wrapper_label
 from zpala.system.global_state import own_settings_kept
 
@@ -46,6 +48,8 @@ def make_environments(
     wrappers: Sequence[str] = (),
     workers: int = 0,
     stepped: bool = True,
+    monitor: CrashMonitor | None = None,
+    timeout_s: float = 60.0,
     alive: Callable[[], None] = lambda: None,
 ) -> Environments:
     """Creates ``num_envs`` environments. Call it in the thread that steps them.
@@ -64,7 +68,10 @@ def make_environments(
         wrappers: see ``wrappers``; for plain environments. Returns of episodes stay those of the environment below them.
         workers: processes that step plain environments; 0: the calling thread does.
         stepped: False: only the spaces are needed, so no worker starts.
-        alive: called whenever a simulator has been created, reset or stepped, so that the caller can detect hanging ones.
+        monitor: With a monitor, simulators that crash are replaced. Without one, a crash raises EnvironmentFailed.
+        timeout_s: A worker that doesn't return from a call within this time has crashed. It grows with the longest call so far.
+        alive: called whenever a simulator has been created, reset or stepped, so that the caller can detect hanging ones. While
+            it waits for workers, it is called about ten times per second. It may raise ``Interrupted``.
     Raises:
         ConfigError, UnsupportedEnvironment: the text has the fix.
     """
@@ -100,15 +107,28 @@ def make_environments(
 
     making: dict[str, Any] = {"args": args, "max_episode_steps": max_episode_steps}
     single = "environment.wrappers" if wrappers else "environment.workers" if workers else ""
+    make = partial(make_environments, env_id, num_threads=num_threads, wrappers=wrappers, atari=atari, action_masks=action_masks, **making)
+    timeout = Timeout(timeout_s)
+
+    def create_here(share: slice, seeds: list[int]) -> Environments:
+        return make(len(seeds), seeds=seeds, instances=instances[share], alive=alive)
+
+    def create_worker(share: slice, seeds: list[int]) -> Environments:
+        return WorkerEnvironments(make, env_id, seeds, instances[share], timeout, alive)
+
+    def create_simulator(environment: int) -> gymnasium.Env[Any, Any] | None:
+        return plain_environment(env_id, wrappers=wrappers, instance=instances[environment], **making)
+
+    if monitor is not None and not workers:
+        return ReplacingEnvironments(create_here, seeds, 1, monitor, alive)
     vector = vector_environment(env_id, num_envs, num_threads=num_threads, atari=atari, single=single, instance=instances[0], **making)
     if vector is None and workers and stepped:
-        make = partial(make_environments, env_id, wrappers=wrappers, atari=atari, action_masks=action_masks, **making)
-        return WorkerEnvironments(make, seeds, instances, workers, alive)
+        return ReplacingEnvironments(create_worker, seeds, min(workers, num_envs), monitor, alive)
     if vector is None:
         envs: list[gymnasium.Env[Any, Any]] = []
         try:
-            for instance in instances:
-                env = plain_environment(env_id, wrappers=wrappers, instance=instance, **making)
+            for environment in range(num_envs):
+                env = create_simulator(environment)
                 if env is not None:  # it is only where there is a vector environment
                     envs.append(env)
                 alive()
@@ -120,8 +140,8 @@ def make_environments(
         unwrapped = getattr(envs[0].unwrapped, "observation_space", None)  # a wrapper may be the first to have one
         spec = spec_of(envs[0].observation_space, envs[0].action_space, unwrapped)
         if isinstance(envs[0], Simulation):
-            return numbered(AgentEnvironments(envs, replace(spec, agents=len(envs[0].possible_agents)), seeds, alive))
-        return numbered(PlainEnvironments(envs, spec, seeds, alive))
+            return numbered(AgentEnvironments(envs, replace(spec, agents=len(envs[0].possible_agents)), seeds, alive, create_simulator))
+        return numbered(PlainEnvironments(envs, spec, seeds, alive, create_simulator))
     alive()
     spec = spec_of(vector.single_observation_space, vector.single_action_space)
     if is_atari:

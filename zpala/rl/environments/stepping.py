@@ -14,13 +14,14 @@ everything that keeps an observation keeps its mask.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from inspect import getattr_static
 from itertools import cycle
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
 import gymnasium
@@ -28,17 +29,19 @@ import numpy as np
 from gymnasium.vector import AsyncVectorEnv, AutoresetMode, SyncVectorEnv, VectorEnv
 from numpy.typing import NDArray
 
-from zpala.errors import EnvironmentFailed, UnsupportedEnvironment
+from zpala.errors import ConfigError, EnvironmentFailed, UnsupportedEnvironment
 from zpala.rl.environments.action_spaces import ActionSpace, Box, for_simulator
+from zpala.rl.environments.crashes import Crash
 from zpala.rl.environments.episode_metrics import WHOLE, last_info, metrics_of
 from zpala.rl.environments.layers import wrapped_by
 from zpala.rl.environments.names import OLD_GYM
 from zpala.rl.environments.observations import ObservationPart, Packing, aligned, describe_array, is_image, unpack
-from zpala.rl.environments.wrapper_state import Learned, learned, load_learned
-from zpala.system.user_code.imports import raised_at
+from zpala.rl.environments.wrapper_state import Learned, is_finite, learned, load_learned
 
 NOT_FINITE = "which is not a finite number"
 _VALUES = {"reset": ("observation", "info"), "step": ("observation", "reward", "terminated", "truncated", "info")}
+_REMEMBER_S = 1.0  # between two copies of the wrappers' state
+_REMEMBER_SHARE = 0.05  # of the time that these copies may take
 _MISSING = object()  # an attribute
 MASK, _METHOD = "action_mask", "action_masks"  # in ``info`` or an observation, and of the environment
 
@@ -141,6 +144,15 @@ class StepRow(NamedTuple):
     final_observation: NDArray[Any]  # [n, ...] written only where terminated or truncated
 
 
+class Crashed(EnvironmentFailed):
+    """Simulators have crashed in a reset or step. Unless a crash is fatal, the others have completed it, and ended ``episodes``."""
+
+    def __init__(self, crashes: Sequence[Crash], episodes: Sequence[Episode] = ()) -> None:
+        super().__init__(crashes[0].text)
+        self.crashes = crashes
+        self.episodes = episodes
+
+
 class Environments:
     """n environments that step together. One thread creates, uses and closes them.
 
@@ -154,7 +166,8 @@ class Environments:
     """
 
     resets_on_next_step = False  # autoreset mode NEXT_STEP
-    recent_learned: Sequence[Learned] = ()  # of workers: the result of ``learned`` about a second of stepping ago; any thread may read it
+    can_renew = False  # whether ``renew`` can replace one simulator, and keep the others
+    recent_learned: Sequence[Learned] = ()  # the result of ``learned`` about a second of stepping ago; any thread may read it
 
     def __init__(
         self,
@@ -169,7 +182,7 @@ class Environments:
         self._packing, self.for_simulator = Packing(spaces[0]), for_simulator(spaces[1])
         self._env_steps = np.zeros(num_envs, np.int64)  # since the reset
         self._lengths = np.zeros(num_envs, np.int64)  # of the episodes, in env_steps
-        self.returns = np.zeros(num_envs)  # so far; raw, as those of episodes
+        self._returns = np.zeros(num_envs)  # so far; raw, as those of episodes
         self._raw_rewards: NDArray[np.float64] | None = None  # f64[n] of this step, where wrappers may change them for learning
         self._metrics: list[Mapping[str, float]] = [{}] * num_envs  # of the episodes that ended last
         self._none = np.zeros(num_envs, np.bool_)
@@ -179,31 +192,30 @@ class Environments:
         self._began_with: list[Mapping[str, Any]] = [{}] * num_envs  # ``_given`` at the beginning of the present episodes
         self._pending: list[dict[str, Any]] = [{} for _ in range(num_envs)]  # attributes that each environment gets at its next reset
         self._simulators = list(simulators)
+        self.before_call: Callable[[int, bool], None] = lambda environment, in_step: None  # of a single simulator's step or reset
+        self._crashes: dict[int, Crash] = {}  # by environment, until it is renewed
+        self._states: list[Learned] = [{} for _ in simulators]  # of each simulator's wrappers, as last read
+        self._fixed = False  # as given to ``load_learned``
+        self._remember_at = 0.0
         self._claimed: list[int] = []
         for env in simulators:
-            for part in env.envs if isinstance(env, SyncVectorEnv) else [env]:
-                if id(part.unwrapped) in _owners:
-                    self.close()
-                    raise UnsupportedEnvironment(
-                        f"environment {spec.id!r}: two environments share the same {type(part.unwrapped).__name__} object, so each step "
-                        "of one changes the other. Create a new object in every call of the factory."
-                    )
-                _owners[id(part.unwrapped)] = self
-                self._claimed.append(id(part.unwrapped))
+            self._claim(env)
 
     def reset(self, observation_out: NDArray[Any]) -> None:
         """Starts the first episodes, with the seeds given at construction; writes the first observations [n, ...].
 
         Raises:
             UnsupportedEnvironment: the returned values don't match Gymnasium's interface.
-            EnvironmentFailed: the environment raised, or an observation is not finite.
+            Crashed: an environment raised, or an observation is not finite.
         """
-        for counts in (self._env_steps, self._lengths, self.returns):
+        for counts in (self._env_steps, self._lengths, self._returns):
             counts[:] = 0
         self._resetting = self._none
         self._began_with = [self._given] * self.num_envs
         self._begin_all(observation_out)
-        self._check_observations(observation_out, self._none)
+        self._check_observations(observation_out, self._none, stepped=self._none)
+        self._remember()
+        self._raise_crashes()
 
     def step(self, actions: NDArray[Any], row: StepRow) -> list[Episode]:
         """Steps every environment once with ``actions`` [n, ...] as the rollout has them, fills ``row``, returns the episodes that ended.
@@ -216,23 +228,50 @@ class Environments:
         with np.errstate(over="ignore"):  # infinite rewards are reported below
             row.reward[...] = rewards
         if not np.isfinite(row.reward).all():
-            i = int(np.flatnonzero(~np.isfinite(row.reward))[0])
-            raise EnvironmentFailed(f"{self._where(i)} the reward is {rewards[i]}, {NOT_FINITE}")
+            for i in np.flatnonzero(~np.isfinite(row.reward)).tolist():
+                self._reject(i, f"the reward is {rewards[i]}", in_step=True)
         row.terminated[self._resetting] = False
         row.truncated[self._resetting] = False
         ended = row.terminated | row.truncated
-        self.returns += rewards if self._raw_rewards is None else self._raw_rewards
-        self._lengths += row.valid
-        self._check_observations(row.next_observation, row.terminated if self.resets_on_next_step else self._none)
-        if not ended.any():
-            self._resetting = self._none
-            return []
+        any_ended = ended.any()
         if self.resets_on_next_step:
+            self._check_observations(row.next_observation, row.terminated, stepped=row.valid)
+        else:
+            if any_ended:
+                self._check_observations(row.final_observation, row.terminated, stepped=ended)
+            self._check_observations(row.next_observation, self._none, stepped=~ended)
+        if self._raw_rewards is not None:
+            rewards = self._raw_rewards
+        for i, crash in self._crashes.items():
+            if crash.in_step:  # the step doesn't count
+                rewards[i] = 0.0
+                row.valid[i] = ended[i] = False
+        self._returns += rewards
+        self._lengths += row.valid
+        self._resetting = self._none
+        if any_ended and self.resets_on_next_step:
             self._resetting = ended
             row.final_observation[ended] = row.next_observation[ended]
-        else:
-            self._check_observations(row.final_observation, row.terminated)
-        return self._finish(ended)
+        episodes = self._finish(ended) if any_ended else []
+        if self._crashes or time.monotonic() > self._remember_at:
+            self._remember()
+        self._raise_crashes(episodes)
+        return episodes
+
+    def renew(self, environment: int, seed: int, observation_out: NDArray[Any]) -> None:
+        """Replaces a crashed simulator, if ``can_renew``. The new one gets the attributes of ``set_args`` and the wrappers' state.
+
+        Writes its first observation into its row of ``observation_out`` [n, ...]. Raises as ``reset``.
+        """
+        raise NotImplementedError
+
+    def running(self, environment: int) -> Episode:
+        """The episode of ``environment`` so far."""
+        return Episode(environment, float(self._returns[environment]), int(self._lengths[environment]), {}, self._began_with[environment])
+
+    def acting(self) -> NDArray[np.bool_]:
+        """Marks the columns whose next step will be valid, unless it crashes."""
+        return ~self._resetting
 
     def offers_masks(self, seed: Any) -> bool:
         """Whether the environments have action masks. May reset them with ``seed``. Never raises, because the next reset will."""
@@ -248,17 +287,25 @@ class Environments:
             return False
 
     def learned(self) -> list[Learned]:
-        """What wrappers and environments have learned, one state for each environment; empty if they learn nothing. See ``learned``."""
-        found = [learned(simulator) for simulator in self._simulators]
-        return found * (self.num_envs // len(found)) if any(found) else []
+        """What wrappers and environments have learned, one state for each environment; empty if they learn nothing. See ``learned``.
+
+        A simulator that has crashed is not asked; its last good state is used.
+        """
+        lost = self._crashes.keys() if len(self._simulators) == self.num_envs or not self._crashes else {0}
+        for number, simulator in enumerate(self._simulators):
+            if number not in lost:
+                self._states[number] = learned(simulator)
+        return self._states * (self.num_envs // len(self._states)) if any(self._states) else []
 
     def load_learned(self, states: Sequence[Learned], *, fixed: bool = False) -> None:
         """Loads results of ``learned`` before the reset; if there are fewer states than environments, the first ones again.
 
         ``fixed``: running statistics no longer change, as evaluation needs them.
         """
-        for simulator, state in zip(self._simulators, cycle(states), strict=False):
+        self._fixed = fixed
+        for number, (simulator, state) in enumerate(zip(self._simulators, cycle(states), strict=False)):
             load_learned(simulator, state, fixed=fixed)
+            self._states[number] = state
 
     def set_args(self, args: Mapping[str, Any], kept: Collection[str] = ()) -> None:
         """Sets attributes of every environment, or of its wrappers, at its next reset.
@@ -286,6 +333,36 @@ class Environments:
         while self._simulators:
             with suppress(Exception):  # the steps are done, and some packages raise where nothing is open
                 self._simulators.pop().close()
+
+    def _claim(self, env: Any) -> None:
+        """Closes all simulators and raises UnsupportedEnvironment if other environments use ``env``, too."""
+        for part in env.envs if isinstance(env, SyncVectorEnv) else [env]:
+            if id(part.unwrapped) in _owners:
+                self.close()
+                raise UnsupportedEnvironment(
+                    f"environment {self.spec.id!r}: two environments share the same {type(part.unwrapped).__name__} object, so each step "
+                    "of one changes the other. Create a new object in every call of the factory."
+                )
+            _owners[id(part.unwrapped)] = self
+            self._claimed.append(id(part.unwrapped))
+
+    def _remember(self) -> None:
+        """Updates ``recent_learned``. A replacement needs it if a simulator dies, or feeds NaN to its wrappers."""
+        began = time.monotonic()
+        with suppress(Exception):  # of any type: the next checkpoint reports it
+            self.recent_learned = self.learned()
+        self._remember_at = began + max(_REMEMBER_S, (time.monotonic() - began) / _REMEMBER_SHARE)
+
+    def _raise_crashes(self, episodes: Sequence[Episode] = ()) -> None:
+        if self._crashes:
+            crashes = list(self._crashes.values())
+            raise Crashed(crashes, episodes) from crashes[0].cause()
+
+    def _reject(self, environment: int, value: str, in_step: bool) -> None:
+        """Notes a number that is not finite as a crash, unless ``environment`` has crashed before it returned that number."""
+        known = self._crashes.get(environment)
+        if known is None or (in_step and not known.in_step):
+            self._crashes[environment] = Crash(environment, f"{self._where(environment)} {value}, {NOT_FINITE}", in_step=in_step)
 
     def _attribute(self, name: str) -> Any:
         """The value of an attribute in the first environment. Raises UnsupportedEnvironment without one."""
@@ -329,9 +406,9 @@ class Environments:
         """The episodes of the environments ``ended``; new ones begin."""
         episodes = []
         for i in np.flatnonzero(ended).tolist():
-            episodes.append(Episode(i, float(self.returns[i]), int(self._lengths[i]), self._metrics[i], self._began_with[i]))
+            episodes.append(self.running(i)._replace(metrics=self._metrics[i]))
             self._began_with[i] = self._given
-        self.returns[ended] = 0.0
+        self._returns[ended] = 0.0
         self._lengths[ended] = 0
         return episodes
 
@@ -341,8 +418,8 @@ class Environments:
         at = f"env_step {step:,}" if step else "the first reset"
         return f"environment {self.indices[environment]} ({self.spec.id}), {at}:"
 
-    def _check_observations(self, rows: NDArray[Any], terminated: NDArray[np.bool_]) -> None:
-        """Raises ``EnvironmentFailed`` for NaN and infinity in the observations ``rows`` [n, ...].
+    def _check_observations(self, rows: NDArray[Any], terminated: NDArray[np.bool_], stepped: NDArray[np.bool_]) -> None:
+        """Notes NaN and infinity in the observations ``rows`` [n, ...] as crashes: of a step where ``stepped``, else of a reset.
 
         After ``terminated`` they become 0 instead: some simulators end an episode when its physics diverges, and the value of such an
         observation isn't used.
@@ -353,7 +430,8 @@ class Environments:
         rows[terminated] = 0
         for i in range(self.num_envs):
             if found := self._packing.not_finite(rows[i : i + 1]):
-                raise EnvironmentFailed(f"{self._where(i)} {found}, {NOT_FINITE}")
+                self._reject(i, found, in_step=bool(stepped[i]))
+                rows[i] = 0  # or the next check would blame its replacement
 
 
 class InnerRewards(gymnasium.Wrapper[Any, Any, Any, Any]):
@@ -384,16 +462,70 @@ class PlainEnvironments(Environments):
 
     Args:
         seeds: of the first episodes, one for each.
+        create: Creates a new simulator for the environment with the given index in [0, n). ``renew`` needs it.
     """
 
     def __init__(
-        self, envs: Sequence[gymnasium.Env[Any, Any]], spec: EnvironmentSpec, seeds: Sequence[int], alive: Callable[[], None] = lambda: None
+        self,
+        envs: Sequence[gymnasium.Env[Any, Any]],
+        spec: EnvironmentSpec,
+        seeds: Sequence[int],
+        alive: Callable[[], None] = lambda: None,
+        create: Callable[[int], Any] | None = None,
     ) -> None:
         super().__init__(envs, spec, len(envs), (envs[0].observation_space, envs[0].action_space), alive)
         self._seeds = seeds
-        self._inner = [wrapper for env in envs if (wrapper := _inner_rewards(env)) is not None]
+        self._create = create
+        self.can_renew = create is not None
+        self._inner = _all_inner_rewards(envs)
         if self._inner:
             self._raw_rewards = np.zeros(len(envs))
+
+    def renew(self, environment: int, seed: int, observation_out: NDArray[Any]) -> None:
+        others = {number: crash for number, crash in self._crashes.items() if number != environment}
+        self._crashes = {}
+        try:
+            if self._recreate(environment):
+                self._begin_anew(environment, seed, observation_out)
+            self._raise_crashes()
+        finally:
+            self._crashes |= others
+
+    def _recreate(self, i: int) -> bool:
+        """Closes a simulator and creates another. Returns False if that crashed."""
+        if self._create is None:
+            raise NotImplementedError("these simulators can only be replaced together")
+        self.before_call(i, False)
+        if id(self._simulators[i].unwrapped) in self._claimed:  # else an earlier attempt has closed it
+            self._claimed.remove(id(self._simulators[i].unwrapped))
+            _owners.pop(id(self._simulators[i].unwrapped), None)
+            with suppress(Exception):  # of any type: it is broken
+                self._simulators[i].close()
+        self._alive()
+        try:
+            self._simulators[i] = self._create(i)
+        except ConfigError:
+            raise
+        except (Exception, SystemExit) as error:  # of any type
+            self._crashes[i] = Crash.of(error, i, f"creating environment {self.indices[i]} ({self.spec.id}):")
+            return False
+        self._claim(self._simulators[i])
+        self._inner = _all_inner_rewards(self._simulators)
+        self._alive()
+        return True
+
+    def _begin_anew(self, i: int, seed: int, observation_out: NDArray[Any]) -> None:
+        """Gives a new simulator the state of its predecessor, and begins an episode."""
+        env = self._simulators[i]
+        load_learned(env, self._states[i], fixed=self._fixed)
+        self._env_steps[i] = self._lengths[i] = self._returns[i] = 0
+        self._began_with[i] = self._given
+        args = deepcopy(dict(self._given))
+        self._pending[i] = {name: value for name, value in args.items() if hasattr(_owner(env, name), name)}
+        late = {name: value for name, value in args.items() if name not in self._pending[i]}  # these exist only after a reset
+        self._begin(i, observation_out, seed=seed)
+        self._pending[i] |= late
+        self._check_observations(observation_out, self._none, stepped=self._none)
 
     def _begin_all(self, observation_out: NDArray[Any]) -> None:
         for i, seed in enumerate(self._seeds):
@@ -403,6 +535,7 @@ class PlainEnvironments(Environments):
         rewards = np.zeros(self.num_envs)
         row.terminated[...] = row.truncated[...] = False
         for i, (env, action) in enumerate(zip(self._simulators, actions, strict=True)):
+            self.before_call(i, True)
             try:
                 observation, reward, terminated, truncated, info = values_of("step", env.step(action))
                 rewards[i] = single_number(reward, "the step")
@@ -413,7 +546,8 @@ class PlainEnvironments(Environments):
                     self._metrics[i] = metrics_of(info)
                 self._store(i, observation, info, row.final_observation if ended else row.next_observation, bool(terminated))
             except (Exception, SystemExit) as error:  # of any type
-                self._fail(i, error)
+                self._fail(i, error, in_step=True)
+                ended = False
             self._alive()
             if ended:
                 self._begin(i, row.next_observation)
@@ -421,6 +555,7 @@ class PlainEnvironments(Environments):
 
     def _begin(self, i: int, observation_out: NDArray[Any], **seed: int) -> None:
         """Begins an episode."""
+        self.before_call(i, False)
         try:
             _set_attributes(self._simulators[i], self._pending[i])
             observation, info = values_of("reset", self._simulators[i].reset(**seed))
@@ -430,7 +565,7 @@ class PlainEnvironments(Environments):
         except (Exception, SystemExit) as error:  # of any type
             if isinstance(error, TypeError) and "argument 'seed'" in str(error):
                 error = UnsupportedEnvironment(f"{error}. Write reset(self, *, seed=None, options=None), or {OLD_GYM}")
-            self._fail(i, error)
+            self._fail(i, error, in_step=False)
         self._alive()
 
     def _attribute(self, name: str) -> Any:
@@ -442,12 +577,15 @@ class PlainEnvironments(Environments):
         if self.spec.masked is not None:
             self.pack_mask(rows[i], None if terminated else mask_of(self._simulators[i], observation, info), terminated)
 
-    def _fail(self, i: int, error: BaseException) -> NoReturn:
-        """Raises ``error`` with the environment and its step."""
+    def _fail(self, i: int, error: BaseException, in_step: bool) -> None:
+        """Notes ``error`` as a crash. Raises it with the environment and its step if it is a mistake that no replacement would mend."""
         where = self._where(i)
         if isinstance(error, UnsupportedEnvironment):
             raise UnsupportedEnvironment(f"{where} {error}") from None
-        raise EnvironmentFailed(f"{where} {type(error).__name__}: {error}{raised_at(error)}") from error
+        self._crashes[i] = Crash.of(error, i, where, in_step=in_step)
+        with suppress(Exception):  # of any type: it is broken
+            if is_finite(state := learned(self._simulators[i])):
+                self._states[i] = state
 
 
 class VectorEnvironments(Environments):
@@ -509,7 +647,7 @@ class VectorEnvironments(Environments):
 
     def _begin_all(self, observation_out: NDArray[Any]) -> None:
         self._set_args(~self._none)
-        returned = self._simulators[0].reset(seed=self._reset_seed)
+        returned = self._call("reset", seed=self._reset_seed)
         observation, self._info = values_of("reset", returned, f"environment {self.spec.id!r}: ")
         self._alive()
         self.pack(observation, observation_out)
@@ -517,7 +655,7 @@ class VectorEnvironments(Environments):
 
     def _step_all(self, actions: NDArray[Any], row: StepRow) -> NDArray[np.float64]:
         self._set_args(self._resetting if self.resets_on_next_step else ~self._none)
-        returned = self._simulators[0].step(actions)
+        returned = self._call("step", actions)
         observation, reward, terminated, truncated, self._info = values_of("step", returned, f"environment {self.spec.id!r}: ")
         self._alive()
         self.pack(observation, row.next_observation)
@@ -533,6 +671,21 @@ class VectorEnvironments(Environments):
                 self.pack(self._info["final_obs"][i], row.final_observation[i : i + 1])
                 self._pack_masks(row.final_observation, self._info.get("final_info", {}), row.terminated, i)
         return np.asarray(reward, dtype=np.float64).reshape(self.num_envs)
+
+    def _call(self, method: str, *arguments: Any, **keywords: Any) -> Any:
+        """Calls a method of the vector environment. An exception is a crash of all its environments."""
+        env = self._simulators[0]
+        try:
+            return getattr(env, method)(*arguments, **keywords)
+        except UnsupportedEnvironment:
+            raise
+        except (Exception, SystemExit) as error:  # of any type
+            if isinstance(env.unwrapped, AsyncVectorEnv) and isinstance(error, EOFError | ConnectionError):
+                for process in env.unwrapped.processes:  # one has died, and ``close`` would wait forever for replies of the others
+                    process.kill()
+            where = f"environments {self.indices[0]} to {self.indices[-1]} ({self.spec.id}), a {method}:"
+            self._crashes[0] = crash = Crash.of(error, None, where, fatal=True)
+            raise Crashed([crash]) from error
 
     def _pack_masks(self, rows: NDArray[Any], info: Mapping[str, Any], terminated: NDArray[np.bool_], only: int | None = None) -> None:
         """Writes the action masks of all environments, or of one, if there are any."""
@@ -553,6 +706,10 @@ def mask_of(env: gymnasium.Env[Any, Any], observation: Any, info: Any) -> Any:
     if isinstance(info, Mapping) and info.get(MASK) is not None:
         return info[MASK]
     return observation.get(MASK) if isinstance(observation, Mapping) else None
+
+
+def _all_inner_rewards(envs: Sequence[gymnasium.Env[Any, Any]]) -> list[InnerRewards]:
+    return [wrapper for env in envs if (wrapper := _inner_rewards(env)) is not None]
 
 
 def _inner_rewards(env: gymnasium.Env[Any, Any]) -> InnerRewards | None:

@@ -1,37 +1,41 @@
-"""Steps single environments in several processes, for simulators that need milliseconds per step.
+"""Steps single environments in another process, for simulators that need milliseconds per step, or that may hang or crash natively.
 
-Every worker creates and steps its share as an actor would, so results are the same. The node sends a request to all workers, and then
-collects one reply from each. The classes at the top are these messages.
+A worker creates and steps its environments as an actor would, so results are the same. The node sends one request at a time, and waits for
+its reply. The classes at the top are these messages.
 """
 
 from __future__ import annotations
 
+import math
 import signal
+import socket
+import struct
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import cycle, islice, pairwise
 from multiprocessing.connection import Connection
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from zpala.errors import EnvironmentFailed, Error, UnsupportedEnvironment
+from zpala.errors import ConfigError, Interrupted, UnsupportedEnvironment
+from zpala.rl.environments.crashes import Crash
 from zpala.rl.environments.instances import Instance
-from zpala.rl.environments.stepping import Environments, EnvironmentSpec, Episode, StepRow
+from zpala.rl.environments.stepping import Crashed, Environments, EnvironmentSpec, Episode, StepRow
 from zpala.rl.environments.wrapper_state import Learned
 from zpala.rl.seeding import seed_process
 from zpala.system.child_process import ChildProcess, start_fork_server
 from zpala.system.signals import ending_signals
-from zpala.system.user_code.imports import raised_at
+from zpala.system.threads import LOOK_S
 
-_ALIVE_S = 0.1  # between two signs of life of a worker that steps several environments
-_CLOSE_S = 2.0  # for all workers together
-_REMEMBER_S = 1.0  # between two copies of the wrappers' state
+PATIENCE = 4.0  # the timeout of a call is at least this multiple of the longest call so far
+_CREATION_S = 30.0  # in addition to the timeout, for the imports of a new process and the start of its simulators
+_CLOSE_S = 2.0  # for the ``close`` of a worker's environments
 _WRAPPER_STATE_S = 10.0  # timeout of a worker that is asked for the state of its wrappers
+_ABANDON = signal.SIGUSR2  # makes a worker leave the call of its simulator, so that it can close it
 
 
 # ---- requests of the node -------------------------------------------------------------------------------------------------------------
@@ -39,14 +43,22 @@ _WRAPPER_STATE_S = 10.0  # timeout of a worker that is asked for the state of it
 
 @dataclass(frozen=True)
 class Reset:
-    """Asks for ``FirstObservations``."""
+    """Asks for ``Stepped``, with the first observations."""
 
 
 @dataclass(frozen=True)
 class Step:
-    """Asks for ``Stepped``. ``actions`` has one row for each environment of the worker."""
+    """Asks for ``Stepped``. ``actions`` has one row for each column of the worker."""
 
     actions: NDArray[Any]
+
+
+@dataclass(frozen=True)
+class Renew:
+    """Asks for ``Stepped``, after ``Environments.renew``."""
+
+    environment: int
+    seed: int
 
 
 @dataclass(frozen=True)
@@ -72,7 +84,7 @@ class SetArgs:
     kept: Collection[str]
 
 
-Request = Reset | Step | GetWrapperState | LoadWrapperState | SetArgs
+Request = Reset | Step | Renew | GetWrapperState | LoadWrapperState | SetArgs
 
 
 # ---- replies of a worker --------------------------------------------------------------------------------------------------------------
@@ -86,15 +98,15 @@ class Created:
 
 
 @dataclass(frozen=True)
-class FirstObservations:
-    observations: NDArray[Any]
-
-
-@dataclass(frozen=True)
 class Stepped:
+    """The results of a reset or step, and all that the node needs if the worker dies in the next one."""
+
     row: StepRow
     episodes: list[Episode]
-    returns: NDArray[np.float64]  # of the episodes that continue
+    crashes: Sequence[Crash]
+    running: list[Episode]
+    acting: NDArray[np.bool_]
+    recent_learned: Sequence[Learned] | None  # None: as in the last reply
 
 
 @dataclass(frozen=True)
@@ -114,221 +126,342 @@ class Done:
 
 
 @dataclass(frozen=True)
-class Alive:
-    """An environment has returned from a call, and the reply is still to come."""
+class Calling:
+    """The worker begins a call of a simulator. It isn't sent for the first call of a ``Step``, which is the step of environment 0."""
+
+    environment: int
+    in_step: bool
 
 
 @dataclass(frozen=True)
 class Failed:
-    """An environment has raised ``error``. From now on, the worker only answers ``GetWrapperState``, for the last checkpoint."""
+    """The last message of a worker. ``reason`` is a mistake that no replacement would mend, or a crash outside a step or reset."""
 
-    error: Exception
+    reason: ConfigError | Crash
 
 
-Reply = TypeVar("Reply", Created, FirstObservations, Stepped, Done)
+Reply = TypeVar("Reply", Created, Stepped, Done)
+_FIRST_CALL = Calling(0, in_step=True)
 
 
 # ---- in the node ----------------------------------------------------------------------------------------------------------------------
 
 
+@dataclass
+class Timeout:
+    """The time that a worker gets for one call of a simulator. Workers and their replacements share it, since it grows with slow calls."""
+
+    limit_s: float
+
+    def returned_after(self, seconds: float) -> None:
+        self.limit_s = max(self.limit_s, PATIENCE * seconds)
+
+
 class WorkerEnvironments(Environments):
-    """The environments of ``seeds``, divided among at most ``workers`` processes. Results and errors are those of ``PlainEnvironments``.
+    """The environments of one worker. Results and errors are those of ``PlainEnvironments``. If the worker dies or hangs, that is a crash.
+
+    The constructor and the ``begin_`` methods return at once, so that several workers can work at the same time. ``spec`` exists after
+    ``wait_until_created``.
 
     Args:
-        make: Creates the environments of one worker when it is called as ``make(num_envs, seeds=..., instances=..., alive=...)``.
-            It is pickled.
-        alive: Is called whenever a worker has sent a message.
+        make: Creates the environments in the worker when it is called as ``make(num_envs, seeds=..., instances=...)``. It is pickled.
+        name: The id of the environment, for messages.
+        alive: Is called at least every ``LOOK_S`` seconds while this object waits.
     """
 
     def __init__(
         self,
         make: Callable[..., Environments],
+        name: str,
         seeds: Sequence[int],
         instances: Sequence[Instance],
-        workers: int,
+        timeout: Timeout,
         alive: Callable[[], None],
     ) -> None:
         self.num_envs = len(seeds)
-        self.returns = np.zeros(self.num_envs)
-        self._workers: list[_Worker] = []
+        self.indices = [instance.index for instance in instances]
+        self.can_renew = self.num_envs > 1  # a new process is the more thorough replacement
+        self._name = name
+        self._timeout = timeout
+        self._alive = alive
+        self._running = [Episode(environment, 0.0, 0) for environment in range(self.num_envs)]
+        self._acting = np.zeros(0, np.bool_)
+        self._created = False
+        self._busy = True  # a reply is still to come
+        self._calling: Calling | None = None
+        self._fatal: Crash | None = None
         self._state_requests = 0
-        start_method = start_fork_server(__name__)
-        count = min(workers, len(seeds))
-        edges = [len(seeds) * k // count for k in range(count + 1)]
-        try:
-            for start, stop in pairwise(edges):
-                process = ChildProcess(_serve, make, list(seeds[start:stop]), instances[start:stop], start_method=start_method)
-                self._workers.append(_Worker(process, slice(start, stop), alive))
-            specs = [worker.receive(Created).spec for worker in self._workers]
-        except BaseException:
-            self.close()
-            raise
-        self.spec = specs[0]
+        self._close_by = math.inf
+        self._process = ChildProcess(_serve, make, name, list(seeds), instances, start_method=start_fork_server(__name__))
+        _limit_transfers(self._process.connection, timeout.limit_s + _CREATION_S)
+
+    def wait_until_created(self) -> None:
+        """Raises ``Crashed`` or ConfigError if the worker can't create its environments."""
+        if not self._created:
+            self.spec = self._receive(Created, extra_s=_CREATION_S + (self.num_envs - 1) * self._timeout.limit_s).spec
+            self._created = True
+
+    def begin_reset(self) -> None:
+        """Lets the worker begin the reset whose results the next ``reset`` returns."""
+        self._send(Reset())
+
+    def begin_step(self, actions: NDArray[Any]) -> None:
+        """Lets the worker begin the step whose results the next ``step`` returns."""
+        self._send(Step(actions))
+
+    def begin_close(self) -> None:
+        """Lets the worker close its environments. If it is in a call of a simulator, that call is interrupted."""
+        self._close_by = min(self._close_by, time.monotonic() + _CLOSE_S)
+        if self._busy:
+            self._busy = False
+            self._process.send_signal(_ABANDON)
+        self._process.connection.close()
 
     def reset(self, observation_out: NDArray[Any]) -> None:
-        for worker in self._workers:
-            worker.send(Reset())
-        for worker in self._workers:
-            observation_out[self._columns(worker)] = worker.receive(FirstObservations).observations
-        self._remember_learned()
+        self.wait_until_created()
+        if not self._busy:
+            self.begin_reset()
+        reply = self._receive_stepped()
+        observation_out[...] = reply.row.next_observation
+        _raise_crashes(reply)
 
     def step(self, actions: NDArray[Any], row: StepRow) -> list[Episode]:
-        for worker in self._workers:
-            worker.send(Step(actions[self._columns(worker)]))
-        episodes: list[Episode] = []
-        for worker in self._workers:
-            reply = worker.receive(Stepped)
-            for destination, values in zip(row, reply.row, strict=True):
-                destination[self._columns(worker)] = values
-            self.returns[worker.environments] = reply.returns
-            episodes += [episode._replace(environment=worker.environments.start + episode.environment) for episode in reply.episodes]
-        if time.monotonic() - self._remembered_at > _REMEMBER_S:
-            self._remember_learned()
-        return episodes
+        if not self._busy:
+            self.begin_step(actions)
+        reply = self._receive_stepped()
+        for destination, values in zip(row, reply.row, strict=True):
+            destination[...] = values
+        _raise_crashes(reply)
+        return reply.episodes
 
-    def _columns(self, worker: _Worker) -> slice:
-        return slice(self.spec.columns(worker.environments.start), self.spec.columns(worker.environments.stop))
+    def renew(self, environment: int, seed: int, observation_out: NDArray[Any]) -> None:
+        self._send(Renew(environment, seed))
+        reply = self._receive_stepped(extra_s=_CREATION_S)
+        observation_out[...] = reply.row.next_observation
+        _raise_crashes(reply)
 
-    def _remember_learned(self) -> None:
-        self._remembered_at = time.monotonic()
-        with suppress(UnsupportedEnvironment):  # the next checkpoint reports it
-            self.recent_learned = self.learned()
+    def running(self, environment: int) -> Episode:
+        return self._running[environment]
+
+    def acting(self) -> NDArray[np.bool_]:
+        return self._acting
 
     def learned(self) -> list[Learned]:
-        """Returns the state of the wrappers, also after an error. Workers that have ended or hang are left out."""
+        """Returns the state of the wrappers; ``recent_learned`` if the worker is busy, has ended or doesn't answer."""
+        if self._busy or self._fatal is not None:
+            return list(self.recent_learned)
         self._state_requests += 1
-        for worker in self._workers:
-            worker.send(GetWrapperState(self._state_requests))
-        replies = [worker.receive_wrapper_state(self._state_requests) for worker in self._workers]
-        _raise_first_error(replies)
-        return [state for reply in replies for state in reply.states]
+        connection = self._process.connection
+        with suppress(EOFError, OSError):
+            connection.send(GetWrapperState(self._state_requests))
+            while connection.poll(_WRAPPER_STATE_S):
+                message = connection.recv()
+                if isinstance(message, WrapperState) and message.number == self._state_requests:
+                    if message.error is not None:
+                        raise message.error
+                    return message.states
+        return list(self.recent_learned)
 
     def load_learned(self, states: Sequence[Learned], *, fixed: bool = False) -> None:
-        dealt = list(islice(cycle(states), self.num_envs))
-        for worker in self._workers:
-            worker.send(LoadWrapperState(dealt[worker.environments], fixed))
-        _raise_first_error([worker.receive(Done) for worker in self._workers])
+        self.recent_learned = states
+        self._carry_out(LoadWrapperState(states, fixed))
 
     def set_args(self, args: Mapping[str, Any], kept: Collection[str] = ()) -> None:
-        for worker in self._workers:
-            worker.send(SetArgs(dict(args), kept))
-        _raise_first_error([worker.receive(Done) for worker in self._workers])
+        self._carry_out(SetArgs(dict(args), kept))
 
     def close(self) -> None:
-        """Ends the workers and all processes that they have started. Environments that don't close in time are killed."""
-        for worker in self._workers:
-            worker.process.connection.close()
-        deadline = time.monotonic() + _CLOSE_S
-        while self._workers:
-            with self._workers.pop().process as process:
-                process.wait(deadline - time.monotonic())
+        """Ends the worker and all processes that it has started. Environments that don't close in time are killed."""
+        self.begin_close()
+        with self._process:
+            while time.monotonic() < self._close_by and self._process.wait(LOOK_S) is None:
+                with suppress(Interrupted):
+                    self._alive()
 
+    def _carry_out(self, request: LoadWrapperState | SetArgs) -> None:
+        with suppress(Crashed):  # the next reset or step raises it again
+            self.wait_until_created()
+            self._send(request)
+            if error := self._receive(Done).error:
+                raise error
 
-@dataclass(frozen=True)
-class _Worker:
-    """The node's end of one worker, which steps the ``environments`` with these numbers."""
+    def _send(self, request: Request) -> None:
+        self._busy = True
+        self._calling = None
+        with suppress(OSError):  # the worker has ended, and ``_receive`` reports that
+            self._process.connection.send(request)
+            if isinstance(request, Step):
+                self._calling = _FIRST_CALL
 
-    process: ChildProcess
-    environments: slice
-    alive: Callable[[], None]
+    def _receive_stepped(self, extra_s: float = 0.0) -> Stepped:
+        reply = self._receive(Stepped, extra_s)
+        self._running, self._acting = reply.running, reply.acting
+        if reply.recent_learned is not None:
+            self.recent_learned = reply.recent_learned
+        return reply
 
-    def send(self, request: Request) -> None:
-        with suppress(OSError):  # the worker has ended, and ``receive`` reports that
-            self.process.connection.send(request)
-
-    def receive(self, expected: type[Reply]) -> Reply:
-        """Returns the next reply of the type ``expected``. Raises the error of an environment, or EnvironmentFailed if the worker ended."""
+    def _receive(self, expected: type[Reply], extra_s: float = 0.0) -> Reply:
+        """Returns the next reply of the type ``expected``. Raises ``Crashed`` if the worker is lost, or the worker's ConfigError."""
+        if self._fatal is not None:
+            self._lose(self._fatal)
         while True:
-            try:
-                message = self.process.connection.recv()
-            except (EOFError, OSError):
-                name = f"environments {self.environments.start} to {self.environments.stop - 1}"
-                raise EnvironmentFailed(f"the process of {name} ended with exit status {self.process.wait(_CLOSE_S)}") from None
-            self.alive()
-            if isinstance(message, Failed):
-                raise message.error
+            message = self._next_message(extra_s)
             if isinstance(message, expected):
+                self._busy = False
                 return message
+            if isinstance(message, Calling):
+                self._calling = message
+            elif isinstance(message, Failed):
+                self._busy = False
+                if isinstance(message.reason, ConfigError):
+                    raise message.reason
+                self._lose(message.reason)
 
-    def receive_wrapper_state(self, number: int) -> WrapperState:
-        """Returns the reply to request ``number``, or an empty one if it doesn't come. Skips the reply to a step that failed elsewhere."""
-        with suppress(EOFError, OSError):
-            while self.process.connection.poll(_WRAPPER_STATE_S):
-                message = self.process.connection.recv()
-                if isinstance(message, WrapperState) and message.number == number:
-                    return message
-        return WrapperState(number, [])
+    def _next_message(self, extra_s: float) -> object:
+        connection = self._process.connection
+        waited_s, looked_at = 0.0, time.monotonic()
+        ended = False
+        while True:
+            arrived = connection.poll(LOOK_S)
+            self._alive()
+            now = time.monotonic()
+            waited_s += min(now - looked_at, 5 * LOOK_S)  # more: this process was paused, and probably the worker, too
+            looked_at = now
+            if arrived:
+                break
+            if ended:  # a copy of the worker, made by fork, keeps the connection open
+                self._lose(self._death())
+            if waited_s > self._timeout.limit_s + extra_s:
+                advice = "If it is just slow, increase environment.timeout_s"
+                self._lose(self._crash(f"it has not returned from a call for {self._timeout.limit_s + extra_s:.3g} s. {advice}"))
+            ended = self._process.poll() is not None
+        if not extra_s:
+            self._timeout.returned_after(waited_s)
+        try:
+            return connection.recv()
+        except (EOFError, OSError):
+            self._lose(self._death())
+
+    def _death(self) -> Crash:
+        status = self._process.wait(5 * LOOK_S)
+        if status is None:
+            return self._crash("its worker no longer answers")
+        if status - 128 in set(signal.Signals):
+            return self._crash(f"its worker was killed by {signal.Signals(status - 128).name}")
+        return self._crash(f"its worker ended with exit status {status}")
+
+    def _crash(self, problem: str) -> Crash:
+        """Blames the simulator that the worker has called last."""
+        if self._calling is None:
+            return Crash(None, f"environment {', '.join(map(str, self.indices))} ({self._name}): {problem}", fatal=True)
+        environment, in_step = self._calling.environment, self._calling.in_step
+        call = f"step {self._running[environment].length + 1:,} of an episode" if in_step else "a reset"
+        return Crash(environment, f"environment {self.indices[environment]} ({self._name}), {call}: {problem}", in_step=in_step, fatal=True)
+
+    def _lose(self, crash: Crash) -> NoReturn:
+        self._fatal = crash
+        raise Crashed([crash]) from crash.cause()
 
 
-def _raise_first_error(replies: Sequence[Done | WrapperState]) -> None:
-    for reply in replies:
-        if reply.error is not None:
-            raise reply.error
+def _raise_crashes(reply: Stepped) -> None:
+    if reply.crashes:
+        raise Crashed(reply.crashes, reply.episodes) from reply.crashes[0].cause()
+
+
+def _limit_transfers(connection: Connection, limit_s: float) -> None:
+    """Makes ``send`` and ``recv`` raise OSError if the other process stops in the middle of a large message."""
+    with socket.fromfd(connection.fileno(), socket.AF_UNIX, socket.SOCK_STREAM) as duplicate:
+        duplicate.setblocking(True)  # the user's code may have set a default timeout
+        for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
+            duplicate.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", int(min(limit_s, 1e6)), 0))
 
 
 # ---- in a worker ----------------------------------------------------------------------------------------------------------------------
 
 
-def _serve(node: Connection, make: Callable[..., Environments], seeds: list[int], instances: Sequence[Instance]) -> None:
+def _serve(node: Connection, make: Callable[..., Environments], name: str, seeds: list[int], instances: Sequence[Instance]) -> None:
     """Creates the environments of ``instances``, and answers requests until the node closes the connection."""
     for number in ending_signals():  # schedulers signal all processes, but the node needs its environments for its last checkpoint
         signal.signal(number, lambda *_: None)
     torch.set_flush_denormal(True)  # as in a node
     seed_process(seeds[0])
-    told_at = time.monotonic()
-
-    def alive() -> None:
-        nonlocal told_at
-        if time.monotonic() - told_at > _ALIVE_S:
-            told_at = time.monotonic()
-            node.send(Alive())
-
     environments = None
-    try:
-        environments = make(len(seeds), seeds=seeds, instances=instances, alive=alive)
-        row = _empty_row(environments)
-        node.send(Created(environments.spec))
+    with suppress(KeyboardInterrupt, OSError):  # the node has abandoned a call, or closed the connection
+        try:
+            signal.signal(_ABANDON, signal.default_int_handler)
+            environments = make(len(seeds), seeds=seeds, instances=instances)
+            _Server(node, environments).serve()
+        except ConfigError as error:
+            node.send(Failed(error))
+        except (Exception, SystemExit) as error:  # of any type, which the node may not be able to import
+            where = f"{'creating ' if environments is None else ''}environment {instances[0].index} ({name}):"
+            node.send(Failed(Crash.of(error, None, where, fatal=True)))
+        finally:
+            signal.signal(_ABANDON, lambda *_: None)
+            if environments is not None:
+                environments.close()
+
+
+class _Server:
+    """Carries out the node's requests with ``environments``."""
+
+    def __init__(self, node: Connection, environments: Environments) -> None:
+        self._node = node
+        self._environments = environments
+        self._row = _empty_row(environments)
+        self._sent_learned: Sequence[Learned] | None = None
+        environments.before_call = self._announce
+
+    def serve(self) -> None:
+        self._node.send(Created(self._environments.spec))
         while True:
-            node.send(_reply(environments, node.recv(), row))
-    except Exception as error:  # of any type, which the node may not be able to import
-        known = isinstance(error, Error)
-        with suppress(OSError, EOFError):  # the connection is closed: this is the regular end
-            node.send(Failed(error if known else EnvironmentFailed(f"{type(error).__name__}: {error}{raised_at(error)}")))
-            while environments is not None:
-                if isinstance(request := node.recv(), GetWrapperState):
-                    node.send(_wrapper_state(environments, request.number))
-    finally:
-        if environments is not None:
-            environments.close()
-
-
-def _reply(environments: Environments, request: Request, row: StepRow) -> FirstObservations | Stepped | WrapperState | Done:
-    """Carries out ``request``. ``row`` is the memory for the results of a step."""
-    match request:
-        case Step(actions):
-            episodes = environments.step(actions, row)
-            return Stepped(row, episodes, environments.returns)
-        case Reset():
-            environments.reset(row.next_observation)
-            return FirstObservations(row.next_observation)
-        case GetWrapperState(number):
-            return _wrapper_state(environments, number)
-        case LoadWrapperState(states, fixed):
-            environments.load_learned(states, fixed=fixed)
-            return Done()
-        case SetArgs(args, kept):
             try:
-                environments.set_args(args, kept)
-            except UnsupportedEnvironment as error:
-                return Done(error)
-            return Done()
+                request = self._node.recv()
+            except (EOFError, OSError):
+                return
+            self._node.send(self._reply(request))
 
+    def _announce(self, environment: int, in_step: bool) -> None:
+        if (calling := Calling(environment, in_step)) != _FIRST_CALL:
+            try:
+                self._node.send(calling)
+            except OSError:
+                raise KeyboardInterrupt from None  # the node has closed the connection; this must not count as a crash
 
-def _wrapper_state(environments: Environments, number: int) -> WrapperState:
-    try:
-        return WrapperState(number, environments.learned())
-    except UnsupportedEnvironment as error:
-        return WrapperState(number, [], error)
+    def _reply(self, request: Request) -> Stepped | WrapperState | Done:
+        environments, row = self._environments, self._row
+        match request:
+            case Step(actions):
+                return self._stepped(lambda: environments.step(actions, row))
+            case Reset():
+                return self._stepped(lambda: environments.reset(row.next_observation))
+            case Renew(environment, seed):
+                return self._stepped(lambda: environments.renew(environment, seed, row.next_observation))
+            case GetWrapperState(number):
+                try:
+                    return WrapperState(number, environments.learned())
+                except UnsupportedEnvironment as error:
+                    return WrapperState(number, [], error)
+            case LoadWrapperState(states, fixed):
+                environments.load_learned(states, fixed=fixed)
+                return Done()
+            case SetArgs(args, kept):
+                try:
+                    environments.set_args(args, kept)
+                except UnsupportedEnvironment as error:
+                    return Done(error)
+                return Done()
+
+    def _stepped(self, call: Callable[[], list[Episode] | None]) -> Stepped:
+        environments = self._environments
+        crashes: Sequence[Crash] = ()
+        try:
+            episodes = call() or []
+        except Crashed as crashed:
+            episodes, crashes = list(crashed.episodes), crashed.crashes
+        learned = None if environments.recent_learned is self._sent_learned else environments.recent_learned
+        self._sent_learned = environments.recent_learned
+        running = [environments.running(environment) for environment in range(environments.num_envs)]
+        return Stepped(self._row, episodes, crashes, running, environments.acting(), learned)
 
 
 def _empty_row(environments: Environments) -> StepRow:

@@ -92,6 +92,15 @@ def load_learned(env: Any, state: Learned, *, fixed: bool = False) -> None:
                 layer.set_attr(name.rpartition(".")[2], copies)
 
 
+def is_finite(state: Any) -> bool:
+    """Whether a result of ``learned``, or a part of one, is free of NaN and infinity."""
+    if isinstance(state, dict) and isinstance(state.get("array"), str):
+        return bool(np.isfinite(decoded(state)).all())
+    if isinstance(state, dict):
+        return all(map(is_finite, state.values()))
+    return not isinstance(state, list) or all(map(is_finite, state))
+
+
 @cache
 def _log_shapes(name: str, before: tuple[int, ...], now: tuple[int, ...]) -> None:
     """Logged once, not for every environment."""

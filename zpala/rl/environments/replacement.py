@@ -1,0 +1,238 @@
+"""Steps groups of environments in lock step, and replaces the simulators that crash.
+
+A group is the environments of one worker, or all environments of the calling thread. A crashed instance is replaced within its group if
+the others are unharmed. Otherwise the whole group is: a vector environment, a worker that died or hangs, or a worker with one instance.
+
+In the rollout, the failed step is not valid, and its next observation is the first one of the new instance. So the episode is truncated at
+its last good observation. With a penalty, the failed step is a valid, terminal one instead.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from itertools import cycle, islice, pairwise
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from zpala.errors import ConfigError, Interrupted, UnsupportedEnvironment
+from zpala.rl.environments.crashes import Crash, CrashMonitor
+from zpala.rl.environments.stepping import Crashed, Environments, Episode, StepRow
+from zpala.rl.environments.workers import WorkerEnvironments
+from zpala.rl.environments.wrapper_state import Learned
+from zpala.rl.seeding import next_seed
+from zpala.system.threads import LOOK_S
+
+_PAUSE_S = 0.2  # after the first replacement that fails; it doubles, because a port or a licence may need time to become free
+
+
+class ReplacingEnvironments(Environments):
+    """The environments of ``seeds``, divided into ``groups`` groups. A step returns when all crashed simulators have been replaced.
+
+    Args:
+        create: Creates a group from the slice of its environments and their seeds.
+        monitor: Logs the crashes, and raises EnvironmentFailed if they are too many. Without one, the first crash raises that.
+        alive: Is called during the pauses between replacements.
+    """
+
+    def __init__(
+        self,
+        create: Callable[[slice, list[int]], Environments],
+        seeds: Sequence[int],
+        groups: int,
+        monitor: CrashMonitor | None,
+        alive: Callable[[], None],
+    ) -> None:
+        self.num_envs = len(seeds)
+        self._create = create
+        self._seeds = list(seeds)
+        self._monitor = monitor
+        self._alive = alive
+        self._given: Mapping[str, Any] = {}
+        self._fixed = False
+        edges = [len(seeds) * number // groups for number in range(groups + 1)]
+        self._shares = [slice(start, stop) for start, stop in pairwise(edges)]
+        self._groups: list[Environments] = []
+        try:
+            for share in self._shares:
+                self._groups.append(create(share, self._seeds[share]))
+            for worker in self._workers():
+                worker.wait_until_created()
+        except BaseException:
+            self.close()
+            raise
+        self.spec = self._groups[0].spec
+        self.resets_on_next_step = self._groups[0].resets_on_next_step
+        self.indices = [index for group in self._groups for index in group.indices]
+        self._columns = [self._columns_of(share.start, share.stop) for share in self._shares]
+
+    def reset(self, observation_out: NDArray[Any]) -> None:
+        for worker in self._workers():
+            worker.begin_reset()
+        for number, columns in enumerate(self._columns):
+            try:
+                self._groups[number].reset(observation_out[columns])
+            except Crashed as crashed:
+                if self._monitor is None:
+                    raise
+                self._monitor.replacement_failed(crashed.crashes[0], attempts=0)
+                self._replace(self._monitor, number, crashed.crashes, observation_out[columns])
+        self._collect_learned()
+
+    def step(self, actions: NDArray[Any], row: StepRow) -> list[Episode]:
+        for group, columns in zip(self._groups, self._columns, strict=True):
+            if isinstance(group, WorkerEnvironments):
+                group.begin_step(actions[columns])
+        episodes: list[Episode] = []
+        for number, (share, columns) in enumerate(zip(self._shares, self._columns, strict=True)):
+            ended = self._step_group(number, actions[columns], StepRow(*[array[columns] for array in row]))
+            episodes += [episode._replace(environment=share.start + episode.environment) for episode in ended]
+        self._collect_learned()
+        return episodes
+
+    def running(self, environment: int) -> Episode:
+        number = next(number for number, share in enumerate(self._shares) if environment < share.stop)
+        return self._groups[number].running(environment - self._shares[number].start)._replace(environment=environment)
+
+    def learned(self) -> list[Learned]:
+        return [state for group in self._groups for state in group.learned()]
+
+    def load_learned(self, states: Sequence[Learned], *, fixed: bool = False) -> None:
+        self._fixed = fixed
+        dealt = list(islice(cycle(states), self.num_envs))
+        for group, share in zip(self._groups, self._shares, strict=True):
+            group.load_learned(dealt[share], fixed=fixed)
+
+    def set_args(self, args: Mapping[str, Any], kept: Collection[str] = ()) -> None:
+        for group in self._groups:
+            group.set_args(args, kept)
+        self._given = args
+
+    def close(self) -> None:
+        for worker in self._workers():
+            worker.begin_close()
+        for group in self._groups:
+            group.close()
+
+    def _workers(self) -> list[WorkerEnvironments]:
+        return [group for group in self._groups if isinstance(group, WorkerEnvironments)]
+
+    def _columns_of(self, start: int, stop: int) -> slice:
+        return slice(self.spec.columns(start), self.spec.columns(stop))
+
+    def _collect_learned(self) -> None:
+        self.recent_learned = [state for group in self._groups for state in group.recent_learned]
+
+    def _step_group(self, number: int, actions: NDArray[Any], row: StepRow) -> list[Episode]:
+        """Steps one group. The arguments have only its columns, and the episodes have its own numbers of environments."""
+        group, monitor = self._groups[number], self._monitor
+        if monitor is None:
+            return group.step(actions, row)
+        acting = group.acting()
+        try:
+            episodes = group.step(actions, row)
+        except Crashed as crashed:
+            return self._recover(monitor, number, crashed, acting, row)
+        if episodes:
+            monitor.episodes_finished(len(episodes))
+        elif not monitor.has_finished:
+            monitor.episode_reached(max(group.running(environment).length for environment in range(group.num_envs)))
+        return episodes
+
+    def _recover(self, monitor: CrashMonitor, number: int, crashed: Crashed, acting: NDArray[np.bool_], row: StepRow) -> list[Episode]:
+        """Completes a step in which simulators have crashed. ``acting`` marks the columns that were to make a step."""
+        group = self._groups[number]
+        running = [group.running(environment) for environment in range(group.num_envs)]
+        episodes = list(crashed.episodes)
+        finished = {episode.environment for episode in episodes}
+        culprits = {crash.environment for crash in crashed.crashes}
+        longest = max(episode.length for episode in running)
+        monitor.episode_reached(longest)
+        if unharmed := finished - culprits:  # for the monitor, an episode has crashed if the reset after it fails
+            monitor.episodes_finished(len(unharmed))
+        for crash in crashed.crashes:
+            monitor.crashed(crash, longest if crash.environment is None else running[crash.environment].length)
+        penalised = {crash.environment for crash in crashed.crashes if monitor.penalises(crash)}
+
+        replaced = self._replace(monitor, number, crashed.crashes, row.next_observation)
+        for environment in sorted(replaced - finished):
+            columns = self._columns_of(environment, environment + 1)
+            episode = running[environment]._replace(crashed=True)
+            row.valid[columns] = row.terminated[columns] = row.truncated[columns] = False
+            row.reward[columns] = 0.0
+            if monitor.penalty is not None and environment in penalised:
+                row.valid[columns] = row.terminated[columns] = acting[columns]
+                row.reward[columns] = np.where(acting[columns], -monitor.penalty, 0.0)
+                row.final_observation[columns] = row.next_observation[columns]  # its value isn't used, but it must be finite
+                episode = episode._replace(return_=episode.return_ - monitor.penalty, length=episode.length + 1)
+            if episode.length or environment in culprits or None in culprits:
+                episodes.append(episode)
+        return episodes
+
+    def _replace(self, monitor: CrashMonitor, number: int, crashes: Sequence[Crash], observation_out: NDArray[Any]) -> set[int]:
+        """Replaces instances of a group until all have begun an episode. Returns their numbers within the group."""
+        replaced: set[int] = set()
+        attempts = 0
+        while True:
+            group = self._groups[number]
+            if group.can_renew and not any(crash.fatal for crash in crashes):
+                lost = [crash.environment for crash in crashes if crash.environment is not None]
+                replaced.update(lost)
+                crashes = [crash for environment in lost for crash in self._renew(number, environment, observation_out)]
+            else:
+                replaced.update(range(group.num_envs))
+                crashes = self._replace_group(number, observation_out)
+            if not crashes:
+                return replaced
+            attempts += 1
+            monitor.replacement_failed(crashes[0], attempts)
+            self._pause(_PAUSE_S * 2 ** (attempts - 1))
+
+    def _renew(self, number: int, environment: int, observation_out: NDArray[Any]) -> Sequence[Crash]:
+        """Replaces one instance of a group. Returns the crashes of this attempt."""
+        position = self._shares[number].start + environment
+        self._seeds[position] = next_seed(self._seeds[position])
+        try:
+            self._groups[number].renew(environment, self._seeds[position], observation_out)
+        except Crashed as crashed:
+            return crashed.crashes
+        return []
+
+    def _replace_group(self, number: int, observation_out: NDArray[Any]) -> Sequence[Crash]:
+        """Replaces all instances of a group. Returns the crashes of this attempt."""
+        old, share = self._groups[number], self._shares[number]
+        old.close()  # first, because the new instances need the same ports and licences
+        self._seeds[share] = [next_seed(seed) for seed in self._seeds[share]]
+        try:
+            new = self._groups[number] = self._create(share, self._seeds[share])
+        except (ConfigError, Interrupted):
+            raise
+        except (Exception, SystemExit) as error:  # of any type
+            return [Crash.of(error, None, f"creating environment {old.indices[0]} ({self.spec.id}):", fatal=True)]
+        new.load_learned(old.recent_learned, fixed=self._fixed)
+        early = _try_set_args(new, self._given)
+        crashes: Sequence[Crash] = []
+        try:
+            new.reset(observation_out)
+        except Crashed as crashed:
+            crashes = crashed.crashes
+        if not early:  # an attribute may exist only after a reset
+            _try_set_args(new, self._given)
+        return crashes
+
+    def _pause(self, seconds: float) -> None:
+        deadline = time.monotonic() + seconds
+        while time.monotonic() < deadline:
+            time.sleep(LOOK_S)
+            self._alive()
+
+
+def _try_set_args(environments: Environments, args: Mapping[str, Any]) -> bool:
+    """Returns False if an attribute doesn't exist."""
+    try:
+        environments.set_args(args)
+    except UnsupportedEnvironment:
+        return False
+    return True
