@@ -29,8 +29,8 @@ def make(zpala_instance, log):
 def test_live_instances_have_their_own_indices_and_folders(tmp_path: Path) -> None:
     (tmp_path / "simulator.py").write_text(SIMULATOR)
     log, run = tmp_path / "log", tmp_path / "run"
-    settings = {"cluster_envs": 3, "total_env_steps": 300, "eval_every": 300, "run_dir": run}
-    zpala.train(env=f"{tmp_path}/simulator.py:make", env_args={"log": str(log)}, nodes=2, **settings)
+    env = f"{tmp_path}/simulator.py:make"
+    zpala.train(env=env, env_args={"log": str(log)}, nodes=2, cluster_envs=3, total_env_steps=300, eval_every=300, run_dir=run)
     probe, *created = map(json.loads, log.read_text().splitlines())
     assert not Path(probe[2]).exists()
     assert Counter(index for index, evaluation, _ in created if not evaluation) == {0: 1, 256: 1, 257: 1}

@@ -69,6 +69,7 @@ from zpala.runs.record import Record, add_revision, make_record
 from zpala.runs.trained_models import record_of
 from zpala.runs.trust import note_as_trusted
 from zpala.runs.wandb_upload import WandbUpload
+from zpala.system.child_process import stop_fork_server
 from zpala.system.logging_guard import restore_loggers
 from zpala.system.memory import MemoryLimit, available_bytes, free_bytes
 from zpala.system.signals import SAME_SIGNAL_S, signal_name
@@ -206,6 +207,8 @@ def _build(
         weights.compare(record, config.run.init_parts)
     earlier = find_checkpoint(run, host.name, resume)
     workers, reason = choose_workers(config, probe, record, record_of(earlier) if earlier else None, free_bytes() // nodes_here)
+    if not workers:
+        stop_fork_server()  # only the probe has needed it
     return _Built(
         config=config.with_workers(workers),
         config_toml=config.to_toml(),

@@ -203,6 +203,22 @@ def start_fork_server(*modules: str) -> StartMethod:
     return "forkserver"
 
 
+def stop_fork_server() -> None:
+    """Ends the fork server and the resource tracker of this process, unless a child needs them. Both start again on demand.
+
+    The server holds a copy of PyTorch in memory. ``multiprocessing`` has no public way to end them, and its own waits without a limit.
+    """
+    server: Any = vars(forkserver)["_forkserver"]
+    tracker: Any = vars(resource_tracker)["_resource_tracker"]
+    with _lock:
+        if server._forkserver_pid is None or multiprocessing.active_children():  # noqa: SLF001
+            return
+        for helper, pid in ((server, server._forkserver_pid), (tracker, tracker._pid)):  # noqa: SLF001
+            if pid is not None:  # otherwise the tracker belongs to the parent
+                os.kill(pid, signal.SIGKILL)
+                helper._stop()  # noqa: SLF001
+
+
 def has_children() -> bool:
     """Whether this process has started other processes, and has not waited for their end."""
     if sys.platform != "linux":  # macOS has no waitid before Python 3.13

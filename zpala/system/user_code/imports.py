@@ -112,6 +112,6 @@ def _import_file(name: str) -> ModuleType:
     return import_file(path)
 
 
-def describe(error: Exception) -> str:
+def describe(error: BaseException) -> str:
     """Type, text, and the line that raised it, if the text has no place already."""
     return str(error) if isinstance(error, Error) else f"{type(error).__name__}: {error}{raised_at(error)}"
