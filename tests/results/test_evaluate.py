@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import threading
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -18,7 +19,7 @@ from numpy.typing import NDArray
 from tests.runs.evaluations import evaluation_json
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
-from zpala.errors import ConfigError, RunDirectoryError
+from zpala.errors import ConfigError, EnvironmentFailed, RunDirectoryError
 from zpala.node.init_from import weights
 from zpala.results import evaluate
 from zpala.results.agent import specification_here
@@ -413,3 +414,27 @@ def test_the_best_model_is_found_on_any_node_and_plays_elsewhere(tmp_path: Path,
     assert len(evaluate_runs([run], episodes=1, checkpoint="final").scores) == 4
     with pytest.raises(ConfigError, match=r"no checkpoint 'worst'\. It has best, final"):
         evaluate_runs([run], episodes=1, checkpoint="worst")
+
+
+def test_an_evaluation_replaces_a_simulator_that_crashes() -> None:
+    config = configure("tests.rl.environments.fragile:Buggy", chance=0.05, length=5)
+    games = play(config, parameters_of(config, 0), episodes=40)
+    assert {game.crashed for game in games} == {False, True}
+    assert all(game.crashed == (game.length < 5) for game in games)
+
+
+class Stuck(Lengths):
+    released = threading.Event()
+
+    def step(self, action: np.int64) -> tuple[NDArray[np.float32], float, bool, bool, dict[str, Any]]:
+        self.released.wait(60.0)
+        return super().step(action)
+
+
+def test_an_evaluation_without_workers_ends_when_a_simulator_hangs() -> None:
+    config = load_config(None, {"environment.id": f"{__name__}:Stuck", "environment.timeout_s": 0.3, "environment.workers": 0}, {})
+    try:
+        with pytest.raises(EnvironmentFailed, match=r"has not returned.*environment\.workers"):
+            play(config, parameters_of(config, 0), episodes=1)
+    finally:
+        Stuck.released.set()

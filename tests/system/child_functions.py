@@ -33,7 +33,7 @@ def start_simulator_and_hang(parent: Connection) -> None:
 
 def save_on_sigterm(parent: Connection, file: Path) -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
-    parent.send(subprocess.Popen(["sleep", "100"]).pid)
+    parent.send(subprocess.Popen(["sleep", "100"], start_new_session=True).pid)
     signal.sigwait({signal.SIGTERM})
     time.sleep(0.3)  # a checkpoint takes a while
     file.write_text("saved")

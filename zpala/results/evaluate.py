@@ -25,6 +25,7 @@ from zpala.config.measures import RETURN
 from zpala.config.sections import Config, EnvironmentConfig
 from zpala.errors import ConfigError
 from zpala.results.agent import Turn, checked_specification, load_agent, specification_here, turns
+from zpala.results.hanging import call_unless_it_hangs
 from zpala.rl.environments.crashes import CrashMonitor
 from zpala.rl.environments.episode_metrics import MetricFilter, metric_means
 from zpala.rl.environments.instances import EVALUATION_MAX, Instance, temporary_instances
@@ -246,24 +247,33 @@ def play(
         played: called with the number of episodes that have ended.
         spec: The environment's spec, if the caller has it already.
         instances: ``EVALUATION_MAX`` identities for the environments. The default is those of a command outside a run.
+    Raises:
+        EnvironmentFailed: Simulators crash too often to be replaced, or one hangs and there are no workers.
     """
     settings = config.environment
     spec = spec or specification_here(settings)
     # Small networks gain nothing from a second thread, and would wait for it on a busy machine.
     threads = 1 if len(spec.observation_shape) <= 1 else min(torch.get_num_threads(), available_cores())
-    with torch_threads(threads), temporary_instances(EVALUATION_MAX, evaluation=True) as temporary:
-        instances = instances or temporary
+    with torch_threads(threads):
         agent = load_agent(config, spec, parameters, torch.device(device))
+
+    def play_all(alive: Callable[[], None]) -> list[Episode]:
         games: list[Episode] = []
-        while remaining := episodes - len(games):  # new environments take over the shares of those that were cut off
-            count = min(remaining, settings.num_envs, EVALUATION_MAX)
-            environments, sampler = _environments_and_sampler(settings, spec, instances[:count], (seed, len(games)))
-            with closing(environments):
-                steps = turns(agent, environments, learned, sampler if stochastic else None)
-                for game in _equal_shares(steps, environments, remaining, limit):
-                    games.append(game)
-                    played(len(games))
-    return games
+        with torch_threads(threads), temporary_instances(EVALUATION_MAX, evaluation=True) as temporary:
+            while remaining := episodes - len(games):  # new environments take over the shares of those that were cut off
+                count = min(remaining, settings.num_envs, EVALUATION_MAX)
+                used = (instances or temporary)[:count]
+                environments, sampler = _environments_and_sampler(settings, spec, used, (seed, len(games)), alive)
+                with closing(environments):
+                    steps = turns(agent, environments, learned, sampler if stochastic else None)
+                    for game in _equal_shares(steps, environments, remaining, limit):
+                        games.append(game)
+                        played(len(games))
+        return games
+
+    if settings.worker_count:
+        return play_all(lambda: None)
+    return call_unless_it_hangs(play_all, settings.timeout_s)
 
 
 def _equal_shares(steps: Iterator[Turn], environments: Environments, episodes: int, limit: float) -> Iterator[Episode]:
@@ -287,7 +297,7 @@ def _equal_shares(steps: Iterator[Turn], environments: Environments, episodes: i
 
 
 def _environments_and_sampler(
-    settings: EnvironmentConfig, spec: EnvironmentSpec, instances: Sequence[Instance], seed: Sequence[int]
+    settings: EnvironmentConfig, spec: EnvironmentSpec, instances: Sequence[Instance], seed: Sequence[int], alive: Callable[[], None]
 ) -> tuple[Environments, torch.Generator]:
     """Creates the environments, or one if several fail, and the generator that samples actions. ``seed`` determines both."""
     count = len(instances)
@@ -302,12 +312,13 @@ def _environments_and_sampler(
             action_masks=spec.masked is not None,
             monitor=CrashMonitor(count, settings.crash_penalty),
             timeout_s=settings.timeout_s,
+            alive=alive,
             **settings.options(),
         )
     except Exception:
         if count == 1 or settings.worker_count:
             raise
-        return _environments_and_sampler(settings, spec, instances[:1], seed)  # some emulators work only once in a process
+        return _environments_and_sampler(settings, spec, instances[:1], seed, alive)  # some emulators work only once in a process
     return environments, torch.Generator().manual_seed(sampler_seed)
 
 

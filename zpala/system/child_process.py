@@ -9,6 +9,7 @@ A child inherits the pickles of stored objects, so the names in its settings mea
 
 Every child runs in a process group of its own, together with everything that it starts. The leader of the group is ``watchdog.py``, which
 ends the group when this process is killed. So the terminal's Ctrl-C doesn't reach a child: its parent decides when it ends.
+Programs that leave the group are found by a mark in their environment variables, and end with it.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import functools
 import multiprocessing
 import os
 import runpy
+import secrets
 import signal
 import subprocess
 import sys
@@ -39,6 +41,7 @@ from zpala.system.signals import end_on_signals, ending_signals
 from zpala.system.stdio import STDERR, STDOUT, reopen_standard_streams
 from zpala.system.torch_variables import torch_variables
 from zpala.system.user_code.objects import add_pickles, known_pickles
+from zpala.system.watchdog import MARK, kill_marked
 
 StartMethod = Literal["spawn", "forkserver"]
 
@@ -88,8 +91,9 @@ class ChildProcess:
         self.stderr: BinaryIO | None = None
         self._parent_ends = ExitStack()  # of the pipes to the child and to its watchdog
         self._process: Any = None
+        self._mark = secrets.token_hex(8)
         with _lock, _program_hidden():
-            self._watchdog = _in_new_thread(functools.partial(_start_watchdog, grace_s))
+            self._watchdog = _in_new_thread(functools.partial(_start_watchdog, grace_s, self._mark))
         _children.add(self)
         try:
             lifeline = self._parent_ends.enter_context(self._watchdog.stdin)
@@ -102,7 +106,7 @@ class ChildProcess:
                     self.stdout, streams[STDOUT] = self._open_stream(stdout, child_ends)
                 if stderr is not None:
                     self.stderr, streams[STDERR] = self._open_stream(stderr, child_ends)
-                setup = _Setup(self._watchdog.pid, streams, _environment(variables or {}), cwd or Path.cwd())
+                setup = _Setup(self._watchdog.pid, streams, _environment({**(variables or {}), MARK: self._mark}), cwd or Path.cwd())
                 self._process = _start(start_method, setup, connection)
             self.pid: int = self._process.pid
             lifeline.write(f"{self.pid}\n".encode())
@@ -139,10 +143,11 @@ class ChildProcess:
                 os.kill(self.pid, number)
 
     def kill(self) -> None:
-        """Kills the child and all processes of its group. Any thread may call this."""
+        """Kills the child and all processes that it has started. Any thread may call this."""
         if self._watchdog.returncode is None:  # until ``close`` has waited for the watchdog, no other group gets its number
             with suppress(ProcessLookupError):
                 os.killpg(self._watchdog.pid, signal.SIGKILL)
+            kill_marked(self._mark)
 
     def close(self) -> None:
         """Kills what is left of the process group, and closes the pipes. ``poll`` still works afterwards."""
@@ -173,6 +178,15 @@ class ChildProcess:
         with suppress(EOFError, ConnectionError):  # the child was killed, and ``poll`` tells so
             self.connection.recv_bytes()
             self.connection.send((function, arguments, known_pickles()))
+
+
+def end_programs_with_this_process() -> None:
+    """Kills the programs that this process starts from now on when it ends, even after ``kill -9``. A ``ChildProcess`` has this already."""
+    if MARK not in os.environ:
+        mark = secrets.token_hex(8)
+        watchdog: Any = _start_watchdog(0.0, mark)
+        os.register_at_fork(after_in_child=lambda: watchdog.stdin.close())  # see ``_close_parent_ends``; this also keeps the pipe open here
+        os.environ[MARK] = mark
 
 
 def run_command(connection: Connection, arguments: Sequence[str]) -> None:
@@ -249,8 +263,8 @@ def _environment(variables: Mapping[str, str]) -> dict[str, str]:
     return {**torch_variables(), **inherited, **variables}
 
 
-def _start_watchdog(grace_s: float) -> subprocess.Popen[bytes]:
-    command = [sys.executable, "-I", "-S", str(_WATCHDOG), str(grace_s)]
+def _start_watchdog(grace_s: float, mark: str) -> subprocess.Popen[bytes]:
+    command = [sys.executable, "-I", "-S", str(_WATCHDOG), str(grace_s), mark]
     null = subprocess.DEVNULL
     return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=null, stderr=null, bufsize=0, process_group=0)
 
@@ -291,7 +305,7 @@ def _program_hidden() -> Iterator[None]:
     """Keeps the calling program out of the interpreters that ``multiprocessing`` starts within the block, and leaves it unchanged.
 
     They would run its script again, which may train. They would look for its start method, which joblib may have replaced. And they would
-    import from the working directory first, which may have a random.py.
+    import from the working directory first, which may have a random.py. They don't get this process's mark, because each has its own end.
     """
     script = sys.modules["__main__"]
     without_file = ModuleType("__main__")
@@ -301,6 +315,8 @@ def _program_hidden() -> Iterator[None]:
         sys.modules["__main__"] = without_file
         stack.callback(multiprocessing.set_start_method, multiprocessing.get_start_method(allow_none=True), force=True)
         multiprocessing.set_start_method(None, force=True)
+        if MARK in os.environ:
+            stack.callback(os.environ.__setitem__, MARK, os.environ.pop(MARK))
         if "PYTHONSAFEPATH" not in os.environ:
             stack.callback(os.environ.pop, "PYTHONSAFEPATH", None)
             os.environ["PYTHONSAFEPATH"] = "1"

@@ -3,28 +3,58 @@
 Only the parent holds the pipe on stdin. It writes the child's process id, and the kernel closes the pipe when the parent ends. A thread in
 the child couldn't do this job, because a hanging simulator may hold the interpreter's lock. The program imports nothing of zpala, so it
 starts within milliseconds. It inherits blocked signals, so it outlives a SIGTERM that a scheduler sends to all processes.
+
+Programs may leave the group, as simulators do that are started with ``setsid``. They still inherit the environment variable ``MARK``, by
+which ``kill_marked`` finds them on Linux.
 """
 
 import os
 import signal
 import sys
 import time
+from contextlib import suppress
 
 POLL_S = 0.05
+MARK = "STARTED_BY_ZPALA"
+_SEARCHES_MAX = 20  # a program may start another between the search and its own end
 
 
-def watch(grace_s: float) -> None:
-    """Waits for the end of the parent. Then it gives the child ``grace_s`` seconds to end after SIGTERM, and kills the whole group."""
+def kill_marked(mark: str) -> None:
+    """Kills all processes that were started with the value ``mark`` in the variable ``MARK``."""
+    entry = f"{MARK}={mark}".encode()
+    for _ in range(_SEARCHES_MAX):
+        names = os.listdir("/proc") if os.path.isdir("/proc") else []
+        marked = [int(name) for name in names if name.isdigit() and entry in _variables_of(name)]
+        if not marked:
+            return
+        for pid in marked:
+            with suppress(OSError):
+                os.kill(pid, signal.SIGKILL)
+
+
+def _variables_of(pid: str) -> list[bytes]:
     try:
-        child = int(sys.stdin.buffer.read())
-        deadline = time.monotonic() + grace_s
-        os.kill(child, signal.SIGTERM)
-        while time.monotonic() < deadline:
-            time.sleep(POLL_S)
-            os.kill(child, 0)  # raises when the child has ended
+        with open(f"/proc/{pid}/environ", "rb") as file:
+            return file.read().split(b"\0")
+    except OSError:  # it has ended, or belongs to another user
+        return []
+
+
+def watch(grace_s: float, mark: str) -> None:
+    """Waits for the end of the parent. Then it gives the child ``grace_s`` seconds to end after SIGTERM, and kills all its programs."""
+    try:
+        with suppress(OSError, ValueError):  # the child has ended, or there is none
+            child = int(sys.stdin.buffer.read())
+            deadline = time.monotonic() + grace_s
+            os.kill(child, signal.SIGTERM)
+            while time.monotonic() < deadline:
+                time.sleep(POLL_S)
+                os.kill(child, 0)
+            os.kill(child, signal.SIGKILL)  # first, so that it starts no more programs
+        kill_marked(mark)
     finally:
         os.killpg(0, signal.SIGKILL)
 
 
 if __name__ == "__main__":
-    watch(float(sys.argv[1]))
+    watch(float(sys.argv[1]), sys.argv[2])

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import subprocess
 import time
 from pathlib import Path
 from typing import Any
 
 import gymnasium
 import numpy as np
+from pettingzoo import ParallelEnv
 
 from zpala.rl.environments.instances import Instance
 
@@ -37,7 +37,7 @@ class Fragile(gymnasium.Env[np.ndarray, np.int64]):
         self._fault, self._place = faults[self._generation] if is_victim else ("", "")
         self._resets = self._steps = self._step_of_episode = 0
         if program:
-            self._note("programs", subprocess.Popen(["sleep", "100"], start_new_session=True).pid)
+            self._note("programs", os.posix_spawnp("sleep", ["sleep", "100"], os.environ, setsid=True))
         self._fail_at("create")
 
     def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[np.ndarray, dict[str, Any]]:
@@ -124,6 +124,27 @@ class Buggy(gymnasium.Env[np.ndarray, np.int64]):
         if self._steps == self._bad_step or self.np_random.random() < self._chance:
             raise KeyError("a bug")
         return np.zeros(1, np.float32), 0.0, self._steps == self._length, False, {}
+
+
+class Crowd(ParallelEnv):  # type: ignore[misc]
+    """The first of two agents leaves in the first step, and the second step raises."""
+
+    def __init__(self) -> None:
+        self.possible_agents = ["first", "second"]
+
+    def observation_space(self, agent: str) -> gymnasium.Space[Any]:
+        return Buggy.observation_space
+
+    def action_space(self, agent: str) -> gymnasium.Space[Any]:
+        return Buggy.action_space
+
+    def reset(self, seed: int | None = None, options: Any = None) -> Any:
+        self.agents = list(self.possible_agents)
+        return dict.fromkeys(self.agents, np.zeros(1, np.float32)), {}
+
+    def step(self, actions: dict[str, Any]) -> Any:
+        self.agents.remove("first")
+        return dict.fromkeys(actions, np.zeros(1, np.float32)), dict.fromkeys(actions, 1.0), {"first": True}, {}, {}
 
 
 def make_vector(num_envs: int, folder: str, faults: list[tuple[str, str]]) -> gymnasium.vector.VectorEnv[Any, Any, Any]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import time
 import traceback
 from collections.abc import Callable, Iterator
@@ -11,8 +13,10 @@ from typing import Any
 
 import numpy as np
 import pytest
+from gymnasium.wrappers import TransformReward
 
 from tests.rl.environments.fragile import LENGTH, noted
+from tests.system.test_child_process import must_end
 from zpala.errors import EnvironmentFailed, Interrupted, UnsupportedEnvironment
 from zpala.rl.environments import replacement
 from zpala.rl.environments.crashes import REPLACEMENTS_MAX, Crash, CrashMonitor
@@ -128,6 +132,27 @@ def test_a_request_to_stop_ends_the_wait_and_the_busy_simulator_is_closed(start:
     assert noted(tmp_path / "1.closed") == [0]
 
 
+@pytest.mark.parametrize("workers", PLACES)
+def test_the_programs_of_a_crashed_instance_end_even_in_a_session_of_their_own(start: Start, tmp_path: Path, workers: int) -> None:
+    run = start(("raise", "step 1"), workers=workers, args={"program": True})
+    with must_end(noted(tmp_path / "1.programs")):
+        run.steps(1)
+    living = [noted(tmp_path / f"{index}.programs")[-1] for index in range(3)]
+    with must_end(living):
+        run.environments.close()
+        for pid in [] if workers else living:  # without workers, they end with the node
+            os.kill(pid, signal.SIGKILL)
+
+
+def test_with_many_agents_those_that_were_present_get_the_penalty(start: Start) -> None:
+    run = start(name="Crowd", penalty=10.0)
+    assert run.steps(2) == [Episode(environment, -9.0, 2, crashed=True) for environment in range(3)]
+    assert run.row.valid.tolist() == run.row.terminated.tolist() == [False, True] * 3
+    assert run.row.reward.tolist() == [0, -10] * 3
+    run.steps(1)
+    assert run.row.valid.all()
+
+
 def test_a_vector_environment_is_replaced_as_a_whole(start: Start) -> None:
     run = start(("raise", "step 3"), name="make_vector")
     assert run.steps(3) == [Episode(environment, 2.0, 2, crashed=True) for environment in range(3)]
@@ -152,8 +177,6 @@ def test_a_mistake_in_the_interface_is_not_replaced(start: Start, tmp_path: Path
 
 
 def text_rewards(env: Any) -> Any:
-    from gymnasium.wrappers import TransformReward
-
     return TransformReward(env, lambda reward: "much")  # type: ignore[arg-type,return-value]
 
 

@@ -32,6 +32,7 @@ from zpala.rl.environments.stepping import (
 from zpala.rl.environments.workers import Timeout, WorkerEnvironments
 from zpala.rl.environments.wrappers import wrapper_label
 from zpala.system.global_state import own_settings_kept
+from zpala.system.programs import Programs
 
 
 def make_environments(
@@ -109,6 +110,7 @@ def make_environments(
     single = "environment.wrappers" if wrappers else "environment.workers" if workers else ""
     make = partial(make_environments, env_id, num_threads=num_threads, wrappers=wrappers, atari=atari, action_masks=action_masks, **making)
     timeout = Timeout(timeout_s)
+    programs = Programs(num_envs)
 
     def create_here(share: slice, seeds: list[int]) -> Environments:
         return make(len(seeds), seeds=seeds, instances=instances[share], alive=alive)
@@ -117,7 +119,8 @@ def make_environments(
         return WorkerEnvironments(make, env_id, seeds, instances[share], timeout, alive)
 
     def create_simulator(environment: int) -> gymnasium.Env[Any, Any] | None:
-        return plain_environment(env_id, wrappers=wrappers, instance=instances[environment], **making)
+        with programs.started_by(environment):
+            return plain_environment(env_id, wrappers=wrappers, instance=instances[environment], **making)
 
     if monitor is not None and not workers:
         return ReplacingEnvironments(create_here, seeds, 1, monitor, alive)
@@ -140,8 +143,9 @@ def make_environments(
         unwrapped = getattr(envs[0].unwrapped, "observation_space", None)  # a wrapper may be the first to have one
         spec = spec_of(envs[0].observation_space, envs[0].action_space, unwrapped)
         if isinstance(envs[0], Simulation):
-            return numbered(AgentEnvironments(envs, replace(spec, agents=len(envs[0].possible_agents)), seeds, alive, create_simulator))
-        return numbered(PlainEnvironments(envs, spec, seeds, alive, create_simulator))
+            spec = replace(spec, agents=len(envs[0].possible_agents))
+            return numbered(AgentEnvironments(envs, spec, seeds, alive, create_simulator, programs))
+        return numbered(PlainEnvironments(envs, spec, seeds, alive, create_simulator, programs))
     alive()
     spec = spec_of(vector.single_observation_space, vector.single_action_space)
     if is_atari:

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from inspect import getattr_static
@@ -37,6 +37,7 @@ from zpala.rl.environments.layers import wrapped_by
 from zpala.rl.environments.names import OLD_GYM
 from zpala.rl.environments.observations import ObservationPart, Packing, aligned, describe_array, is_image, unpack
 from zpala.rl.environments.wrapper_state import Learned, is_finite, learned, load_learned
+from zpala.system.programs import Programs
 
 NOT_FINITE = "which is not a finite number"
 _VALUES = {"reset": ("observation", "info"), "step": ("observation", "reward", "terminated", "truncated", "info")}
@@ -463,6 +464,7 @@ class PlainEnvironments(Environments):
     Args:
         seeds: of the first episodes, one for each.
         create: Creates a new simulator for the environment with the given index in [0, n). ``renew`` needs it.
+        programs: The programs that the constructors of ``envs`` have started.
     """
 
     def __init__(
@@ -472,10 +474,12 @@ class PlainEnvironments(Environments):
         seeds: Sequence[int],
         alive: Callable[[], None] = lambda: None,
         create: Callable[[int], Any] | None = None,
+        programs: Programs | None = None,
     ) -> None:
         super().__init__(envs, spec, len(envs), (envs[0].observation_space, envs[0].action_space), alive)
         self._seeds = seeds
         self._create = create
+        self._programs = programs or Programs(len(envs))
         self.can_renew = create is not None
         self._inner = _all_inner_rewards(envs)
         if self._inner:
@@ -499,7 +503,7 @@ class PlainEnvironments(Environments):
         if id(self._simulators[i].unwrapped) in self._claimed:  # else an earlier attempt has closed it
             self._claimed.remove(id(self._simulators[i].unwrapped))
             _owners.pop(id(self._simulators[i].unwrapped), None)
-            with suppress(Exception):  # of any type: it is broken
+            with self._programs.killed_after(i), suppress(Exception):  # of any type: it is broken
                 self._simulators[i].close()
         self._alive()
         try:
@@ -508,7 +512,8 @@ class PlainEnvironments(Environments):
             raise
         except (Exception, SystemExit) as error:  # of any type
             self._crashes[i] = Crash.of(error, i, f"creating environment {self.indices[i]} ({self.spec.id}):")
-            return False
+            with self._programs.killed_after(i):
+                return False
         self._claim(self._simulators[i])
         self._inner = _all_inner_rewards(self._simulators)
         self._alive()
@@ -558,7 +563,8 @@ class PlainEnvironments(Environments):
         self.before_call(i, False)
         try:
             _set_attributes(self._simulators[i], self._pending[i])
-            observation, info = values_of("reset", self._simulators[i].reset(**seed))
+            with self._programs.started_by(i) if seed or self._programs.any_started else nullcontext():  # looking costs 50 microseconds
+                observation, info = values_of("reset", self._simulators[i].reset(**seed))
             self._store(i, observation, info, observation_out)
             if self._inner:
                 self._inner[i].taken()  # of steps that a wrapper has made in the reset
