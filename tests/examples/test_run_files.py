@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from tests.end_to_end.processes import stdout_of
@@ -36,3 +37,21 @@ def test_a_run_file_runs_and_is_evaluated(tmp_path: Path, name: str, nodes: int,
         document = json.loads(stdout_of("eval", run, "--episodes", 2, "--json", cwd=ROOT))
         assert [score["node"] for score in document["scores"]] == ["n0", "n1", "average"]
         assert document["max_distance"] <= 0.01
+
+
+@pytest.mark.slow
+def test_the_agents_of_simple_spread_beat_random_actions(tmp_path: Path) -> None:
+    from mpe2 import simple_spread_v4  # it imports pygame and SciPy
+
+    env, generator = simple_spread_v4.parallel_env(), np.random.default_rng(0)
+    random_returns = np.zeros(100)
+    for seed in range(100):
+        env.reset(seed=seed)
+        while env.agents:
+            _, rewards, *_ = env.step({agent: generator.integers(5) for agent in env.agents})
+            random_returns[seed] += np.mean(list(rewards.values()))
+    options = ["--total-env-steps", "48000", "--deterministic", "--device", "cpu", "--run-dir", tmp_path / "run"]
+    stdout_of("launch", "examples/simple_spread.toml", "-n", 1, *options, cwd=ROOT)
+    *_, last = read_rows(tmp_path / "run/nodes/n0/metrics.jsonl")
+    assert (last["env_steps"], last["charts/episodic_length"]) == (48_000, 25)
+    assert last["charts/episodic_return"] > random_returns.mean() + 4 * random_returns.std() / np.sqrt(100)

@@ -79,7 +79,7 @@ class Scripted(ParallelEnv[Any, Any, Any]):
 
     def _infos(self) -> dict[Any, Any]:
         if self._masks == "info":
-            return {agent: {"action_mask": self._mask(agent)} for agent in self._with("+")}
+            return {agent: {} for agent in self._with("TC")} | {agent: {"action_mask": self._mask(agent)} for agent in self._with("+")}
         if self._masks:
             return {}
         return {agent: {} for agent in self._with("+")} | {agent: {"left_at": self._step} for agent in self._with("TtCc")}

@@ -170,7 +170,3 @@ def make_vector(num_envs: int, mode: str = "NextStep") -> SyncVectorEnv:
 
 def make_continuous_vector(num_envs: int) -> SyncVectorEnv:
     return SyncVectorEnv([lambda: continuous(ScriptedEnv()) for _ in range(num_envs)], autoreset_mode=AutoresetMode.NEXT_STEP)
-
-
-def make_too_many(num_envs: int) -> SyncVectorEnv:
-    return make_vector(num_envs + 1)

@@ -250,6 +250,7 @@ class EnvironmentConfig(Section):
             "max_episode_steps": self.max_episode_steps,
             "wrappers": self.wrappers,
             "workers": self.worker_count,
+            "node_envs": self.num_envs,
         }
 
     def atari_settings(self) -> AtariSettings:

@@ -28,6 +28,7 @@ from typing import Any
 import gymnasium
 import numpy as np
 from gymnasium.utils.env_checker import check_env
+from gymnasium.vector import VectorEnv
 
 from zpala.config.sections import Config, EnvironmentConfig
 from zpala.diagnostics.environment_report import Examination
@@ -36,6 +37,7 @@ from zpala.node.build import check_parts
 from zpala.node.probe import probe_environment, specification
 from zpala.node.step_timing import SLOW_STEP_S, legal_action
 from zpala.rl.environments.action_spaces import Box
+from zpala.rl.environments.agents import Simulation
 from zpala.rl.environments.instances import FIRST_OF_COMMANDS, Instance, temporary_instances
 from zpala.rl.environments.make import helpful_wrappers, make_environments
 from zpala.rl.environments.names import resolve
@@ -129,11 +131,13 @@ def examine(
         try:
             spec = specification(config)
             found.observation, found.action = spec.observation(), spec.actions.describe()
+            found.num_envs = spec.own_size or config.num_envs
+            found.agents = spec.agents
             masked = spec.masked is not None
             check_parts(Config(environment=config), spec)
             stage = Stage.STEPPING
             reached(Stage.STEPPING, found)
-            played = _play(config, spec, config.num_envs, max(2, steps // config.num_envs))
+            played = _play(config, spec, config.num_envs, max(2, steps // spec.node_columns(config.num_envs)))
             _summarise(config, spec, played, found)
             found.warnings += [
                 f"{part.name!r} is no action mask: the agent may take any action. Return one number for each action as info['action_mask']"
@@ -184,16 +188,17 @@ def _steps(config: EnvironmentConfig, spec: EnvironmentSpec, instances: list[Ins
         config.id, n, seeds=seeds, instances=instances, action_masks=masked, timeout_s=config.timeout_s, alive=alive, **config.options()
     )
     try:
-        rollout = Rollout(spec, 1, n)
-        row = rollout.row(0, 0, n)
-        actions = np.stack([spec.actions.sample(np.random.default_rng(i), steps) for i in range(n)], axis=1)
-        played = Played(isinstance(environments, VectorEnvironments))
+        columns = spec.columns(environments.num_envs)
+        rollout = Rollout(spec, 1, columns)
+        row = rollout.row(0, 0, columns)
+        actions = np.stack([spec.actions.sample(np.random.default_rng(i), steps) for i in range(columns)], axis=1)
+        played = Played(isinstance(environments, VectorEnvironments) or spec.own_size > 0)
         random_before = _global_random()
-        environments.reset(rollout.observation(0, 0, n))
+        environments.reset(rollout.observation(0, 0, columns))
         begin, taken = time.perf_counter(), []
         for t in range(steps):
             if spec.masked is not None:
-                masks = unpack(spec.masked, rollout.observation(min(t, 1), 0, n))[MASK]
+                masks = unpack(spec.masked, rollout.observation(min(t, 1), 0, columns))[MASK]
                 actions[t] = [legal_action(action, mask, spec.actions) for action, mask in zip(actions[t], masks, strict=True)]
             before = time.perf_counter()
             played.episodes += environments.step(actions[t], row)
@@ -248,7 +253,7 @@ def _summarise(config: EnvironmentConfig, spec: EnvironmentSpec, played: Played,
                 "Use --set network.normalize_observations=true"
             )
     seen = spec.without_masks()
-    resizable = not (spec.parts or played.vector) and seen.observation_dtype == np.uint8
+    resizable = not (spec.parts or played.vector or spec.parallel) and seen.observation_dtype == np.uint8
     resize = 'for example with --wrapper "ResizeObservation((84, 84))"' if resizable else "in the environment or in a wrapper of your own"
     for shape in [part.shape for part in spec.parts] or [seen.observation_shape]:
         if is_image(shape) and math.prod(shape[1:]) > LARGE_IMAGE:
@@ -274,7 +279,7 @@ def _repeat(config: EnvironmentConfig, spec: EnvironmentSpec, played: Played, fo
     differs = first_difference(together, alone)
     if differs is None:
         return
-    if not played.vector:
+    if not played.vector and not (played.global_random and spec.parallel):  # Gymnasium's wrappers can't separate those
         apart = config
         if played.global_random:  # which differ because others draw them, too, but may hide that they share more
             apart = config.model_copy(update={"wrappers": (*config.wrappers, f"{__name__}:{OwnRandomNumbers.__name__}")})
@@ -358,6 +363,9 @@ def _warnings_alone(config: EnvironmentConfig, instance: Instance) -> list[str]:
     """Warnings about a single environment: ignored action masks, and those of Gymnasium's checker."""
     env = plain_environment(config.id, config.args, config.max_episode_steps, config.wrappers, instance)
     if env is None:
+        return []
+    if isinstance(env, Simulation | VectorEnv):
+        env.close()
         return []
     found = []
     if isinstance(env.action_space, gymnasium.spaces.Box) and mask_of(env, *env.reset(seed=_FIRST_SEED)) is not None:

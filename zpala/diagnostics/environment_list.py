@@ -16,7 +16,7 @@ from zpala.rl.environments.make import environment_spec
 from zpala.rl.environments.names import PACKAGE_EXAMPLE
 from zpala.rl.environments.simulators import plain_environment
 
-CUSTOM = "module:factory or path/to/file.py:factory; the factory returns a gymnasium.Env, or takes num_envs and returns a VectorEnv"
+CUSTOM = "module:factory or path/to/file.py:factory; the factory returns a gymnasium.Env, a VectorEnv or a pettingzoo.ParallelEnv"
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,6 +15,7 @@ class Examination:
     observation: str | None = None
     action: str | None = None
     num_envs: int = 1
+    agents: int = 1
     workers: str | None = None  # the decision of "auto" with its reason
     steps: int = 0
     reward_min: float | None = None
@@ -40,10 +41,12 @@ class Examination:
             rewards = f"{self.reward_min:g} to {self.reward_max:g} in {self.steps:,} random steps"
             speed = f"{self.steps_per_s:,.0f} env_steps/s with {self.num_envs} environments"
         if self.episodes:
-            episodes = f"{self.episodes:,} of {self.length_min:,} to {self.length_max:,} env_steps, mean return {self.return_mean:.4g}"
+            unit = "steps" if self.agents > 1 else "env_steps"
+            episodes = f"{self.episodes:,} of {self.length_min:,} to {self.length_max:,} {unit}, mean return {self.return_mean:.4g}"
         rows: list[tuple[str, str | None]] = [
             ("environment", " in ".join([self.id, *self.wrappers])),
             ("usable", "yes" if self.usable else "no"),
+            ("agents", f"{self.agents} in each environment, with one policy" if self.agents > 1 else None),
             ("observation", self.observation),
             ("action", self.action),
             ("reward", rewards),

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 
 from zpala.config.sections import NETWORK_NAMES, Config, EnvironmentConfig, NodeConfig
-from zpala.errors import ConfigError, Error, ExitCode
+from zpala.errors import ConfigError, Error, ExitCode, UnsupportedEnvironment
 from zpala.gossip.codec import shortened
 from zpala.gossip.hosts import HostList
 from zpala.gossip.messages import WORD_MAX
@@ -58,6 +58,8 @@ _log = logging.getLogger(__name__)
 def check_environment(config: Config, rank: int) -> Probe:
     """Probes the environment of the node ``rank``, and that of its evaluations. Raises ConfigError."""
     probe = probe_environment(config, BLOCK * rank)
+    if probe.spec.own_size and config.environment.cluster_envs is not None:
+        raise ConfigError("environment.cluster_envs: the vector environment decides its own size, so it can't be divided. Use num_envs.")
     check_evaluation(config.with_workers(1) if probe.needs_workers else config, probe.spec, rank)
     return probe
 
@@ -217,13 +219,13 @@ def check_memory(config: Config, spec: EnvironmentSpec, nodes_here: int, availab
     limit_mb = config.node.max_memory_mb
     share = limit_mb * 1_000_000 if isinstance(limit_mb, int) else int(STOP_SHARE * available / nodes_here)
     kind = find_algorithm(config.algorithm.name)
-    kind.check_memory(config.algorithm, spec, spec.columns(config.environment.num_envs), max(0, share - NODE_BYTES))
+    kind.check_memory(config.algorithm, spec, spec.node_columns(config.environment.num_envs), max(0, share - NODE_BYTES))
 
 
 def build_collector(config: Config, spec: EnvironmentSpec, algorithm: Algorithm, report: Report) -> Collector:
     """Creates the rollout and its collector. With several workers, none waits for another, unless the run or its algorithm needs that."""
     settings, device = config.environment, algorithm.device
-    columns = spec.columns(settings.num_envs)
+    columns = spec.node_columns(settings.num_envs)
     rollout = Rollout(spec, config.algorithm.num_steps, columns, pinned=device.type == "cuda", extra=algorithm.per_step(), device=device)
     if min(settings.worker_count, settings.num_envs) < 2 or config.run.deterministic:
         return LockStep(algorithm, rollout, report)
@@ -256,10 +258,10 @@ def build_actors(
     settings = config.environment
     count = _number_of_actors(settings, collector)
     seed_process(environment_seeds(config.run.seed, rank, 0, 1, updates)[0])
-    monitor = CrashMonitor(settings.num_envs, settings.crash_penalty)
+    monitor = CrashMonitor(spec.own_size or settings.num_envs, settings.crash_penalty)
 
     def make(seeds: list[int], instances: list[Instance], workers: int, alive: Callable[[], None]) -> Environments:
-        return make_environments(
+        environments = make_environments(
             settings.id,
             len(seeds),
             seeds=seeds,
@@ -271,17 +273,25 @@ def build_actors(
             alive=alive,
             **{**settings.options(), "workers": workers},
         )
+        if environments.num_envs != (spec.own_size or len(seeds)):
+            environments.close()
+            raise UnsupportedEnvironment(
+                f"environment {settings.id!r}: for num_envs={len(seeds)}, the factory returned {environments.num_envs} environments "
+                f"instead of {spec.own_size or len(seeds)}. Use --num-envs {environments.num_envs}."
+            )
+        return environments
 
     actors = []
     worker_shares = shards(max(settings.worker_count, count), count)
     for number, share in enumerate(shards(settings.num_envs, count)):
         seeds = environment_seeds(config.run.seed, rank, number, len(share), updates)
-        states = [learned[environment % len(learned)] for environment in share] if learned else []
+        environments = range(spec.own_size) or share
+        states = [learned[environment % len(learned)] for environment in environments] if learned else []
         instances = numbered_instances(BLOCK * rank + share.start, len(share), folder)
         name = f"actor {number}"
         workers = len(worker_shares[number]) if settings.worker_count else 0
         create = partial(make, seeds, instances, workers)
-        columns = range(spec.columns(share.start), spec.columns(share.stop))
+        columns = range(spec.columns(environments.start), spec.columns(environments.stop))
         actors.append(
             Actor(supervisor, name, create, collector.buffer, columns, settings.timeout_s, interrupted, states, args, workers > 0)
         )
@@ -292,7 +302,7 @@ def _number_of_actors(settings: EnvironmentConfig, collector: Collector) -> int:
     """Each worker has an actor if it steps at its own pace. In lock step, a second actor lets a GPU act while the CPU steps."""
     if isinstance(collector, FirstReady):
         return min(settings.worker_count, settings.num_envs, ACTORS_MAX)
-    if collector.algorithm.device.type == "cuda":
+    if collector.algorithm.device.type == "cuda" and not collector.rollout.spec.own_size:
         return min(2, settings.num_envs)
     return 1
 

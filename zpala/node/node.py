@@ -116,6 +116,10 @@ def run_node(
         stack.callback(metrics.close)
         where = f"line {host.source_line} of {hosts_source}"
         _log.info("%s: %s, %s, %s, %d thread(s), in %s", host.name, where, built.spec.id, built.device, built.threads, run)
+        if built.spec.parallel:
+            _log.info("%s: up to %d agents in each environment share the policy", host.name, built.spec.agents)
+        if built.spec.own_size not in (0, config.environment.num_envs):
+            _log.info("%s: the vector environment has %d environments, whatever num_envs says", host.name, built.spec.own_size)
         kind = "images" if built.spec.images else "vectors"
         _log.info("%s: observations: %s, %s; network: %s", host.name, kind, built.spec.observation(), built.parts.network)
         if requested.environment.workers == "auto":

@@ -144,7 +144,8 @@ def _open(task: _Task, instance: Instance, alive: Callable[[], None]) -> Abstrac
 
 
 def _is_vector(task: _Task, environments: Environments) -> bool:
-    return environments.spec.atari or isinstance(environments, VectorEnvironments) or takes_num_envs(task.config.id)
+    spec = environments.spec
+    return spec.atari or spec.own_size > 0 or isinstance(environments, VectorEnvironments) or takes_num_envs(task.config.id)
 
 
 def _decide_by_speed(task: _Task, environments: Environments) -> Probe:

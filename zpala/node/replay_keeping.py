@@ -54,7 +54,7 @@ class ReplayKeeping:
         if self._setting is False:
             _log.info("checkpoints don't contain the replay buffer, because algorithm.keep_replay is false")
             return
-        columns = spec.columns(self._config.environment.num_envs)
+        columns = spec.node_columns(self._config.environment.num_envs)
         size = bytes_needed(spec, min(settings.capacity, run.total_env_steps), columns)
         if self._fits_on_disk(size) and (pause_s := self._pause_s(size)):
             _log.log(

@@ -1,7 +1,7 @@
 """``zpala export``: writes the trained policy as an ONNX file, which needs neither zpala nor PyTorch.
 
 The file takes observations as the environment returns them and gives actions for its ``step``. Before it is written to its final name, its
-results are compared with those of ``zpala.load_policy``.
+results are compared with those of ``zpala.load_policy``. With many agents, each row of a batch is the observation of one agent.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ import math
 import secrets
 import time
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from itertools import islice
+from itertools import count, islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -21,14 +21,17 @@ import numpy as np
 import torch
 from gymnasium import spaces
 from gymnasium.vector import VectorEnv
+from gymnasium.vector.utils import batch_space, iterate
 from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.onnx.errors import OnnxExporterError
 
 from zpala.errors import ConfigError, RunDirectoryError
+from zpala.node.step_timing import legal_action
 from zpala.results.agent import load_agent
 from zpala.results.policy import Policy
 from zpala.rl.environments.action_spaces import sizes, starts
+from zpala.rl.environments.agents import Simulation
 from zpala.rl.environments.instances import FIRST_OF_COMMANDS, temporary_instances
 from zpala.rl.environments.observations import Choices, Leaf, Numbers, Packing
 from zpala.rl.environments.simulators import plain_environment, vector_environment
@@ -42,6 +45,8 @@ from zpala.system.global_state import torch_threads
 OBSERVATIONS = 200  # number of observations for the comparison with PyTorch
 STEPPING_S = 20.0  # slow environments return fewer observations within this time
 TOLERANCE = 1e-4  # absolute below 1, relative above
+
+Decision = tuple[Any, Any, Any]  # a raw observation, its action mask or None, and the action of ``zpala.load_policy``
 
 
 class Graph(nn.Module):
@@ -151,13 +156,15 @@ def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool =
     with temporary_instances(1, FIRST_OF_COMMANDS + 1, evaluation=True) as (instance,):
         env: Any = plain_environment(settings.id, settings.args, settings.max_episode_steps, settings.wrappers, instance)
         if env is None:
-            env = vector_environment(settings.id, 1, args=settings.args, atari=settings.atari_settings(), instance=instance)
+            env = vector_environment(
+                settings.id, 1, args=settings.args, atari=settings.atari_settings(), instance=instance, node_envs=settings.num_envs
+            )
         try:
             single = "single_" if isinstance(env, VectorEnv) else ""
             packing, space = Packing(getattr(env, f"{single}observation_space")), getattr(env, f"{single}action_space")
             graph = Graph(load_agent(agent.config, spec, agent.parameters, torch.device("cpu")), packing, space, masked).eval()
             policy.restore(env)
-            steps = list(islice(_steps(env, policy, packing, masked), OBSERVATIONS))
+            steps = list(islice(_samples(env, policy, packing), OBSERVATIONS))
         finally:
             env.close()
     partial = out.with_name(f".{out.name}-{secrets.token_hex(4)}.tmp")
@@ -187,29 +194,70 @@ def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool =
     )
 
 
-def _steps(env: Any, policy: Policy, packing: Packing, masked: bool) -> Iterator[Sample]:
-    """Steps ``env``, a single environment or a vector environment with one, for ``STEPPING_S``.
+def _samples(env: Any, policy: Policy, packing: Packing) -> Iterator[Sample]:
+    """Plays in ``env`` for ``STEPPING_S``.
 
-    This is the loop that a user writes around ``zpala.load_policy``. ``agent.turns`` can't replace it: it sees only observations that zpala
-    has converted, and the file must be checked on the raw ones.
+    The loops are those that a user writes around ``zpala.load_policy``. ``agent.turns`` can't replace them: it sees only observations that
+    zpala has converted, and the file must be checked on the raw ones.
     """
+    play: Callable[[Any, Policy, int], Iterator[Decision]] = _single_episode
+    if isinstance(env, VectorEnv):
+        play = _vector_episode
+    elif isinstance(env, Simulation):
+        play = _agent_episode
     deadline = time.monotonic() + STEPPING_S
-    vector = isinstance(env, VectorEnv)
-    observation, info = env.reset(seed=0)
-    begins = True
-    while begins or time.monotonic() < deadline:
-        mask = np.hstack(info[MASK][0] if vector else mask_of(env, observation, info)) if masked else None
+    for seed in count():
+        policy.reset()
+        for step, (observation, mask, action) in enumerate(play(env, policy, seed)):
+            inputs = {}
+            for leaf in packing.leaves:
+                name = f"observation.{leaf.name}" if leaf.name else "observation"
+                inputs[name] = leaf.read(observation, 1).astype(leaf.given_dtype)  # a copy: simulators use their arrays again
+            if policy.spec.masked is not None:
+                inputs[MASK] = np.hstack(mask)[np.newaxis].astype(np.int8)
+            yield Sample(inputs, action, begins=step == 0)
+            if time.monotonic() > deadline:
+                return
+
+
+def _single_episode(env: Any, policy: Policy, seed: int) -> Iterator[Decision]:
+    observation, info = env.reset(seed=seed)
+    terminated = truncated = False
+    while not (terminated or truncated):
+        mask = mask_of(env, observation, info) if policy.spec.masked else None
         action = policy(observation, mask)
-        inputs = {}
-        for leaf in packing.leaves:
-            name = f"observation.{leaf.name}" if leaf.name else "observation"
-            inputs[name] = leaf.read(observation, 1).astype(leaf.given_dtype)  # a copy: simulators use their arrays again
-        yield Sample(inputs if mask is None else {**inputs, MASK: mask[np.newaxis].astype(np.int8)}, action, begins)
-        observation, _, terminated, truncated, info = env.step(np.expand_dims(action, 0) if vector else action)
-        begins = bool(np.any(terminated) or np.any(truncated))
-        if begins:
-            observation, info = env.reset()
-            policy.reset()
+        yield observation, mask, action
+        observation, _, terminated, truncated, info = env.step(action)
+
+
+def _vector_episode(env: Any, policy: Policy, seed: int) -> Iterator[Decision]:
+    """Follows the first environment until any episode ends. The others take the same action, or the next legal one."""
+    observations, info = env.reset(seed=seed)
+    batched = batch_space(env.single_observation_space, env.num_envs)
+    first_values = 0 if policy.spec.masked is None else starts(env.single_action_space).reshape(env.single_action_space.shape)
+    terminated = truncated = False
+    while not (np.any(terminated) or np.any(truncated)):
+        observation = next(iterate(batched, observations))
+        masks = [np.hstack(mask) for mask in info[MASK]] if policy.spec.masked else [None]
+        action = policy(observation, masks[0])
+        yield observation, masks[0], action
+        actions = np.stack([action] * env.num_envs)
+        for other in range(1, len(masks)):
+            actions[other] = first_values + legal_action(action - first_values, masks[other], policy.spec.actions)
+        observations, _, terminated, truncated, info = env.step(actions)
+
+
+def _agent_episode(simulation: Any, policy: Policy, seed: int) -> Iterator[Decision]:
+    """Follows the first agent that is present until it leaves."""
+    scene, _ = simulation.reset(seed=seed)
+    names, followed = simulation.possible_agents, int(scene.present.argmax())
+    while scene.present[followed]:
+        present = np.flatnonzero(scene.present)
+        observations = {names[number]: scene.observations[number] for number in present}
+        actions = policy(observations, {names[number]: scene.masks[number] for number in present})
+        action = actions[names[followed]]
+        yield scene.observations[followed], scene.masks[followed], action
+        scene, *_ = simulation.step([actions.get(name, action) for name in names])
 
 
 def _write(graph: Graph, example: dict[str, NDArray[Any]], path: Path) -> None:

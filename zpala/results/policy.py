@@ -14,7 +14,6 @@ from numpy.typing import NDArray
 from zpala.errors import UnsupportedEnvironment
 from zpala.node.probe import creation_errors
 from zpala.results.agent import compare_with_training, load_agent
-from zpala.rl.environments.agents import AgentEnvironments
 from zpala.rl.environments.instances import temporary_instances
 from zpala.rl.environments.make import probed_environment
 from zpala.rl.environments.stepping import MASK
@@ -54,8 +53,8 @@ class Policy:
             creation_errors(settings),
             probed_environment(settings.id, instance=instance, **settings.options()) as environments,
         ):
-            if isinstance(environments, AgentEnvironments):
-                self._columns = {name: column for column, name in enumerate(environments.possible_agents)}
+            if environments.spec.parallel:
+                self._columns = {name: column for column, name in enumerate(environments.first_simulator.possible_agents)}
         self._environments = environments  # it converts observations and actions also when it is closed
         spec = self.spec = environments.spec
         compare_with_training(config, spec, record)

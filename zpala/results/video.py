@@ -13,16 +13,18 @@ from typing import Any
 
 import numpy as np
 import torch
+from gymnasium.vector import VectorEnv
 from numpy.typing import NDArray
 
-from zpala.config.sections import Config
+from zpala.config.sections import Config, EnvironmentConfig
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.results.agent import checked_specification, load_agent, turns
+from zpala.rl.environments.agents import AgentEnvironments
 from zpala.rl.environments.atari import atari_vector
 from zpala.rl.environments.instances import Instance, temporary_instances
 from zpala.rl.environments.make import make_environments
 from zpala.rl.environments.names import AtariGame, Factory, resolve
-from zpala.rl.environments.simulators import plain_environment
+from zpala.rl.environments.simulators import plain_environment, takes_num_envs
 from zpala.rl.environments.stepping import Environments, EnvironmentSpec, PlainEnvironments
 from zpala.runs.trained_models import trained
 from zpala.system.global_state import variables
@@ -82,7 +84,7 @@ def film(
         def pictures(advance: Callable[[float], None]) -> Iterator[Picture]:
             nonlocal score, count
             for turn in turns(agent, environments, learned, sampler):
-                returns.extend(episode.return_ for episode in turn.ended)
+                returns.extend(episode.return_ for episode in turn.ended if episode.environment == 0)
                 score = environments.running(0).return_
                 if len(returns) >= episodes or count >= limit:
                     return
@@ -163,17 +165,17 @@ def _open(
         )
     args = {**settings.args, "render_mode": "rgb_array"}
     try:
-        env = plain_environment(settings.id, args, settings.max_episode_steps, settings.wrappers, instance)
+        environments = _with_args(settings, spec, args, seed, instance)
     except Exception as error:  # of any type: it has worked without render_mode
         raise ConfigError(f'{settings.label}: can\'t be filmed, render_mode="rgb_array" raised {describe(error)}.') from None
-    if env is None:
-        raise ConfigError(f"{settings.label}: a vector environment can't be filmed.")
-
+    env = environments.first_simulator
     in_colour = InColour()
 
     def render(actions: NDArray[Any]) -> Picture | None:
         try:
             picture = env.render()
+            if isinstance(env, VectorEnv) and isinstance(picture, tuple | list):  # one for each of its environments
+                picture = picture[0]
         except Exception as error:  # of any type
             raise ConfigError(f"{settings.label}: can't be filmed, its render() raised {describe(error)}.") from None
         try:
@@ -184,7 +186,16 @@ def _open(
                 'With render_mode="rgb_array" it must return an array of height x width x 3 numbers from 0 to 255.'
             ) from None
 
-    return PlainEnvironments([env], spec, [seed]), render, float(env.metadata.get("render_fps") or 30)
+    return environments, render, float(env.metadata.get("render_fps") or 30)
+
+
+def _with_args(settings: EnvironmentConfig, spec: EnvironmentSpec, args: Mapping[str, Any], seed: int, instance: Instance) -> Environments:
+    """One environment with the arguments ``args`` in this process, or a vector environment that is as small as its factory allows."""
+    if spec.own_size or takes_num_envs(settings.id):
+        options = settings.options() | {"args": args}
+        return make_environments(settings.id, 1, seeds=[seed], instances=[instance], action_masks=spec.masked is not None, **options)
+    env: Any = plain_environment(settings.id, args, settings.max_episode_steps, settings.wrappers, instance)
+    return AgentEnvironments([env], spec, [seed]) if spec.parallel else PlainEnvironments([env], spec, [seed])
 
 
 class InColour:

@@ -136,7 +136,6 @@ class ManyStates(gymnasium.ObservationWrapper[Any, Any, Any]):
         ("tests.rl.environments.test_names:ManyStates", r"more than 100,000 values.*ObservationWrapper"),
         ("tests.rl.environments.test_names:Reader", "'text' is of the type Words.*ObservationWrapper"),
         ("tests.rl.scripted:make_nothing", "must return a gymnasium.Env"),
-        ("tests.rl.scripted:make_too_many", "of 1 environments"),
     ],
 )
 def test_unsupported_environments_are_rejected_with_the_reason(name: str, reason: str) -> None:

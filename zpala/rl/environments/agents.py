@@ -172,11 +172,6 @@ class AgentEnvironments(PlainEnvironments):
     statistics see only observations that the simulator has made.
     """
 
-    @property
-    def possible_agents(self) -> list[Hashable]:
-        """The agents of a simulation in the order of their columns."""
-        return list(self._simulators[0].possible_agents)
-
     def reset(self, observation_out: NDArray[Any]) -> None:
         cells = (self.num_envs, self.spec.agents)
         self._present = np.zeros(cells, np.bool_)

@@ -8,10 +8,9 @@ from dataclasses import asdict, replace
 from functools import partial
 from typing import Any
 
-import gymnasium
 import numpy as np
 from gymnasium import spaces
-from gymnasium.vector import AutoresetMode, SyncVectorEnv
+from gymnasium.vector import AutoresetMode, SyncVectorEnv, VectorEnv
 
 from zpala.errors import UnsupportedEnvironment
 from zpala.rl.environments.action_spaces import CHOICES_MAX, action_space
@@ -22,7 +21,7 @@ from zpala.rl.environments.instances import Instance, numbered_instances, tempor
 from zpala.rl.environments.names import AtariGame, Factory, resolve
 from zpala.rl.environments.observations import ONE_HOT_MAX, Packing, describe_spaces
 from zpala.rl.environments.replacement import ReplacingEnvironments
-from zpala.rl.environments.simulators import plain_environment, vector_environment
+from zpala.rl.environments.simulators import needs_single, plain_environment, vector_environment
 from zpala.rl.environments.stepping import (
     Environments,
     EnvironmentSpec,
@@ -48,6 +47,7 @@ def make_environments(
     action_masks: bool = False,
     wrappers: Sequence[str] = (),
     workers: int = 0,
+    node_envs: int | None = None,
     stepped: bool = True,
     monitor: CrashMonitor | None = None,
     timeout_s: float = 60.0,
@@ -68,6 +68,8 @@ def make_environments(
         action_masks: store them with the observations: ``environment_spec`` finds out whether there are any.
         wrappers: see ``wrappers``; for plain environments. Returns of episodes stay those of the environment below them.
         workers: processes that step plain environments; 0: the calling thread does.
+        node_envs: The setting ``num_envs``. If a factory doesn't return a vector environment of ``num_envs``, it is called with this
+            number, and the result has any size: see ``EnvironmentSpec.own_size``.
         stepped: False: only the spaces are needed, so no worker starts.
         monitor: With a monitor, simulators that crash are replaced. Without one, a crash raises EnvironmentFailed.
         timeout_s: A worker that doesn't return from a call within this time has crashed. It grows with the longest call so far.
@@ -108,7 +110,16 @@ def make_environments(
 
     making: dict[str, Any] = {"args": args, "max_episode_steps": max_episode_steps}
     single = "environment.wrappers" if wrappers else "environment.workers" if workers else ""
-    make = partial(make_environments, env_id, num_threads=num_threads, wrappers=wrappers, atari=atari, action_masks=action_masks, **making)
+    make = partial(
+        make_environments,
+        env_id,
+        num_threads=num_threads,
+        wrappers=wrappers,
+        atari=atari,
+        action_masks=action_masks,
+        node_envs=node_envs,
+        **making,
+    )
     timeout = Timeout(timeout_s)
     programs = Programs(num_envs)
 
@@ -118,42 +129,59 @@ def make_environments(
     def create_worker(share: slice, seeds: list[int]) -> Environments:
         return WorkerEnvironments(make, env_id, seeds, instances[share], timeout, alive)
 
-    def create_simulator(environment: int) -> gymnasium.Env[Any, Any] | None:
+    def create_simulator(environment: int) -> Any:
         with programs.started_by(environment):
             return plain_environment(env_id, wrappers=wrappers, instance=instances[environment], **making)
 
     if monitor is not None and not workers:
         return ReplacingEnvironments(create_here, seeds, 1, monitor, alive)
-    vector = vector_environment(env_id, num_envs, num_threads=num_threads, atari=atari, single=single, instance=instances[0], **making)
+    vector = vector_environment(
+        env_id, num_envs, num_threads=num_threads, atari=atari, single=single, instance=instances[0], node_envs=node_envs, **making
+    )
     if vector is None and workers and stepped:
         return ReplacingEnvironments(create_worker, seeds, min(workers, num_envs), monitor, alive)
-    if vector is None:
-        envs: list[gymnasium.Env[Any, Any]] = []
-        try:
-            for environment in range(num_envs):
-                env = create_simulator(environment)
-                if env is not None:  # it is only where there is a vector environment
-                    envs.append(env)
-                alive()
-        except BaseException:
-            for env in envs:
-                with suppress(Exception):
-                    env.close()
-            raise
+    envs = _create_simulators(create_simulator, num_envs, alive) if vector is None else [vector]
+    if not isinstance(envs[0], VectorEnv):
         unwrapped = getattr(envs[0].unwrapped, "observation_space", None)  # a wrapper may be the first to have one
         spec = spec_of(envs[0].observation_space, envs[0].action_space, unwrapped)
         if isinstance(envs[0], Simulation):
-            spec = replace(spec, agents=len(envs[0].possible_agents))
+            spec = replace(spec, agents=len(envs[0].possible_agents), parallel=True)
             return numbered(AgentEnvironments(envs, spec, seeds, alive, create_simulator, programs))
         return numbered(PlainEnvironments(envs, spec, seeds, alive, create_simulator, programs))
     alive()
+    has_own_size = vector is None or vector.num_envs != num_envs
+    vector = envs[0]
+    if workers:
+        vector.close()
+        raise needs_single(env_id, "environment.workers")
     spec = spec_of(vector.single_observation_space, vector.single_action_space)
+    if has_own_size:
+        spec = replace(spec, own_size=vector.num_envs)
+        seeds = [(seeds[0] + number) % 2**31 for number in range(vector.num_envs)]
+        instances = [instances[0]] * vector.num_envs
     if is_atari:
         return numbered(AtariEnvironments(vector, spec, np.array(seeds), atari.life_loss, max_episode_steps, alive))
     if type(vector) is SyncVectorEnv and vector.observation_mode == "same" and vector.autoreset_mode == AutoresetMode.SAME_STEP:
         # Its own loop returns the last observation of an episode only after the reset, which may have written into the same array.
         return numbered(PlainEnvironments(vector.envs, spec, seeds, alive))
     return numbered(VectorEnvironments(vector, spec, seeds[0], alive))
+
+
+def _create_simulators(create: Callable[[int], Any], count: int, alive: Callable[[], None]) -> list[Any]:
+    """Creates ``count`` single environments, or only one if it turns out to be a vector environment."""
+    envs: list[Any] = []
+    try:
+        for environment in range(count):
+            envs.append(create(environment))
+            alive()
+            if isinstance(envs[0], VectorEnv):
+                break
+    except BaseException:
+        for env in envs:
+            with suppress(Exception):
+                env.close()
+        raise
+    return envs
 
 
 def environment_spec(
@@ -164,10 +192,18 @@ def environment_spec(
     wrappers: Sequence[str] = (),
     workers: int = 0,
     instance: Instance | None = None,
+    node_envs: int | None = None,
 ) -> EnvironmentSpec:
     """The spec of an environment. Creates, resets and closes one. Raises the exceptions of ``make_environments``."""
     with probed_environment(
-        env_id, instance=instance, args=args, atari=atari, max_episode_steps=max_episode_steps, wrappers=wrappers, workers=workers
+        env_id,
+        instance=instance,
+        args=args,
+        atari=atari,
+        max_episode_steps=max_episode_steps,
+        wrappers=wrappers,
+        workers=workers,
+        node_envs=node_envs,
     ) as environments:
         return environments.spec
 

@@ -4,7 +4,7 @@
 ``ALE/Pong-v5``, ``PongNoFrameskip-v4``,       the Atari game. The versions differ only in settings, and settings come from
 ``pong``                                       ``AtariSettings`` alone: all of these names mean the same
 ``CartPole-v1``, ``package:Id-v0``             registered in Gymnasium, the second after importing ``package``
-``module:factory``, ``path/to/file.py:factory``  a callable that returns a ``gymnasium.Env`` or a ``gymnasium.vector.VectorEnv``
+``module:factory``, ``path/to/file.py:factory``  a callable that returns a ``gymnasium.Env``, a ``VectorEnv`` or a ``ParallelEnv``
 =============================================  ==============================================================================
 """
 

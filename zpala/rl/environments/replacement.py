@@ -64,6 +64,9 @@ class ReplacingEnvironments(Environments):
             self.close()
             raise
         self.spec = self._groups[0].spec
+        if self.spec.own_size:
+            self.num_envs = self.spec.own_size
+            self._shares = [slice(0, self.num_envs)]
         self.resets_on_next_step = self._groups[0].resets_on_next_step
         self.indices = [index for group in self._groups for index in group.indices]
         self._columns = [self._columns_of(share.start, share.stop) for share in self._shares]

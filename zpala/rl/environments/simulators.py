@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import gymnasium
@@ -17,6 +17,7 @@ from zpala.rl.environments.atari import AtariSettings, atari_vector
 from zpala.rl.environments.instances import PARAMETER, Instance
 from zpala.rl.environments.layers import is_parallel, is_turn_based
 from zpala.rl.environments.names import OLD_GYM, AtariGame, Factory, resolve
+from zpala.rl.environments.supersuit_vector import as_gymnasium_vector
 from zpala.rl.environments.wrappers import wrap, wrap_agents
 from zpala.system.global_state import own_settings_kept
 from zpala.system.user_code.objects import registrations_of
@@ -32,12 +33,14 @@ def vector_environment(
     max_episode_steps: int | None = None,
     single: str = "",
     instance: Instance | None = None,
+    node_envs: int | None = None,
 ) -> VectorEnv[Any, Any, Any] | None:
     """The vector environment below ``make_environments``, of any spaces; Atari's time limit is not in it.
 
     Args:
         single: the setting that needs single environments, if there is one.
         instance: The identity of the first environment, for a factory that asks for it.
+        node_envs: See ``make_environments``.
     Returns:
         None if there is none, so that ``make_environments`` steps single ones.
     Raises:
@@ -45,12 +48,7 @@ def vector_environment(
     """
     named, atari = resolve(env_id), atari or AtariSettings()
     if single and (isinstance(named, AtariGame) or (isinstance(named, Factory) and _is_vector_factory(named))):
-        instead = (
-            f"Leave it out, or use --env gymnasium:make --env-arg id=ALE/{named.rom.title().replace('_', '')}-v5"
-            if isinstance(named, AtariGame)
-            else "Leave it out, or name a factory that returns one gymnasium.Env"
-        )
-        raise UnsupportedEnvironment(f"environment {env_id!r} steps all its environments in one call, so {single} can't be used. {instead}")
+        raise needs_single(env_id, single)
     if isinstance(named, AtariGame):
         if args:
             raise UnsupportedEnvironment(
@@ -72,14 +70,43 @@ def vector_environment(
             return gymnasium.make_vec(named, num_envs=num_envs, vectorization_mode="vector_entry_point", **given)
     if not _is_vector_factory(named):
         return None
+    given |= _identity(env_id, instance)
+    if node_envs is None or node_envs == num_envs:
+        return _vector_of(env_id, named, num_envs, given)
+    with suppress(Exception):  # of any type: the factory may reject every other size
+        env = _vector_of(env_id, named, num_envs, given)
+        if env.num_envs == num_envs:
+            return env
+        env.close()
+    return _vector_of(env_id, named, node_envs, given)
+
+
+def _vector_of(env_id: str, factory: Factory, num_envs: int, args: Mapping[str, Any]) -> VectorEnv[Any, Any, Any]:
     with own_settings_kept(), registrations_of(env_id):
-        env = named.make(num_envs=num_envs, **given, **_identity(env_id, instance))
-    if not isinstance(env, VectorEnv) or env.num_envs != num_envs:
+        env = factory.make(num_envs=num_envs, **args)
+    if not isinstance(env, VectorEnv) or env.num_envs < 1:
         raise UnsupportedEnvironment(
-            f"environment {env_id!r}: a factory that takes num_envs must return a gymnasium.vector.VectorEnv of {num_envs} "
-            f"environments, not {env!r}"
+            f"environment {env_id!r}: a factory that takes num_envs must return a gymnasium.vector.VectorEnv with at least one "
+            f"environment, not {env!r}{_vector_advice(env)}"
         )
-    return env
+    return as_gymnasium_vector(env)
+
+
+def _vector_advice(env: object) -> str:
+    if hasattr(env, "step_async"):
+        return '. With SuperSuit, use base_class="gymnasium", or return the ParallelEnv itself'
+    return ""
+
+
+def needs_single(env_id: str, setting: str) -> UnsupportedEnvironment:
+    """The error for a ``setting`` that doesn't work with the vector environment ``env_id``."""
+    named = resolve(env_id)
+    instead = "name a factory that returns one gymnasium.Env"
+    if isinstance(named, AtariGame):
+        instead = f"use --env gymnasium:make --env-arg id=ALE/{named.rom.title().replace('_', '')}-v5"
+    return UnsupportedEnvironment(
+        f"environment {env_id!r} steps all its environments in one call, so {setting} can't be used. Leave it out, or {instead}"
+    )
 
 
 def plain_environment(
@@ -88,11 +115,11 @@ def plain_environment(
     max_episode_steps: int | None = None,
     wrappers: Sequence[str] = (),
     instance: Instance | None = None,
-) -> gymnasium.Env[Any, Any] | None:
+) -> gymnasium.Env[Any, Any] | VectorEnv[Any, Any, Any] | None:
     """A single environment, of any spaces, for ``make_environments`` without a vector environment.
 
     Returns:
-        None for Atari and for factories that take ``num_envs``.
+        None for Atari and for factories that take ``num_envs``. A vector environment if another factory returns one.
     Raises:
         ConfigError, UnsupportedEnvironment.
     """
@@ -108,6 +135,11 @@ def plain_environment(
         return wrap(env, wrappers)
     with own_settings_kept(), registrations_of(env_id):
         env = named.make(**given, **_identity(env_id, instance))
+    if isinstance(env, VectorEnv):
+        if wrappers or max_episode_steps is not None:
+            env.close()
+            raise needs_single(env_id, "environment.wrappers" if wrappers else "environment.max_episode_steps")
+        return as_gymnasium_vector(env)
     if is_parallel(env):
         return wrap_agents(env, wrappers, max_episode_steps)
     if is_turn_based(env):
@@ -118,8 +150,8 @@ def plain_environment(
     if not isinstance(env, gymnasium.Env):
         advice = f". For environments of the older package gym, {OLD_GYM}" if hasattr(env, "step") else ""
         raise UnsupportedEnvironment(
-            f"environment {env_id!r}: the factory must return a gymnasium.Env or a pettingzoo.ParallelEnv, or take num_envs and return a "
-            f"gymnasium.vector.VectorEnv, not {env!r}{advice}"
+            f"environment {env_id!r}: the factory must return a gymnasium.Env, a gymnasium.vector.VectorEnv or a "
+            f"pettingzoo.ParallelEnv, not {env!r}{_vector_advice(env) or advice}"
         )
     return wrap(env if max_episode_steps is None else TimeLimit(env, max_episode_steps), wrappers)
 

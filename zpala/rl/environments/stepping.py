@@ -70,6 +70,8 @@ class EnvironmentSpec:
         masked: of an environment with action masks. Each stored observation is then such a row.
         spaces: The simulator's own spaces with their bounds, as text by the name of each part.
         agents: The number of rollout columns that one environment fills, one for each of its possible agents.
+        parallel: Whether the environment is a ``pettingzoo.ParallelEnv``, perhaps with only one agent.
+        own_size: The number of environments in a vector environment that decides its size itself; 0 if it has the size that is asked for.
     """
 
     id: str
@@ -84,10 +86,16 @@ class EnvironmentSpec:
     masked: MaskedRow | None = None
     spaces: Mapping[str, str] = field(default_factory=dict, compare=False)
     agents: int = 1
+    parallel: bool = False
+    own_size: int = 0
 
     def columns(self, num_envs: int) -> int:
         """The number of rollout columns that ``num_envs`` environments fill."""
         return num_envs * self.agents
+
+    def node_columns(self, num_envs: int) -> int:
+        """The number of rollout columns of a node with the setting ``num_envs``."""
+        return self.columns(self.own_size or num_envs)
 
     def with_masks(self) -> EnvironmentSpec:
         """The same environment with action masks beside its observations."""
@@ -326,6 +334,11 @@ class Environments:
         for pending in self._pending:
             pending.update(deepcopy(restored | changed))
         self._given = args
+
+    @property
+    def first_simulator(self) -> Any:
+        """The first single environment, or the vector environment. Only environments without workers and monitor have one."""
+        return self._simulators[0]
 
     def close(self) -> None:
         """Closes the simulators. Never raises when called twice."""

@@ -1,0 +1,65 @@
+"""Evaluation, policy, video and export for many agents, and for vector environments of their own size."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+import zpala
+from tests.results.test_evaluate import save
+from tests.results.test_export import parameters_of
+from tests.rl.environments.test_agents import RETURN, SCRIPTED
+from zpala.config.precedence import load_config
+from zpala.errors import UnsupportedEnvironment
+from zpala.results.export import export
+from zpala.results.video import film
+
+OWN_SIZE = "tests.rl.environments.test_own_size"
+
+
+def untrained(folder: Path, env_id: str, settings: dict[str, Any] | None = None) -> Path:
+    config = load_config(None, {"environment.id": env_id, "environment.num_envs": 2, **(settings or {})}, {})
+    save(folder / "run", "n0", config, parameters_of(config))
+    return folder / "run"
+
+
+def test_an_evaluation_counts_episodes_of_simulations(tmp_path: Path) -> None:
+    run = untrained(tmp_path, SCRIPTED, {"environment.args": {"masks": "info"}, "network.lstm_size": 8})
+    (score,) = zpala.evaluate(run, episodes=3).scores
+    assert (score.episodes, score.length, score.mean) == (3, 5, pytest.approx(RETURN))
+
+
+def test_an_evaluation_uses_a_vector_environment_as_it_is(tmp_path: Path) -> None:
+    (score,) = zpala.evaluate(untrained(tmp_path, f"{OWN_SIZE}:concatenated"), episodes=6).scores
+    assert (score.episodes, score.mean) == (6, (6 + 36) / 2)
+
+
+def test_every_agent_has_its_own_memory(tmp_path: Path) -> None:
+    settings = {"environment.args": {"continuous_actions": True}, "network.lstm_size": 8}
+    policy = zpala.load_policy(untrained(tmp_path, "mpe2.simple_spread_v4:parallel_env", settings))
+    first, second = np.random.default_rng(0).normal(size=(2, 18)).astype(np.float32)
+    fresh = policy({"agent_0": second})["agent_0"]
+    policy.reset()
+    policy({"agent_0": first, "agent_1": first})
+    policy({"agent_0": first})
+    actions = policy({"agent_0": second, "agent_1": second, "agent_2": second})
+    assert not np.allclose(actions["agent_0"], fresh, atol=1e-5)
+    assert np.allclose(actions["agent_1"], fresh, atol=1e-5)  # it has returned
+    assert np.allclose(actions["agent_2"], fresh, atol=1e-5)
+    with pytest.raises(UnsupportedEnvironment, match="dictionaries whose keys are among"):
+        policy(first)
+
+
+@pytest.mark.parametrize(("env_id", "text"), [(SCRIPTED, f"return {RETURN:g}"), (f"{OWN_SIZE}:concatenated", "return 6")])
+def test_a_video_shows_one_environment(env_id: str, text: str, tmp_path: Path) -> None:
+    assert film(untrained(tmp_path, env_id), tmp_path / "video.gif").endswith(text)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("env_id", [SCRIPTED, f"{OWN_SIZE}:concatenated"])
+def test_the_exported_file_takes_one_agent_in_each_row(env_id: str, tmp_path: Path) -> None:
+    run = untrained(tmp_path, env_id, {"environment.args": {"masks": "info"}})
+    assert "observation float32[batch, 2], action_mask int8[batch, 3]" in export(run, tmp_path / "policy.onnx")  # it compares the results
