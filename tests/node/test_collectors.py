@@ -19,6 +19,7 @@ from zpala.node.actor import Actor, set_args_of, start_actors, stop_actors
 from zpala.node.build import build_collector, build_parts
 from zpala.node.collectors import Collector, FirstReady, LockStep
 from zpala.node.metrics import Report
+from zpala.rl import step_queue
 from zpala.rl.algorithms.a2c import LOG_PROBABILITIES, VALUES
 from zpala.rl.algorithms.ppo import PPO
 from zpala.rl.environments.make import environment_spec
@@ -30,6 +31,12 @@ from zpala.system.threads import Supervisor
 EPISODE_STEPS = 7
 NUM_STEPS = 6
 STEP_S = (0.0, 0.004, 0.0, 0.02)  # the mean duration of each environment's steps
+
+
+@pytest.fixture(autouse=True)
+def short_segments(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes columns contain the steps of several environments, as those of long rollouts do."""
+    monkeypatch.setattr(step_queue, "SEGMENT_STEPS", 2)
 
 
 class Numbered(gymnasium.Env[Any, Any]):
@@ -87,7 +94,7 @@ def running(collector: Collector) -> Iterator[tuple[list[Numbered], list[Actor]]
     envs = [Numbered(number) for number in range(len(STEP_S))]
 
     def make(env: Numbered, alive: Callable[[], None]) -> Environments:
-        return PlainEnvironments([env], collector.rollout.spec, [env.number], alive)
+        return PlainEnvironments([env], collector.rollout.spec, [env.number], alive=alive)
 
     supervisor = Supervisor()
     actors = [Actor(supervisor, "actor", partial(make, env), collector.buffer, range(n, n + 1)) for n, env in enumerate(envs)]
@@ -113,9 +120,10 @@ def steps_of(rollout: Rollout) -> Iterator[tuple[tuple[int, int], int, int]]:
         yield (t, n), number, step
 
 
-@pytest.mark.parametrize("algorithm", ["ppo", "a2c"])
-def test_every_step_is_in_one_rollout_with_its_action_reward_and_next_observation(algorithm: str) -> None:
-    collector = collector_for(algorithm)
+@pytest.mark.parametrize("segment_steps", [4, NUM_STEPS])
+def test_every_step_is_in_one_rollout_with_its_action_and_results(monkeypatch: pytest.MonkeyPatch, segment_steps: int) -> None:
+    monkeypatch.setattr(step_queue, "SEGMENT_STEPS", segment_steps)
+    collector = collector_for("ppo")
     seen: list[list[int]] = [[] for _ in STEP_S]
     splits = 0
     with running(collector) as (envs, actors):
@@ -133,7 +141,7 @@ def test_every_step_is_in_one_rollout_with_its_action_reward_and_next_observatio
         assert sorted(steps) == list(range(len(steps)))
         assert len(env.actions) - len(steps) <= NUM_STEPS + 1, "the others wait for the next rollout"
     assert 0 < len(seen[3]) < len(seen[0]) / 2
-    assert (splits == 0) == (algorithm == "a2c"), "the returns of short rollouts don't depend on which steps were slow"
+    assert (splits == 0) == (segment_steps == NUM_STEPS), "where returns are cut off doesn't depend on which steps were slow"
 
 
 def test_a_step_that_lasts_for_several_updates_holds_up_nothing_and_is_kept() -> None:
@@ -205,6 +213,22 @@ def test_n_step_targets_follow_an_environment_through_columns_and_rollouts() -> 
         assert terminates(first + count - 1) or following.tolist() == observation_after(number, first + count - 1).tolist()
         shortened += count != min(3, EPISODE_STEPS - position, stored[number] - first)
     assert shortened < 0.03 * len(batch.rewards), "only in the oldest rollout, of which the buffer has dropped a part"
+
+
+def test_a_rollout_can_end_at_any_moment() -> None:
+    rollout = Rollout(environment_spec(f"{__name__}:Numbered"), 4, 2)
+    queue = step_queue.StepQueue(rollout, {}, torch.device("cpu"))
+    queue.current.valid.fill_(True)
+    queue.current.terminated.fill_(False)
+    for step, column in enumerate([0, 0, 1, 0, 0, 0], start=1):
+        queue.current.rewards[0, column] = step
+        queue.current.observations[1, column] = step
+        queue.add(range(column, column + 1))
+    queue.fill_rollout()
+    assert rollout.rewards.where(rollout.valid, 0).tolist() == [[1, 3], [2, 6], [4, 0], [5, 0]]
+    assert rollout.truncated.nonzero().tolist() == [[0, 1], [1, 1]]
+    assert rollout.final_observations[:2, 1, 0].tolist() == [3, 6]
+    assert rollout.observations[4, 0, 0] == 5
 
 
 class OwnActing(PPO):

@@ -90,15 +90,13 @@ class FirstReady(Collector):
 
     def __init__(self, algorithm: Algorithm, rollout: Rollout, report: Report) -> None:
         super().__init__(algorithm, rollout, report)
-        # One optimiser step hardly changes the policy, so older steps do no harm. But such rollouts are short, and would nearly always
-        # end during a slow step.
-        segment_steps = rollout.num_steps if algorithm.ONE_STEP else 1
-        self._queue = StepQueue(rollout, segment_steps, algorithm.per_step(), algorithm.device)
+        self._queue = StepQueue(rollout, algorithm.per_step(), algorithm.device)
         self.buffer = self._queue.current
         algorithm.reuse_activations = False  # some are those of older parameters
 
     def _fill(self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile) -> None:
         queue, report = self._queue, self._report
+        finished_cells = 0
         while not queue.full:
             if idle := [actor for actor in actors if not actor.busy]:
                 with report.timed("inference"):
@@ -106,13 +104,14 @@ class FirstReady(Collector):
                 with report.timed("env_step"):
                     for actor in idle:
                         actor.send_actions(0)
-            meanwhile(len(queue), partial(_time_left, actors))
+            meanwhile(min(finished_cells, self.rollout.valid.numel()), partial(_time_left, actors))
             with report.timed("env_step"):
                 for actor in ready_actors(actors, LOOK_S):
                     if queue.full:
                         break
                     report.episodes(self._order.step(actor.wait()))
                     queue.add(actor.columns)
+                    finished_cells += len(actor.columns)
         with report.timed("env_step"):
             queue.fill_rollout()
 

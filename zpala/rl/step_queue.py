@@ -5,10 +5,15 @@ environments fill the rest of the slow ones' columns:
 
     a0 b0 c0        Environment a has made 6 steps, b has made 2, and c has made 4.
     a1 b1 c1        Step b1 is marked as truncated, so its return bootstraps from b's next observation, as at the end of any rollout.
-    a2 a4 c2        Step b2 is still under way, and will be the first step of column 1 in the next rollout.
+    a2 a4 c2        Step b2 will be the first step of column 1 in the next rollout.
     a3 a5 c3
 
 So an algorithm learns from an ordinary rollout, and every step is in exactly one of them.
+
+Unlike in the paper, steps enter rollouts in segments of a fixed length. A rollout that took all finished steps would mostly end while an
+environment is in a slow step. The rewards of slow steps would then be missing from the returns of the steps before them, and the agent
+would misjudge the actions that lead there (the task ``Roads`` in examples/benchmarks/uneven_simulator.py). The price is that a segment
+may have begun before the last update.
 """
 
 from __future__ import annotations
@@ -22,27 +27,27 @@ from torch import Tensor
 
 from zpala.rl.rollout import NO_STEP, PerStep, Rollout
 
+SEGMENT_STEPS = 64  # or T if that is less; several times the horizon of usual advantages, 1 / (1 - gamma lambda) = 17
+
 
 class StepQueue:
     """Keeps the finished steps of all columns until they fill ``rollout``.
 
     Args:
-        segment_steps: The steps of an environment enter rollouts in segments of this length, 1 or T. With 1, a rollout has the newest
-            steps. But it tends to end during a slow step, whose reward then reaches the earlier steps only through the values. With T,
-            returns don't depend on the duration of steps at all, but a segment may have begun several updates ago.
+        extra, device: See ``Rollout``.
 
     Attributes:
         current: A rollout of one row with the current step of every column. The algorithm acts on it, and the actors write into it.
     """
 
-    def __init__(self, rollout: Rollout, segment_steps: int, extra: Mapping[str, PerStep], device: torch.device) -> None:
+    def __init__(self, rollout: Rollout, extra: Mapping[str, PerStep], device: torch.device) -> None:
         columns = rollout.num_envs
         self._rollout = rollout
         self._cells = rollout.num_steps * columns
-        self._segment_steps = segment_steps
+        self._segment_steps = min(SEGMENT_STEPS, rollout.num_steps)
         self.current = Rollout(rollout.spec, 1, columns, pinned=device.type == "cuda", extra=extra, device=device)
         # The finished steps lie side by side, in the order of their arrival.
-        capacity = self._cells + segment_steps * columns
+        capacity = self._cells + self._segment_steps * columns
         self._finished = Rollout(rollout.spec, 1, capacity, extra=extra, device=device)
         self._origins = np.zeros(capacity, np.int64)  # the column that has made each finished step
         self._size = 0
@@ -50,13 +55,10 @@ class StepQueue:
         self._admitted = np.zeros(columns, np.int64)
         self._last_cells = np.full(columns, NO_STEP)  # the cell of each column's last step, counted from the next rollout's first cell
 
-    def __len__(self) -> int:
-        """Returns the number of steps that the next rollout has so far."""
-        return int(self._admitted.sum())
-
     @property
     def full(self) -> bool:
-        return len(self) == self._cells
+        """Whether the complete segments fill a rollout."""
+        return bool(self._admitted.sum() == self._cells)
 
     def add(self, columns: range) -> None:
         """Takes the finished step of ``columns`` from ``current``, and prepares their next one. The queue must not be full."""
@@ -68,10 +70,11 @@ class StepQueue:
         self._origins[target] = columns
         self._size += len(columns)
         self._waiting[source] += 1
-        self._admit()
+        self._admit(self._segment_steps)
 
     def fill_rollout(self) -> None:
-        """Moves the admitted steps into the rollout. Any number of them will do: the remaining cells become invalid."""
+        """Moves steps into the rollout. If the queue isn't full, it also takes incomplete segments, and the other cells become invalid."""
+        self._admit(1)
         origins = self._origins[: self._size]
         by_origin = np.argsort(origins, kind="stable")
         ranks = np.arange(self._size) - np.searchsorted(origins[by_origin], origins[by_origin])
@@ -82,14 +85,14 @@ class StepQueue:
         self._link(places, cells, ranks)
         self._keep(np.sort(by_origin[~admitted]))
         self._admitted[:] = 0
-        self._admit()
+        self._admit(self._segment_steps)
 
-    def _admit(self) -> None:
-        """Admits complete segments to the next rollout, as far as it has room."""
-        room = (self._cells - len(self)) // self._segment_steps
-        complete = np.flatnonzero(self._waiting >= self._segment_steps)[:room]
-        self._waiting[complete] -= self._segment_steps
-        self._admitted[complete] += self._segment_steps
+    def _admit(self, least_steps: int) -> None:
+        """Admits the waiting steps of each column that has at least ``least_steps`` to the next rollout, as far as that has room."""
+        for column in np.flatnonzero(self._waiting >= least_steps):
+            count = min(self._waiting[column], self._cells - self._admitted.sum())
+            self._waiting[column] -= count
+            self._admitted[column] += count
 
     def _cells_for(self, origins: NDArray[np.int64], ranks: NDArray[np.int64]) -> NDArray[np.int64]:
         """Returns the cell t * N + n for each step. The steps are sorted by ``origins``, and ``ranks`` counts those of one origin."""
