@@ -26,7 +26,7 @@ from examples.benchmarks.uneven_simulator import Uneven
 SIMULATORS = Path(__file__).resolve().with_name("uneven_simulator.py")
 INSTANCES = 8
 WARM_UP_S = 10.0
-SLOW_PENDULUM = {"id": "Pendulum-v1", "step_s": 0.02, "reset_s": 3.0}
+SLOW_PENDULUM: dict[str, Any] = {"id": "Pendulum-v1", "step_s": 0.02, "reset_s": 3.0}
 LEARNING_STEP_S = 0.001  # of the uneven arm; its slow steps take 50 ms
 
 

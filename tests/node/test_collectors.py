@@ -170,6 +170,7 @@ def test_an_lstm_remembers_exactly_the_episode_of_each_step() -> None:
         """Plays the episode from its beginning up to ``step``."""
         episode = [observation_at(number, earlier) for earlier in range(step - step % EPISODE_STEPS, step + 1)]
         state = torch.zeros(1, agent.network.state_size)
+        value = torch.zeros(1)
         for observation in [*episode, *further]:
             _, value, state = agent.network.step(torch.from_numpy(observation)[None], torch.zeros(1, dtype=torch.bool), state)
         return float(value)

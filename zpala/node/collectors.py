@@ -97,7 +97,7 @@ class FirstReady(Collector):
     def _fill(self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile) -> None:
         queue, report = self._queue, self._report
         finished_cells = 0
-        while not queue.full:
+        while not queue.is_full():
             if idle := [actor for actor in actors if not actor.busy]:
                 with report.timed("inference"):
                     self._act(idle, progress)
@@ -107,7 +107,7 @@ class FirstReady(Collector):
             meanwhile(min(finished_cells, self.rollout.valid.numel()), partial(_time_left, actors))
             with report.timed("env_step"):
                 for actor in ready_actors(actors, LOOK_S):
-                    if queue.full:
+                    if queue.is_full():
                         break
                     report.episodes(self._order.step(actor.wait()))
                     queue.add(actor.columns)

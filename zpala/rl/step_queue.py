@@ -55,9 +55,8 @@ class StepQueue:
         self._admitted = np.zeros(columns, np.int64)
         self._last_cells = np.full(columns, NO_STEP)  # the cell of each column's last step, counted from the next rollout's first cell
 
-    @property
-    def full(self) -> bool:
-        """Whether the complete segments fill a rollout."""
+    def is_full(self) -> bool:
+        """Returns whether the complete segments fill a rollout."""
         return bool(self._admitted.sum() == self._cells)
 
     def add(self, columns: range) -> None:
