@@ -71,7 +71,7 @@ def specification(
     """Spaces and limits of the environment that ``config`` names.
 
     Args:
-        instance: The identity of the environment that is created. The default is that of an evaluation outside a run.
+        instance: The identity of the environment that is created. The default is that of a command outside a run.
         call: Creates an environment that has no workers, by default in a new thread, as a run does.
     Raises:
         ConfigError: the name is unknown, zpala doesn't support the environment, or its constructor raised or hangs.
@@ -79,7 +79,7 @@ def specification(
     with creation_errors(config):
         resolve(config.id)  # imports its module: some expect the main thread
         in_child = config.worker_count > 0 and not _is_shipped(config)
-    with temporary_instances(1, evaluation=True) as (temporary,):
+    with temporary_instances(1) as (temporary,):
         if in_child:
             return _probe_in_child(_Task(config, [instance or temporary])).spec
         with creation_errors(config):

@@ -13,7 +13,7 @@ from zpala.config.sections import Config, EnvironmentConfig
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.node.build import network_lock
 from zpala.node.probe import specification
-from zpala.rl.environments.instances import Instance
+from zpala.rl.environments.instances import Instance, temporary_instances
 from zpala.rl.environments.stepping import Environments, EnvironmentSpec, Episode
 from zpala.rl.environments.wrapper_state import Learned
 from zpala.rl.learning.algorithm import Algorithm
@@ -58,7 +58,8 @@ def turns(agent: Algorithm, environments: Environments, learned: Sequence[Learne
 
 def specification_here(config: EnvironmentConfig, instance: Instance | None = None) -> EnvironmentSpec:
     """The spec of a trained run's environment. Raises ConfigError if this machine can't create it, such as without its package."""
-    return specification(config, instance, lambda create, limit_s: create())
+    with temporary_instances(1, evaluation=True) as (temporary,):
+        return specification(config, instance or temporary, lambda create, limit_s: create())
 
 
 def checked_specification(config: Config, record: Record, instance: Instance | None = None) -> EnvironmentSpec:
