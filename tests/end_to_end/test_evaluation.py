@@ -47,7 +47,7 @@ class Slow(gymnasium.Env):
 def make(reward=1.0, hangs=False):
     return Slow(reward, hangs)
 """
-LONG = ("--env", "slow.py:make", "--total-env-steps", "50_000_000", "--eval-every", "200")
+LONG = ("--env", "slow.py:make", "--workers", "0", "--total-env-steps", "50_000_000", "--eval-every", "200")
 
 
 def wait(condition: Callable[[], bool]) -> None:
