@@ -51,7 +51,7 @@ class FailingSimulator(gymnasium.Env[np.ndarray, np.int64]):
 
     def _next_cue(self) -> np.ndarray:
         self._cue = int(self.np_random.integers(2))
-        return np.eye(2, dtype=np.float32)[self._cue]
+        return np.array([1 - self._cue, self._cue], np.float32)
 
     def _fail(self, fault: str) -> None:
         with self._faults.open("a") as file:

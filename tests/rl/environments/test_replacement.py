@@ -100,6 +100,11 @@ def test_the_first_reset_is_repeated(start: Start) -> None:
 
 
 @SLOW
+def test_a_worker_that_dies_at_its_start_is_started_again(start: Start) -> None:
+    assert start(("exit", "create"), workers=3).row.next_observation[:, 0].tolist() == [0, 1, 0]
+
+
+@SLOW
 @pytest.mark.parametrize(("fault", "text"), [("exit", "exit status 3"), ("hang", "increase environment.timeout_s")])
 def test_a_lost_worker_truncates_its_other_episodes_and_only_the_culprit_pays(
     start: Start, caplog: pytest.LogCaptureFixture, tmp_path: Path, fault: str, text: str

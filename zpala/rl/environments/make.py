@@ -110,7 +110,7 @@ def make_environments(
 
     making: dict[str, Any] = {"args": args, "max_episode_steps": max_episode_steps}
     single = "environment.wrappers" if wrappers else "environment.workers" if workers else ""
-    make = partial(
+    make: Callable[..., Environments] = partial(
         make_environments,
         env_id,
         num_threads=num_threads,

@@ -58,8 +58,8 @@ class ReplacingEnvironments(Environments):
         try:
             for share in self._shares:
                 self._groups.append(create(share, self._seeds[share]))
-            for worker in self._workers():
-                worker.wait_until_created()
+            for number in range(groups):
+                self._wait_until_created(number)
         except BaseException:
             self.close()
             raise
@@ -90,7 +90,7 @@ class ReplacingEnvironments(Environments):
                 group.begin_step(actions[columns])
         episodes: list[Episode] = []
         for number, (share, columns) in enumerate(zip(self._shares, self._columns, strict=True)):
-            ended = self._step_group(number, actions[columns], StepRow(*[array[columns] for array in row]))
+            ended = self._step_group(number, actions[columns], StepRow._make(array[columns] for array in row))
             episodes += [episode._replace(environment=share.start + episode.environment) for episode in ended]
         self._collect_learned()
         return episodes
@@ -118,6 +118,22 @@ class ReplacingEnvironments(Environments):
             worker.begin_close()
         for group in self._groups:
             group.close()
+
+    def _wait_until_created(self, number: int) -> None:
+        """Starts a worker again if it can't create its environments. Simulators that start together may compete for a port."""
+        attempts = 0
+        while isinstance(worker := self._groups[number], WorkerEnvironments):
+            try:
+                worker.wait_until_created()
+                return
+            except Crashed as crashed:
+                if self._monitor is None:
+                    raise
+                self._monitor.replacement_failed(crashed.crashes[0], attempts)
+            worker.close()
+            attempts += 1
+            self._pause(attempts)
+            self._groups[number] = self._create(self._shares[number], self._seeds[self._shares[number]])
 
     def _workers(self) -> list[WorkerEnvironments]:
         return [group for group in self._groups if isinstance(group, WorkerEnvironments)]
@@ -191,7 +207,7 @@ class ReplacingEnvironments(Environments):
                 return replaced
             attempts += 1
             monitor.replacement_failed(crashes[0], attempts)
-            self._pause(_PAUSE_S * 2 ** (attempts - 1))
+            self._pause(attempts)
 
     def _renew(self, number: int, environment: int, observation_out: NDArray[Any]) -> Sequence[Crash]:
         """Replaces one instance of a group. Returns the crashes of this attempt."""
@@ -225,8 +241,8 @@ class ReplacingEnvironments(Environments):
             _try_set_args(new, self._given)
         return crashes
 
-    def _pause(self, seconds: float) -> None:
-        deadline = time.monotonic() + seconds
+    def _pause(self, attempts: int) -> None:
+        deadline = time.monotonic() + _PAUSE_S * 2 ** (attempts - 1)
         while time.monotonic() < deadline:
             time.sleep(LOOK_S)
             self._alive()
