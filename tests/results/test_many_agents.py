@@ -29,7 +29,8 @@ def untrained(folder: Path, env_id: str, settings: dict[str, Any] | None = None)
 def test_an_evaluation_counts_episodes_of_simulations(tmp_path: Path) -> None:
     run = untrained(tmp_path, SCRIPTED, {"environment.args": {"masks": "info"}, "network.lstm_size": 8})
     (score,) = zpala.evaluate(run, episodes=3).scores
-    assert (score.episodes, score.length, score.mean) == (3, 5, pytest.approx(RETURN))
+    assert (score.episodes, score.length) == (3, 5)
+    assert score.mean == pytest.approx(RETURN)
 
 
 def test_an_evaluation_uses_a_vector_environment_as_it_is(tmp_path: Path) -> None:

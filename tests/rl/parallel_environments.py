@@ -14,7 +14,7 @@ from pettingzoo.utils import BaseParallelWrapper
 SCRIPT = {"early": "++T.+C", 7: ".++c..", ("late", 1): "..T++.", "never": "......"}
 
 
-class Scripted(ParallelEnv[Any, Any, Any]):
+class Scripted(ParallelEnv):  # type: ignore[misc]
     """Agents come and go as ``script`` says. An observation is (the agent's number, the step), and a reward 10 x number + step.
 
     Args:
@@ -85,7 +85,7 @@ class Scripted(ParallelEnv[Any, Any, Any]):
         return {agent: {} for agent in self._with("+")} | {agent: {"left_at": self._step} for agent in self._with("TtCc")}
 
 
-class Negated(BaseParallelWrapper[Any, Any, Any]):
+class Negated(BaseParallelWrapper):  # type: ignore[misc]
     def step(self, actions: Any) -> Any:
         observations, rewards, *others = self.env.step(actions)
         return observations, {agent: -reward for agent, reward in rewards.items()}, *others

@@ -238,7 +238,7 @@ def _vector_episode(env: Any, policy: Policy, seed: int) -> Iterator[Decision]:
     terminated = truncated = False
     while not (np.any(terminated) or np.any(truncated)):
         observation = next(iterate(batched, observations))
-        masks = [np.hstack(mask) for mask in info[MASK]] if policy.spec.masked else [None]
+        masks: list[Any] = [np.hstack(info[MASK][i]) for i in range(env.num_envs)] if policy.spec.masked else [None]
         action = policy(observation, masks[0])
         yield observation, masks[0], action
         actions = np.stack([action] * env.num_envs)

@@ -140,7 +140,7 @@ def make_environments(
     )
     if vector is None and workers and stepped:
         return ReplacingEnvironments(create_worker, seeds, min(workers, num_envs), monitor, alive)
-    envs = _create_simulators(create_simulator, num_envs, alive) if vector is None else [vector]
+    envs: list[Any] = _create_simulators(create_simulator, num_envs, alive) if vector is None else [vector]
     if not isinstance(envs[0], VectorEnv):
         unwrapped = getattr(envs[0].unwrapped, "observation_space", None)  # a wrapper may be the first to have one
         spec = spec_of(envs[0].observation_space, envs[0].action_space, unwrapped)

@@ -115,11 +115,12 @@ def plain_environment(
     max_episode_steps: int | None = None,
     wrappers: Sequence[str] = (),
     instance: Instance | None = None,
-) -> gymnasium.Env[Any, Any] | VectorEnv[Any, Any, Any] | None:
+) -> Any:
     """A single environment, of any spaces, for ``make_environments`` without a vector environment.
 
     Returns:
-        None for Atari and for factories that take ``num_envs``. A vector environment if another factory returns one.
+        A ``gymnasium.Env``; for many agents, that is a ``Simulation``. None for Atari and for factories that take ``num_envs``, and a
+        ``VectorEnv`` if another factory returns one.
     Raises:
         ConfigError, UnsupportedEnvironment.
     """
