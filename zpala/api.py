@@ -199,7 +199,7 @@ def evaluate(
     Raises:
         ConfigError: ``run`` has no such checkpoint, or this machine can't create its environment.
         RunDirectoryError: ``run`` has no checkpoint, or needs ``trust``.
-        EnvironmentFailed: the environment raised an exception.
+        EnvironmentFailed: the environment crashed or hung, and replacing it did not help.
     """
     overrides = _replaced(env, algorithm, network, env_args)
     return evaluate_runs(
