@@ -20,6 +20,7 @@ from tests.system.test_child_process import must_end
 from zpala.errors import EnvironmentFailed, Interrupted, UnsupportedEnvironment
 from zpala.rl.environments import replacement
 from zpala.rl.environments.crashes import REPLACEMENTS_MAX, Crash, CrashMonitor
+from zpala.rl.environments.instances import numbered_instances
 from zpala.rl.environments.make import make_environments
 from zpala.rl.environments.stepping import Environments, Episode, StepRow
 from zpala.rl.rollout import Rollout
@@ -52,6 +53,7 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
 
         def start(*faults: tuple[str, str], name: str = "Fragile", penalty: float | None = None, **options: Any) -> Run:
             args = options.pop("args", {}) | ({"folder": str(tmp_path), "faults": list(faults)} if faults else {})
+            options["instances"] = numbered_instances(0, 3, tmp_path / "instances")
             environments = make_environments(f"{HERE}:{name}", 3, seeds=[1, 2, 3], args=args, monitor=CrashMonitor(3, penalty), **options)
             return Run(stack.enter_context(closing(environments)))
 
