@@ -18,7 +18,7 @@ from zpala.rl.environments.stepping import MASK, Environments
 from zpala.rl.rollout import Rollout
 
 SLOW_STEP_S = 0.002  # well above MuJoCo's steps, and above the cost of the messages to a worker
-STEPS = 500
+STEPS = 200
 _THIS_THREAD = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)  # only Linux counts for each thread
 
 
