@@ -24,7 +24,8 @@ from zpala.errors import EnvironmentFailed
 from zpala.node.actor import Actor, shards
 from zpala.rl.environments.action_spaces import Discrete
 from zpala.rl.environments.make import environment_spec
-from zpala.rl.environments.stepping import Environments, EnvironmentSpec, Episode, StepRow, VectorEnvironments
+from zpala.rl.environments.stepping import Environments, EnvironmentSpec, Episode, StepRow
+from zpala.rl.environments.vector import VectorEnvironments
 from zpala.rl.rollout import Rollout
 from zpala.system.threads import Supervisor
 

@@ -23,7 +23,8 @@ from zpala.rl import step_queue
 from zpala.rl.algorithms.a2c import LOG_PROBABILITIES, VALUES
 from zpala.rl.algorithms.ppo import PPO
 from zpala.rl.environments.make import environment_spec
-from zpala.rl.environments.stepping import Environments, PlainEnvironments
+from zpala.rl.environments.plain import PlainEnvironments
+from zpala.rl.environments.stepping import Environments
 from zpala.rl.learning.replay_buffer import Replay
 from zpala.rl.rollout import Rollout
 from zpala.system.threads import Supervisor

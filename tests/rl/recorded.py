@@ -15,7 +15,8 @@ from numpy.typing import NDArray
 
 from tests.rl.rollouts import spec
 from tests.rl.scripted import Game
-from zpala.rl.environments.stepping import EnvironmentSpec, VectorEnvironments
+from zpala.rl.environments.stepping import EnvironmentSpec
+from zpala.rl.environments.vector import VectorEnvironments
 
 
 class Told(NamedTuple):

@@ -42,8 +42,10 @@ from zpala.rl.environments.instances import FIRST_OF_COMMANDS, Instance, tempora
 from zpala.rl.environments.make import helpful_wrappers, make_environments
 from zpala.rl.environments.names import resolve
 from zpala.rl.environments.observations import is_image, unpack
+from zpala.rl.environments.plain import mask_of
 from zpala.rl.environments.simulators import plain_environment
-from zpala.rl.environments.stepping import MASK, EnvironmentSpec, Episode, VectorEnvironments, mask_of
+from zpala.rl.environments.stepping import MASK, EnvironmentSpec, Episode
+from zpala.rl.environments.vector import VectorEnvironments
 from zpala.rl.rollout import Rollout
 from zpala.system.cgroups import available_cores
 from zpala.system.child_process import START_LIMIT_S, ChildProcess

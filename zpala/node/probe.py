@@ -23,7 +23,8 @@ from zpala.rl.environments.instances import BLOCK, PARAMETER, TRAINING_MAX, Inst
 from zpala.rl.environments.make import environment_spec, probed_environment
 from zpala.rl.environments.names import AtariGame, resolve
 from zpala.rl.environments.simulators import takes_instance, takes_num_envs
-from zpala.rl.environments.stepping import Environments, EnvironmentSpec, VectorEnvironments
+from zpala.rl.environments.stepping import Environments, EnvironmentSpec
+from zpala.rl.environments.vector import VectorEnvironments
 from zpala.rl.rollout import Rollout
 from zpala.system.child_process import START_LIMIT_S, ChildProcess, has_children, start_fork_server
 from zpala.system.threads import LOOK_S, call_in_thread

@@ -34,8 +34,9 @@ from zpala.rl.environments.action_spaces import sizes, starts
 from zpala.rl.environments.agents import Simulation
 from zpala.rl.environments.instances import FIRST_OF_COMMANDS, temporary_instances
 from zpala.rl.environments.observations import Choices, Leaf, Numbers, Packing
+from zpala.rl.environments.plain import mask_of
 from zpala.rl.environments.simulators import plain_environment, vector_environment
-from zpala.rl.environments.stepping import MASK, mask_of
+from zpala.rl.environments.stepping import MASK
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.models.networks import ILLEGAL, ActionValues, ActorCritic
 from zpala.runs.directory import create_folder_of

@@ -24,8 +24,9 @@ from zpala.rl.environments.atari import atari_vector
 from zpala.rl.environments.instances import Instance, temporary_instances
 from zpala.rl.environments.make import make_environments
 from zpala.rl.environments.names import AtariGame, Factory, resolve
+from zpala.rl.environments.plain import PlainEnvironments
 from zpala.rl.environments.simulators import plain_environment, takes_num_envs
-from zpala.rl.environments.stepping import Environments, EnvironmentSpec, PlainEnvironments
+from zpala.rl.environments.stepping import Environments, EnvironmentSpec
 from zpala.runs.trained_models import trained
 from zpala.system.global_state import variables
 from zpala.system.tables_and_progress import progress

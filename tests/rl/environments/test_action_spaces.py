@@ -13,7 +13,8 @@ from gymnasium.vector import AutoresetMode, SyncVectorEnv
 
 from tests.rl.scripted import Game, ScriptedEnv
 from zpala.rl.environments.action_spaces import Box, Discrete, MultiDiscrete, action_space, for_simulator
-from zpala.rl.environments.stepping import EnvironmentSpec, VectorEnvironments
+from zpala.rl.environments.stepping import EnvironmentSpec
+from zpala.rl.environments.vector import VectorEnvironments
 from zpala.rl.rollout import Rollout
 
 INF = float("inf")

@@ -17,7 +17,8 @@ from zpala.errors import UnsupportedEnvironment
 from zpala.rl.environments.action_spaces import ActionSpace, Discrete
 from zpala.rl.environments.atari import AtariSettings
 from zpala.rl.environments.make import environment_spec, make_environments
-from zpala.rl.environments.stepping import Environments, EnvironmentSpec, Episode, VectorEnvironments
+from zpala.rl.environments.stepping import Environments, EnvironmentSpec, Episode
+from zpala.rl.environments.vector import VectorEnvironments
 from zpala.rl.learning.returns import discounts, n_step_returns
 from zpala.rl.rollout import Rollout
 

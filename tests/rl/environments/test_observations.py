@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from zpala.rl.environments.make import make_environments
 from zpala.rl.environments.observations import Packing, is_image, leaves, unpack
-from zpala.rl.environments.stepping import VectorEnvironments
+from zpala.rl.environments.vector import VectorEnvironments
 from zpala.rl.rollout import Rollout
 
 SPACE = spaces.Dict(

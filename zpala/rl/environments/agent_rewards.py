@@ -9,7 +9,7 @@ from typing import Any
 from pettingzoo.utils.wrappers import BaseParallelWrapper
 
 from zpala.errors import UnsupportedEnvironment
-from zpala.rl.environments.stepping import single_number, values_of
+from zpala.rl.environments.returned_values import single_number, values_of
 
 
 class InnerAgentRewards(BaseParallelWrapper):  # type: ignore[misc]

@@ -15,7 +15,9 @@ from numpy.typing import NDArray
 
 from zpala.errors import UnsupportedEnvironment
 from zpala.rl.environments.episode_metrics import mean_info
-from zpala.rl.environments.stepping import MASK, NOT_FINITE, Episode, PlainEnvironments, StepRow, single_number, values_of
+from zpala.rl.environments.plain import PlainEnvironments
+from zpala.rl.environments.returned_values import single_number, values_of
+from zpala.rl.environments.stepping import MASK, NOT_FINITE, Episode, StepRow
 
 _PADDING = {"observation_space": "pad_observations_v0", "action_space": "pad_action_space_v0"}  # SuperSuit's wrappers
 _REWARD_MAX = float(np.finfo(np.float32).max)

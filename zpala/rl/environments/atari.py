@@ -13,7 +13,8 @@ from gymnasium.vector import AutoresetMode, VectorEnv
 from numpy.typing import NDArray
 
 from zpala.errors import UnsupportedEnvironment
-from zpala.rl.environments.stepping import EnvironmentSpec, Episode, StepRow, VectorEnvironments
+from zpala.rl.environments.stepping import EnvironmentSpec, Episode, StepRow
+from zpala.rl.environments.vector import VectorEnvironments
 
 
 @dataclass(frozen=True, slots=True)

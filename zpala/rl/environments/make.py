@@ -20,14 +20,11 @@ from zpala.rl.environments.crashes import CrashMonitor
 from zpala.rl.environments.instances import Instance, numbered_instances, temporary_folder
 from zpala.rl.environments.names import AtariGame, Factory, resolve
 from zpala.rl.environments.observations import ONE_HOT_MAX, Packing, describe_spaces
+from zpala.rl.environments.plain import PlainEnvironments
 from zpala.rl.environments.replacement import ReplacingEnvironments
 from zpala.rl.environments.simulators import needs_single, plain_environment, vector_environment
-from zpala.rl.environments.stepping import (
-    Environments,
-    EnvironmentSpec,
-    PlainEnvironments,
-    VectorEnvironments,
-)
+from zpala.rl.environments.stepping import Environments, EnvironmentSpec
+from zpala.rl.environments.vector import VectorEnvironments
 from zpala.rl.environments.workers import Timeout, WorkerEnvironments
 from zpala.rl.environments.wrappers import wrapper_label
 from zpala.system.global_state import own_settings_kept

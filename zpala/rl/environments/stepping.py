@@ -16,35 +16,28 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
-from inspect import getattr_static
 from itertools import cycle
 from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
 import gymnasium
 import numpy as np
-from gymnasium.vector import AsyncVectorEnv, AutoresetMode, SyncVectorEnv, VectorEnv
+from gymnasium.vector import SyncVectorEnv
 from numpy.typing import NDArray
 
-from zpala.errors import ConfigError, EnvironmentFailed, UnsupportedEnvironment
+from zpala.errors import EnvironmentFailed, UnsupportedEnvironment
 from zpala.rl.environments.action_spaces import ActionSpace, Box, for_simulator
 from zpala.rl.environments.crashes import Crash
-from zpala.rl.environments.episode_metrics import WHOLE, last_info, metrics_of
-from zpala.rl.environments.layers import wrapped_by
-from zpala.rl.environments.names import OLD_GYM
 from zpala.rl.environments.observations import ObservationPart, Packing, aligned, describe_array, is_image, unpack
-from zpala.rl.environments.wrapper_state import Learned, is_finite, learned, load_learned
-from zpala.system.programs import Programs
+from zpala.rl.environments.wrapper_state import Learned, learned, load_learned
 
 NOT_FINITE = "which is not a finite number"
-_VALUES = {"reset": ("observation", "info"), "step": ("observation", "reward", "terminated", "truncated", "info")}
 _REMEMBER_S = 1.0  # between two copies of the wrappers' state
 _REMEMBER_SHARE = 0.05  # of the time that these copies may take
-_MISSING = object()  # an attribute
-MASK, _METHOD = "action_mask", "action_masks"  # in ``info`` or an observation, and of the environment
+MASK, MASK_METHOD = "action_mask", "action_masks"  # in ``info`` or an observation, and of the environment
 
 
 class MaskedRow(NamedTuple):
@@ -287,7 +280,7 @@ class Environments:
         env, actions = self._simulators[0], self.spec.actions
         if isinstance(actions, Box):
             return False
-        if isinstance(env, gymnasium.Env) and env.has_wrapper_attr(_METHOD):
+        if isinstance(env, gymnasium.Env) and env.has_wrapper_attr(MASK_METHOD):
             return True
         try:
             observation, info = env.reset(seed=seed)
@@ -359,6 +352,15 @@ class Environments:
                 )
             _owners[id(part.unwrapped)] = self
             self._claimed.append(id(part.unwrapped))
+
+    def _release(self, env: Any) -> bool:
+        """Undoes ``_claim`` for a single environment. Returns False if that has happened before."""
+        key = id(env.unwrapped)
+        if key not in self._claimed:
+            return False
+        self._claimed.remove(key)
+        _owners.pop(key, None)
+        return True
 
     def _remember(self) -> None:
         """Updates ``recent_learned``. A replacement needs it if a simulator dies, or feeds NaN to its wrappers."""
@@ -448,368 +450,5 @@ class Environments:
                 rows[i] = 0  # or the next check would blame its replacement
 
 
-class InnerRewards(gymnasium.Wrapper[Any, Any, Any, Any]):
-    """The innermost wrapper: sums the rewards of the environment itself, if each is a single number."""
-
-    total, several = 0.0, False
-
-    def step(self, action: Any) -> Any:
-        returned = values_of("step", self.env.step(action))
-        try:
-            self.total += single_number(returned[1], "the step")
-        except UnsupportedEnvironment:  # a wrapper may make one number of several
-            self.several = True
-        return returned
-
-    def taken(self, reward: float = 0.0) -> float:
-        """The sum since the last call; if the environment's rewards aren't finite numbers, ``reward``, which the wrappers returned."""
-        total, self.total = self.total, 0.0
-        return total if np.isfinite(total) and not self.several else reward
-
-
 # The environments that use each simulator of this process, by its id.
 _owners: WeakValueDictionary[int, Environments] = WeakValueDictionary()
-
-
-class PlainEnvironments(Environments):
-    """Single environments of one kind, stepped one after the other in the calling thread, in SAME_STEP mode.
-
-    Args:
-        seeds: of the first episodes, one for each.
-        create: Creates a new simulator for the environment with the given index in [0, n). ``renew`` needs it.
-        programs: The programs that the constructors of ``envs`` have started.
-    """
-
-    def __init__(
-        self,
-        envs: Sequence[gymnasium.Env[Any, Any]],
-        spec: EnvironmentSpec,
-        seeds: Sequence[int],
-        alive: Callable[[], None] = lambda: None,
-        create: Callable[[int], Any] | None = None,
-        programs: Programs | None = None,
-    ) -> None:
-        super().__init__(envs, spec, len(envs), (envs[0].observation_space, envs[0].action_space), alive)
-        self._seeds = seeds
-        self._create = create
-        self._programs = programs or Programs(len(envs))
-        self.can_renew = create is not None
-        self._inner = _all_inner_rewards(envs)
-        if self._inner:
-            self._raw_rewards = np.zeros(len(envs))
-
-    def renew(self, environment: int, seed: int, observation_out: NDArray[Any]) -> None:
-        others = {number: crash for number, crash in self._crashes.items() if number != environment}
-        self._crashes = {}
-        try:
-            if self._recreate(environment):
-                self._begin_anew(environment, seed, observation_out)
-            self._raise_crashes()
-        finally:
-            self._crashes |= others
-
-    def _recreate(self, i: int) -> bool:
-        """Closes a simulator and creates another. Returns False if that crashed."""
-        if self._create is None:
-            raise NotImplementedError("these simulators can only be replaced together")
-        self.before_call(i, False)
-        if id(self._simulators[i].unwrapped) in self._claimed:  # else an earlier attempt has closed it
-            self._claimed.remove(id(self._simulators[i].unwrapped))
-            _owners.pop(id(self._simulators[i].unwrapped), None)
-            with self._programs.killed_after(i), suppress(Exception):  # of any type: it is broken
-                self._simulators[i].close()
-        self._alive()
-        try:
-            self._simulators[i] = self._create(i)
-        except ConfigError:
-            raise
-        except (Exception, SystemExit) as error:  # of any type
-            self._crashes[i] = Crash.of(error, i, f"creating environment {self.indices[i]} ({self.spec.id}):")
-            with self._programs.killed_after(i):
-                return False
-        self._claim(self._simulators[i])
-        self._inner = _all_inner_rewards(self._simulators)
-        self._alive()
-        return True
-
-    def _begin_anew(self, i: int, seed: int, observation_out: NDArray[Any]) -> None:
-        """Gives a new simulator the state of its predecessor, and begins an episode."""
-        env = self._simulators[i]
-        load_learned(env, self._states[i], fixed=self._fixed)
-        self._env_steps[i] = self._lengths[i] = self._returns[i] = 0
-        self._began_with[i] = self._given
-        args = deepcopy(dict(self._given))
-        self._pending[i] = {name: value for name, value in args.items() if hasattr(_owner(env, name), name)}
-        late = {name: value for name, value in args.items() if name not in self._pending[i]}  # these exist only after a reset
-        self._begin(i, observation_out, seed=seed)
-        self._pending[i] |= late
-        self._check_observations(observation_out, self._none, stepped=self._none)
-
-    def _begin_all(self, observation_out: NDArray[Any]) -> None:
-        for i, seed in enumerate(self._seeds):
-            self._begin(i, observation_out, seed=seed)
-
-    def _step_all(self, actions: NDArray[Any], row: StepRow) -> NDArray[np.float64]:
-        rewards = np.zeros(self.num_envs)
-        row.terminated[...] = row.truncated[...] = False
-        for i, (env, action) in enumerate(zip(self._simulators, actions, strict=True)):
-            self.before_call(i, True)
-            try:
-                observation, reward, terminated, truncated, info = values_of("step", env.step(action))
-                rewards[i] = single_number(reward, "the step")
-                if self._raw_rewards is not None:
-                    self._raw_rewards[i] = self._inner[i].taken(rewards[i])
-                if ended := bool(terminated or truncated):
-                    row.terminated[i], row.truncated[i] = bool(terminated), bool(truncated)
-                    self._metrics[i] = metrics_of(info)
-                self._store(i, observation, info, row.final_observation if ended else row.next_observation, bool(terminated))
-            except (Exception, SystemExit) as error:  # of any type
-                self._fail(i, error, in_step=True)
-                ended = False
-            self._alive()
-            if ended:
-                self._begin(i, row.next_observation)
-        return rewards
-
-    def _begin(self, i: int, observation_out: NDArray[Any], **seed: int) -> None:
-        """Begins an episode."""
-        self.before_call(i, False)
-        try:
-            _set_attributes(self._simulators[i], self._pending[i])
-            with self._programs.started_by(i) if seed or self._programs.any_started else nullcontext():  # looking costs 50 microseconds
-                observation, info = values_of("reset", self._simulators[i].reset(**seed))
-            self._store(i, observation, info, observation_out)
-            if self._inner:
-                self._inner[i].taken()  # of steps that a wrapper has made in the reset
-        except (Exception, SystemExit) as error:  # of any type
-            if isinstance(error, TypeError) and "argument 'seed'" in str(error):
-                error = UnsupportedEnvironment(f"{error}. Write reset(self, *, seed=None, options=None), or {OLD_GYM}")
-            self._fail(i, error, in_step=False)
-        self._alive()
-
-    def _attribute(self, name: str) -> Any:
-        return _attribute_of(self.spec, self._simulators[0], name)
-
-    def _store(self, i: int, observation: Any, info: Any, rows: NDArray[Any], terminated: bool = False) -> None:
-        """Writes what environment ``i`` shows, and its action mask if it has them."""
-        self.pack(observation, rows[i : i + 1])
-        if self.spec.masked is not None:
-            self.pack_mask(rows[i], None if terminated else mask_of(self._simulators[i], observation, info), terminated)
-
-    def _fail(self, i: int, error: BaseException, in_step: bool) -> None:
-        """Notes ``error`` as a crash. Raises it with the environment and its step if it is a mistake that no replacement would mend."""
-        where = self._where(i)
-        if isinstance(error, UnsupportedEnvironment):
-            raise UnsupportedEnvironment(f"{where} {error}") from None
-        self._crashes[i] = Crash.of(error, i, where, in_step=in_step)
-        with suppress(Exception):  # of any type: it is broken
-            if is_finite(state := learned(self._simulators[i])):
-                self._states[i] = state
-
-
-class VectorEnvironments(Environments):
-    """Any Gymnasium vector environment whose spaces ``spec`` describes, in either autoreset mode.
-
-    Args:
-        reset_seed: what ``env.reset`` takes as its seed.
-    Raises:
-        UnsupportedEnvironment: autoreset is disabled or not stated.
-    """
-
-    def __init__(
-        self, env: VectorEnv[Any, Any, Any], spec: EnvironmentSpec, reset_seed: Any, alive: Callable[[], None] = lambda: None
-    ) -> None:
-        mode = env.metadata.get("autoreset_mode")
-        if mode not in (AutoresetMode.SAME_STEP, AutoresetMode.NEXT_STEP):
-            raise UnsupportedEnvironment(
-                f"environment {spec.id!r}: autoreset_mode is {mode}; zpala needs AutoresetMode.SAME_STEP or NEXT_STEP in the metadata"
-            )
-        super().__init__([env], spec, env.num_envs, (env.single_observation_space, env.single_action_space), alive)
-        if type(env) in (SyncVectorEnv, AsyncVectorEnv):
-            # Gymnasium puts the infos of all environments into arrays, which fails where a value changes its type.
-            env._add_info = _needed  # type: ignore[assignment,method-assign]  # noqa: SLF001  # no public hook comes before that
-        self._reset_seed = reset_seed
-        self.resets_on_next_step = mode == AutoresetMode.NEXT_STEP
-        self._info: dict[str, Any] = {}  # of the last reset or step
-
-    def _attribute(self, name: str) -> Any:
-        env = self._simulators[0].unwrapped
-        if isinstance(env, SyncVectorEnv):
-            return _attribute_of(self.spec, env.envs[0], name)
-        if not hasattr(env, "set_attr"):
-            return _attribute_of(self.spec, env, name)
-        if any(env.call("has_wrapper_attr", "__getattr__")):
-            raise UnsupportedEnvironment(
-                f"environment {self.spec.id!r}: a wrapper forwards attributes with __getattr__, so set_attr would change {name!r} only in "
-                "that wrapper. Remove __getattr__, or name a factory of one environment and use --workers"
-            )
-        return _changeable(self.spec, name, env.get_attr(name)[0] if all(env.call("has_wrapper_attr", name)) else _MISSING)
-
-    def _set_args(self, resetting: NDArray[np.bool_]) -> None:
-        """Gives the environments ``resetting`` their new attributes."""
-        if not any(self._pending):
-            return
-        due = [i for i in np.flatnonzero(resetting) if self._pending[i]]
-        env = self._simulators[0].unwrapped
-        if isinstance(env, SyncVectorEnv):
-            for i in due:
-                _set_attributes(env.envs[i], self._pending[i])
-        elif hasattr(env, "set_attr"):
-            for name in dict.fromkeys(name for i in due for name in self._pending[i]):
-                values = list(env.get_attr(name))
-                for i in due:
-                    values[i] = self._pending[i].pop(name, values[i])
-                env.set_attr(name, values)
-        elif due:  # one object has the attributes of all environments
-            _set_attributes(env, self._pending[due[0]])
-            self._pending = [{} for _ in range(self.num_envs)]
-
-    def _begin_all(self, observation_out: NDArray[Any]) -> None:
-        self._set_args(~self._none)
-        returned = self._call("reset", seed=self._reset_seed)
-        observation, self._info = values_of("reset", returned, f"environment {self.spec.id!r}: ")
-        self._alive()
-        self.pack(observation, observation_out)
-        self._pack_masks(observation_out, self._info, self._none)
-
-    def _step_all(self, actions: NDArray[Any], row: StepRow) -> NDArray[np.float64]:
-        self._set_args(self._resetting if self.resets_on_next_step else ~self._none)
-        returned = self._call("step", actions)
-        observation, reward, terminated, truncated, self._info = values_of("step", returned, f"environment {self.spec.id!r}: ")
-        self._alive()
-        self.pack(observation, row.next_observation)
-        row.terminated[...], row.truncated[...] = terminated, truncated
-        self._pack_masks(row.next_observation, self._info, row.terminated if self.resets_on_next_step else self._none)
-        for i in np.flatnonzero(row.terminated | row.truncated).tolist():
-            self._metrics[i] = metrics_of(last_info(self._info, i, self.num_envs))
-            if not self.resets_on_next_step:
-                if "final_obs" not in self._info:
-                    raise UnsupportedEnvironment(
-                        f"environment {self.spec.id!r}: autoreset: a step ended an episode (SAME_STEP), but its info has no final_obs"
-                    )
-                self.pack(self._info["final_obs"][i], row.final_observation[i : i + 1])
-                self._pack_masks(row.final_observation, self._info.get("final_info", {}), row.terminated, i)
-        return np.asarray(reward, dtype=np.float64).reshape(self.num_envs)
-
-    def _call(self, method: str, *arguments: Any, **keywords: Any) -> Any:
-        """Calls a method of the vector environment. An exception is a crash of all its environments."""
-        env = self._simulators[0]
-        try:
-            return getattr(env, method)(*arguments, **keywords)
-        except UnsupportedEnvironment:
-            raise
-        except (Exception, SystemExit) as error:  # of any type
-            if isinstance(env.unwrapped, AsyncVectorEnv) and isinstance(error, EOFError | ConnectionError):
-                for process in env.unwrapped.processes:  # one has died, and ``close`` would wait forever for replies of the others
-                    process.kill()
-            where = f"environments {self.indices[0]} to {self.indices[-1]} ({self.spec.id}), a {method}:"
-            self._crashes[0] = crash = Crash.of(error, None, where, fatal=True)
-            raise Crashed([crash]) from error
-
-    def _pack_masks(self, rows: NDArray[Any], info: Mapping[str, Any], terminated: NDArray[np.bool_], only: int | None = None) -> None:
-        """Writes the action masks of all environments, or of one, if there are any."""
-        if self.spec.masked is None:
-            return
-        masks = info.get(MASK, [None] * self.num_envs)
-        for i in range(self.num_envs) if only is None else [only]:
-            try:
-                self.pack_mask(rows[i], masks[i], bool(terminated[i]))
-            except UnsupportedEnvironment as error:
-                raise UnsupportedEnvironment(f"{self._where(i)} {error}") from None
-
-
-def mask_of(env: gymnasium.Env[Any, Any], observation: Any, info: Any) -> Any:
-    """The action mask from ``env``, or from what its last reset or step returned; None without one."""
-    if env.has_wrapper_attr(_METHOD):
-        return env.get_wrapper_attr(_METHOD)()
-    if isinstance(info, Mapping) and info.get(MASK) is not None:
-        return info[MASK]
-    return observation.get(MASK) if isinstance(observation, Mapping) else None
-
-
-def _all_inner_rewards(envs: Sequence[gymnasium.Env[Any, Any]]) -> list[InnerRewards]:
-    return [wrapper for env in envs if (wrapper := _inner_rewards(env)) is not None]
-
-
-def _inner_rewards(env: gymnasium.Env[Any, Any]) -> InnerRewards | None:
-    while isinstance(env, gymnasium.Wrapper) and not isinstance(env, InnerRewards):
-        env = env.env
-    return env if isinstance(env, InnerRewards) else None
-
-
-def _owner(env: Any, name: str) -> Any:
-    """The outermost wrapper that stores the attribute ``name``, or the environment itself."""
-    while (inner := wrapped_by(env)) is not None and (isinstance(env, InnerRewards) or not _stores(env, name)):
-        env = inner
-    return env
-
-
-def _stores(holder: Any, name: str) -> bool:
-    """Whether ``holder`` has the attribute ``name`` and can change it. It may only show it, with a property or with ``__getattr__``."""
-    attribute = getattr_static(holder, name, _MISSING)
-    if isinstance(attribute, property):
-        return attribute.fset is not None
-    if attribute is _MISSING:
-        return getattr_static(holder, "__setattr__") is not object.__setattr__ and hasattr(holder, name)
-    return True
-
-
-def _attribute_of(spec: EnvironmentSpec, env: Any, name: str) -> Any:
-    """The value of the attribute ``name`` of ``env`` or its wrappers. Raises UnsupportedEnvironment if it can't be changed."""
-    owner = _owner(env, name)
-    value = _changeable(spec, name, getattr(owner, name, _MISSING))
-    if not _stores(owner, name):
-        raise UnsupportedEnvironment(
-            f"environment {spec.id!r}: {name!r} can only be read, through a property or __getattr__ of {type(owner).__name__}. "
-            "Write a property with a setter"
-        )
-    return value
-
-
-def _set_attributes(env: Any, pending: dict[str, Any]) -> None:
-    """Sets the attributes ``pending`` of ``env`` or its wrappers, and empties ``pending``."""
-    for name, value in pending.items():
-        setattr(_owner(env, name), name, value)
-    pending.clear()
-
-
-def _changeable(spec: EnvironmentSpec, name: str, value: Any) -> Any:
-    """``value`` of the attribute ``name``. Raises UnsupportedEnvironment if it is missing or a method."""
-    if value is _MISSING or callable(value):
-        problem = "has no attribute" if value is _MISSING else "has a method, not an attribute,"
-        raise UnsupportedEnvironment(f"environment {spec.id!r} {problem} {name!r}. Set it in __init__ of the environment or a wrapper")
-    return value
-
-
-def _needed(infos: dict[str, Any], info: dict[str, Any], environment: int) -> dict[str, Any]:
-    """Adds ``info`` to ``infos`` as it is, and the action mask and last observation of an episode by their names."""
-    infos.setdefault(WHOLE, {})[environment] = info
-    for name in ("final_obs", MASK):
-        if name in info:
-            infos.setdefault(name, {})[environment] = info[name]
-    if "final_info" in info:
-        infos["final_info"] = _needed(infos.get("final_info", {}), dict(info["final_info"]), environment)  # the reset may change it
-    return infos
-
-
-def values_of(call: str, returned: Any, where: str = "") -> Any:
-    """Checks the values that ``call``, "reset" or "step", returned. Raises UnsupportedEnvironment if they aren't Gymnasium's."""
-    names = _VALUES[call]
-    if not isinstance(returned, tuple | list) or len(returned) != len(names):
-        size = f" of {len(returned)}" if isinstance(returned, tuple | list) else ""
-        raise UnsupportedEnvironment(
-            f"{where}the {call} returned a {type(returned).__name__}{size}, not Gymnasium's {len(names)} values ({', '.join(names)})"
-            + ("" if where else f". If it was written for the older package gym, {OLD_GYM}")
-        )
-    return returned
-
-
-def single_number(reward: Any, where: str) -> float:
-    """Converts a reward to a float; accepts numbers and arrays with one element of Python, NumPy or torch."""
-    try:
-        if not isinstance(reward, int | float):
-            reward = (reward if hasattr(reward, "item") else np.asarray(reward)).item()
-        return float(reward)
-    except (OverflowError, RuntimeError, TypeError, ValueError):
-        text = f"{where} returned the reward {reward!r}, which is not a single number. Use a --wrapper that returns one"
-        raise UnsupportedEnvironment(text) from None

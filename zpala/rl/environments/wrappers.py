@@ -13,8 +13,8 @@ import gymnasium.wrappers
 
 from zpala.errors import UnsupportedEnvironment, closest
 from zpala.rl.environments.agents import Simulation
+from zpala.rl.environments.inner_rewards import InnerRewards
 from zpala.rl.environments.layers import is_parallel
-from zpala.rl.environments.stepping import InnerRewards
 from zpala.system.global_state import own_settings_kept
 from zpala.system.user_code.files import file_label
 from zpala.system.user_code.imports import load, parse_call, raised_at

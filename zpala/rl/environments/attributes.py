@@ -1,0 +1,57 @@
+"""Reads and sets the attributes of an environment or of its wrappers, as a curriculum does."""
+
+from __future__ import annotations
+
+from inspect import getattr_static
+from typing import Any
+
+from zpala.errors import UnsupportedEnvironment
+from zpala.rl.environments.inner_rewards import InnerRewards
+from zpala.rl.environments.layers import wrapped_by
+from zpala.rl.environments.stepping import EnvironmentSpec
+
+MISSING = object()  # stands for an attribute that doesn't exist
+
+
+def owner_of(env: Any, name: str) -> Any:
+    """The outermost wrapper that stores the attribute ``name``, or the environment itself."""
+    while (inner := wrapped_by(env)) is not None and (isinstance(env, InnerRewards) or not _stores(env, name)):
+        env = inner
+    return env
+
+
+def _stores(holder: Any, name: str) -> bool:
+    """Whether ``holder`` has the attribute ``name`` and can change it. It may only show it, with a property or with ``__getattr__``."""
+    attribute = getattr_static(holder, name, MISSING)
+    if isinstance(attribute, property):
+        return attribute.fset is not None
+    if attribute is MISSING:
+        return getattr_static(holder, "__setattr__") is not object.__setattr__ and hasattr(holder, name)
+    return True
+
+
+def attribute_of(spec: EnvironmentSpec, env: Any, name: str) -> Any:
+    """The value of the attribute ``name`` of ``env`` or its wrappers. Raises UnsupportedEnvironment if it can't be changed."""
+    owner = owner_of(env, name)
+    value = changeable(spec, name, getattr(owner, name, MISSING))
+    if not _stores(owner, name):
+        raise UnsupportedEnvironment(
+            f"environment {spec.id!r}: {name!r} can only be read, through a property or __getattr__ of {type(owner).__name__}. "
+            "Write a property with a setter"
+        )
+    return value
+
+
+def set_attributes(env: Any, pending: dict[str, Any]) -> None:
+    """Sets the attributes ``pending`` of ``env`` or its wrappers, and empties ``pending``."""
+    for name, value in pending.items():
+        setattr(owner_of(env, name), name, value)
+    pending.clear()
+
+
+def changeable(spec: EnvironmentSpec, name: str, value: Any) -> Any:
+    """``value`` of the attribute ``name``. Raises UnsupportedEnvironment if it is missing or a method."""
+    if value is MISSING or callable(value):
+        problem = "has no attribute" if value is MISSING else "has a method, not an attribute,"
+        raise UnsupportedEnvironment(f"environment {spec.id!r} {problem} {name!r}. Set it in __init__ of the environment or a wrapper")
+    return value

@@ -1,0 +1,166 @@
+"""Steps single Gymnasium environments one after the other."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext, suppress
+from copy import deepcopy
+from typing import Any
+
+import gymnasium
+import numpy as np
+from numpy.typing import NDArray
+
+from zpala.errors import ConfigError, UnsupportedEnvironment
+from zpala.rl.environments.attributes import attribute_of, owner_of, set_attributes
+from zpala.rl.environments.crashes import Crash
+from zpala.rl.environments.episode_metrics import metrics_of
+from zpala.rl.environments.inner_rewards import all_inner_rewards
+from zpala.rl.environments.names import OLD_GYM
+from zpala.rl.environments.returned_values import single_number, values_of
+from zpala.rl.environments.stepping import MASK, MASK_METHOD, Environments, EnvironmentSpec, StepRow
+from zpala.rl.environments.wrapper_state import is_finite, learned, load_learned
+from zpala.system.programs import Programs
+
+
+class PlainEnvironments(Environments):
+    """Single environments of one kind, stepped one after the other in the calling thread, in SAME_STEP mode.
+
+    Args:
+        seeds: of the first episodes, one for each.
+        create: Creates a new simulator for the environment with the given index in [0, n). ``renew`` needs it.
+        programs: The programs that the constructors of ``envs`` have started.
+    """
+
+    def __init__(
+        self,
+        envs: Sequence[gymnasium.Env[Any, Any]],
+        spec: EnvironmentSpec,
+        seeds: Sequence[int],
+        alive: Callable[[], None] = lambda: None,
+        create: Callable[[int], Any] | None = None,
+        programs: Programs | None = None,
+    ) -> None:
+        super().__init__(envs, spec, len(envs), (envs[0].observation_space, envs[0].action_space), alive)
+        self._seeds = seeds
+        self._create = create
+        self._programs = programs or Programs(len(envs))
+        self.can_renew = create is not None
+        self._inner = all_inner_rewards(envs)
+        if self._inner:
+            self._raw_rewards = np.zeros(len(envs))
+
+    def renew(self, environment: int, seed: int, observation_out: NDArray[Any]) -> None:
+        others = {number: crash for number, crash in self._crashes.items() if number != environment}
+        self._crashes = {}
+        try:
+            if self._recreate(environment):
+                self._begin_anew(environment, seed, observation_out)
+            self._raise_crashes()
+        finally:
+            self._crashes |= others
+
+    def _recreate(self, i: int) -> bool:
+        """Closes a simulator and creates another. Returns False if that crashed."""
+        if self._create is None:
+            raise NotImplementedError("these simulators can only be replaced together")
+        self.before_call(i, False)
+        if self._release(self._simulators[i]):  # else an earlier attempt has closed it
+            with self._programs.killed_after(i), suppress(Exception):  # of any type: it is broken
+                self._simulators[i].close()
+        self._alive()
+        try:
+            self._simulators[i] = self._create(i)
+        except ConfigError:
+            raise
+        except (Exception, SystemExit) as error:  # of any type
+            self._crashes[i] = Crash.of(error, i, f"creating environment {self.indices[i]} ({self.spec.id}):")
+            with self._programs.killed_after(i):
+                return False
+        self._claim(self._simulators[i])
+        self._inner = all_inner_rewards(self._simulators)
+        self._alive()
+        return True
+
+    def _begin_anew(self, i: int, seed: int, observation_out: NDArray[Any]) -> None:
+        """Gives a new simulator the state of its predecessor, and begins an episode."""
+        env = self._simulators[i]
+        load_learned(env, self._states[i], fixed=self._fixed)
+        self._env_steps[i] = self._lengths[i] = self._returns[i] = 0
+        self._began_with[i] = self._given
+        args = deepcopy(dict(self._given))
+        self._pending[i] = {name: value for name, value in args.items() if hasattr(owner_of(env, name), name)}
+        late = {name: value for name, value in args.items() if name not in self._pending[i]}  # these exist only after a reset
+        self._begin(i, observation_out, seed=seed)
+        self._pending[i] |= late
+        self._check_observations(observation_out, self._none, stepped=self._none)
+
+    def _begin_all(self, observation_out: NDArray[Any]) -> None:
+        for i, seed in enumerate(self._seeds):
+            self._begin(i, observation_out, seed=seed)
+
+    def _step_all(self, actions: NDArray[Any], row: StepRow) -> NDArray[np.float64]:
+        rewards = np.zeros(self.num_envs)
+        row.terminated[...] = row.truncated[...] = False
+        for i, (env, action) in enumerate(zip(self._simulators, actions, strict=True)):
+            self.before_call(i, True)
+            try:
+                observation, reward, terminated, truncated, info = values_of("step", env.step(action))
+                rewards[i] = single_number(reward, "the step")
+                if self._raw_rewards is not None:
+                    self._raw_rewards[i] = self._inner[i].taken(rewards[i])
+                if ended := bool(terminated or truncated):
+                    row.terminated[i], row.truncated[i] = bool(terminated), bool(truncated)
+                    self._metrics[i] = metrics_of(info)
+                self._store(i, observation, info, row.final_observation if ended else row.next_observation, bool(terminated))
+            except (Exception, SystemExit) as error:  # of any type
+                self._fail(i, error, in_step=True)
+                ended = False
+            self._alive()
+            if ended:
+                self._begin(i, row.next_observation)
+        return rewards
+
+    def _begin(self, i: int, observation_out: NDArray[Any], **seed: int) -> None:
+        """Begins an episode."""
+        self.before_call(i, False)
+        try:
+            set_attributes(self._simulators[i], self._pending[i])
+            with self._programs.started_by(i) if seed or self._programs.any_started else nullcontext():  # looking costs 50 microseconds
+                observation, info = values_of("reset", self._simulators[i].reset(**seed))
+            self._store(i, observation, info, observation_out)
+            if self._inner:
+                self._inner[i].taken()  # of steps that a wrapper has made in the reset
+        except (Exception, SystemExit) as error:  # of any type
+            if isinstance(error, TypeError) and "argument 'seed'" in str(error):
+                error = UnsupportedEnvironment(f"{error}. Write reset(self, *, seed=None, options=None), or {OLD_GYM}")
+            self._fail(i, error, in_step=False)
+        self._alive()
+
+    def _attribute(self, name: str) -> Any:
+        return attribute_of(self.spec, self._simulators[0], name)
+
+    def _store(self, i: int, observation: Any, info: Any, rows: NDArray[Any], terminated: bool = False) -> None:
+        """Writes what environment ``i`` shows, and its action mask if it has them."""
+        self.pack(observation, rows[i : i + 1])
+        if self.spec.masked is not None:
+            self.pack_mask(rows[i], None if terminated else mask_of(self._simulators[i], observation, info), terminated)
+
+    def _fail(self, i: int, error: BaseException, in_step: bool) -> None:
+        """Notes ``error`` as a crash. Raises it with the environment and its step if it is a mistake that no replacement would mend."""
+        where = self._where(i)
+        if isinstance(error, UnsupportedEnvironment):
+            raise UnsupportedEnvironment(f"{where} {error}") from None
+        self._crashes[i] = Crash.of(error, i, where, in_step=in_step)
+        with suppress(Exception):  # of any type: it is broken
+            if is_finite(state := learned(self._simulators[i])):
+                self._states[i] = state
+
+
+def mask_of(env: gymnasium.Env[Any, Any], observation: Any, info: Any) -> Any:
+    """The action mask from ``env``, or from what its last reset or step returned; None without one."""
+    if env.has_wrapper_attr(MASK_METHOD):
+        return env.get_wrapper_attr(MASK_METHOD)()
+    if isinstance(info, Mapping) and info.get(MASK) is not None:
+        return info[MASK]
+    return observation.get(MASK) if isinstance(observation, Mapping) else None
