@@ -85,6 +85,10 @@ class ReplacingEnvironments(Environments):
         self._collect_learned()
 
     def step(self, actions: NDArray[Any], row: StepRow) -> list[Episode]:
+        if len(self._groups) == 1:  # dividing the arrays would slow fast environments down
+            ended = self._step_group(0, actions, row)
+            self.recent_learned = self._groups[0].recent_learned
+            return ended
         for group, columns in zip(self._groups, self._columns, strict=True):
             if isinstance(group, WorkerEnvironments):
                 group.begin_step(actions[columns])
