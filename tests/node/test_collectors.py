@@ -161,6 +161,17 @@ def test_a_step_that_lasts_for_several_updates_holds_up_nothing_and_is_kept() ->
         assert any(all(env.level == 3 for env in envs) for _ in rollouts(collector, actors, 500))
 
 
+def test_a_simulator_that_hangs_gets_the_last_of_thousands_of_new_arguments() -> None:
+    collector = collector_for("ppo")
+    with running(collector) as (envs, actors):
+        envs[0].running.clear()
+        next(rollouts(collector, actors, 1))
+        for level in range(3001):  # ZeroMQ's default is a queue of 2,000 messages
+            set_args_of(actors, {"level": level}, [])
+        envs[0].running.set()
+        assert any(envs[0].level == 3000 for _ in rollouts(collector, actors, 200))
+
+
 def test_an_lstm_remembers_exactly_the_episode_of_each_step() -> None:
     collector = collector_for("ppo", network__lstm_size=8)
     agent = collector.algorithm

@@ -158,6 +158,7 @@ def thread_socket(address: str, *, bind: bool, timeout_s: float) -> Socket:
     """One end of an inproc connection between two threads. Each thread creates, uses and closes its own. ``recv`` waits ``timeout_s``."""
     made: Socket = zmq.Context.instance().socket(zmq.PAIR)
     made.setsockopt(zmq.LINGER, 0)
+    made.setsockopt(zmq.SNDHWM, 0)  # no message may be lost while the other thread waits for a simulator
     made.setsockopt(zmq.RCVTIMEO, int(1000 * timeout_s))
     if bind:
         made.bind(address)
