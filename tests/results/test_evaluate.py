@@ -15,8 +15,10 @@ import numpy as np
 import pytest
 from gymnasium.wrappers import NormalizeReward
 from numpy.typing import NDArray
+from typer.testing import CliRunner
 
 from tests.runs.evaluations import evaluation_json
+from zpala.cli.commands import app
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.errors import ConfigError, EnvironmentFailed, RunDirectoryError
@@ -267,6 +269,13 @@ def test_short_games_are_not_counted_more_often(monkeypatch: pytest.MonkeyPatch)
 def test_the_games_are_as_many_as_asked_for() -> None:
     config = configure(LENGTHS)
     assert [len(play(config, parameters_of(config, 0), episodes=count)) for count in (1, 16, 17)] == [1, 16, 17]
+
+
+def test_a_vector_environment_that_has_only_the_size_of_training_is_evaluated(tmp_path: Path) -> None:
+    config = load_config(None, {"environment.id": "tests.rl.environments.test_own_size:only_three", "environment.num_envs": 3}, {})
+    save(tmp_path, "n0", config, parameters_of(configure().model_copy(update={"network": config.network}), 0))
+    result = CliRunner().invoke(app, ["eval", str(tmp_path), "--num-envs", "2", "--episodes", "4"], catch_exceptions=False)
+    assert result.exit_code == 0
 
 
 def test_an_emulator_that_works_once_in_a_process_is_evaluated() -> None:

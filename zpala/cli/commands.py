@@ -195,8 +195,6 @@ def evaluate(
     from zpala.system.tables_and_progress import progress
 
     overrides = dict(parse_argument("environment.args", text) for text in env_arg or [])
-    if num_envs is not None:
-        overrides["environment.num_envs"] = num_envs
     with progress("loading PyTorch"):
         from zpala.results.evaluate import evaluate_runs
         from zpala.rl.environments.instances import EVALUATION_MAX, numbered_instances
@@ -212,6 +210,7 @@ def evaluate(
         stochastic=stochastic,
         seed=seed,
         device=device,
+        num_envs=num_envs,
         instances=instances,
         trust=trust,
     )

@@ -135,6 +135,7 @@ def evaluate_runs(
     stochastic: bool = False,
     seed: int = 0,
     device: str = "cpu",
+    num_envs: int | None = None,
     instances: Sequence[Instance] = (),
     overrides: Mapping[str, object] = MappingProxyType({}),
     trust: bool = False,
@@ -145,7 +146,7 @@ def evaluate_runs(
         runs, checkpoint: see ``agents``.
         node: only this node's agent, named as in hosts.txt or as its directory; distances are 0 then.
         stochastic: sample from the policy instead of taking its most probable action.
-        instances: See ``play``.
+        num_envs, instances: See ``play``.
         overrides: settings that differ from the run's: dotted name -> value.
         trust: See ``trained``.
 
@@ -189,6 +190,7 @@ def evaluate_runs(
                 device=device,
                 played=played,
                 spec=spec,
+                num_envs=num_envs,
                 instances=instances,
             )
             scores.append(_score(name, games, relative_distance(parameters, mean), finite))
@@ -235,17 +237,17 @@ def play(
     device: str = "cpu",
     played: Callable[[int], None] = lambda count: None,
     spec: EnvironmentSpec | None = None,
+    num_envs: int | None = None,
     instances: Sequence[Instance] = (),
 ) -> list[Episode]:
     """Plays exactly ``episodes`` episodes with one agent, a fixed share of them in each environment.
-
-    At most ``environment.num_envs`` environments, and at most ``EVALUATION_MAX``, exist at once.
 
     Args:
         learned: by the wrappers of environments in training. Their running statistics stay as they are.
         limit: An episode is cut off after this many env_steps.
         played: called with the number of episodes that have ended.
         spec: The environment's spec, if the caller has it already.
+        num_envs: The number of environments at once, up to ``EVALUATION_MAX``. The default is ``environment.num_envs``.
         instances: ``EVALUATION_MAX`` identities for the environments. The default is those of a command outside a run.
     Raises:
         EnvironmentFailed: Simulators crash too often to be replaced, or one hangs and there are no workers.
@@ -261,7 +263,7 @@ def play(
         games: list[Episode] = []
         with torch_threads(threads), temporary_instances(EVALUATION_MAX, evaluation=True) as temporary:
             while remaining := episodes - len(games):  # new environments take over the shares of those that were cut off
-                count = min(remaining, settings.num_envs, EVALUATION_MAX)
+                count = min(remaining, num_envs or settings.num_envs, EVALUATION_MAX)
                 used = (instances or temporary)[:count]
                 environments, sampler = _environments_and_sampler(settings, spec, used, (seed, len(games)), alive)
                 with closing(environments):

@@ -26,6 +26,7 @@ from zpala.config.source import Source
 from zpala.config.toml_files import file_source
 from zpala.errors import RunDirectoryError
 from zpala.network.topology_files import shipped_topologies
+from zpala.rl.environments.instances import EVALUATION_MAX
 from zpala.runs.record import Record, digest, newest_record
 from zpala.system.user_code.files import absolute_file, import_root
 from zpala.system.user_code.imports import parse_call
@@ -74,7 +75,7 @@ def settings_for_playing(record: Record, place: Path, overrides: Mapping[str, ob
         _refuse_unknown_files(settings, overrides, place)
     config = load_config(Source(f"the record of {place}", settings, {}), overrides, {})
     if config.environment.workers == "auto":
-        return config.with_workers(config.environment.num_envs if record.workers else 0)
+        return config.with_workers(EVALUATION_MAX if record.workers else 0)
     return config
 
 
