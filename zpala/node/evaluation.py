@@ -10,7 +10,6 @@ import json
 import logging
 import math
 import os
-import resource
 import shutil
 import threading
 import time
@@ -28,7 +27,7 @@ from zpala.rl.environments.instances import Instance
 from zpala.runs.checkpoints import EVALUATION, CheckpointFolder, Content, best_checkpoint, evaluated_score, task_of
 from zpala.runs.metrics_log import EVAL, EVAL_CRASHED, EVAL_ENV_STEPS, EVAL_RETURN, format_evaluation
 from zpala.runs.ranking import best_of, is_measured
-from zpala.system.child_process import ChildProcess, run_command
+from zpala.system.child_process import ChildProcess, StartMethod, run_command
 
 NICE = 5  # a quarter of a core that training uses, too; with less, only loading PyTorch would take minutes
 TIMEOUTS = 10.0  # longest episode of an evaluation, in timeouts of one step
@@ -48,6 +47,7 @@ class Evaluations:
             instance.
         instances: The identities of an evaluation's environments.
         env_steps: of all nodes, when this one starts.
+        start_method: The way in which the evaluation's process starts, see ``ChildProcess``.
         child_main: runs in the evaluation's process, with the arguments of the command ``zpala``; tests replace it.
     """
 
@@ -61,6 +61,7 @@ class Evaluations:
         step_s: float,
         instances: Sequence[Instance],
         env_steps: int = 0,
+        start_method: StartMethod = "spawn",
         child_main: Callable[[Connection, Sequence[str]], object] = run_command,
     ) -> None:
         self._run = run
@@ -69,6 +70,7 @@ class Evaluations:
         self._capture = capture
         self._instances = instances
         self._limit_s = TIMEOUTS * step_s * math.ceil(run.eval_episodes / len(instances))
+        self._start_method = start_method
         self._child_main = child_main
         self._working_directory = Path.cwd()  # environments change it for a time
         self._passed = env_steps // run.eval_every if run.eval_every else 0
@@ -145,7 +147,7 @@ class Evaluations:
     def _evaluate(self, content: Content, env_steps: int) -> None:
         """Runs in the thread."""
         path: Path | None = None
-        began, used_s = time.monotonic(), _children_s()
+        began = time.monotonic()
         try:
             path = self._folder.write_model(content)
             self._play(path)
@@ -155,13 +157,12 @@ class Evaluations:
             verdict = self._judge(path, score, content.state.get("task"))
             row = _row(score)
             _log.info(
-                "evaluation at %s env_steps: mean %s of %d episodes, %s; it took %.1f s, and %.1f s of a core",
+                "evaluation at %s env_steps: mean %s of %d episodes, %s; it took %.1f s",
                 f"{env_steps:,}",
                 format_evaluation(row, self._run.measure.name),
                 self._run.eval_episodes,
                 verdict,
                 time.monotonic() - began,
-                _children_s() - used_s,
             )
             self._news.append({**row, EVAL_ENV_STEPS: env_steps})
         except Exception as error:  # never ends a run
@@ -202,7 +203,12 @@ class Evaluations:
         output = self._node / "evaluation.txt"
         with (path / EVALUATION).open("wb") as result, output.open("wb") as errors:
             process = self._process = ChildProcess(
-                self._child_main, ["eval", str(path), *options], stdout=result.fileno(), stderr=errors.fileno(), cwd=self._working_directory
+                self._child_main,
+                ["eval", str(path), *options],
+                start_method=self._start_method,
+                stdout=result.fileno(),
+                stderr=errors.fileno(),
+                cwd=self._working_directory,
             )
         with process:
             with suppress(OSError):
@@ -226,9 +232,3 @@ def _row(score: Mapping[str, Any]) -> Row:
     """The metrics of a score of ``zpala eval --json``."""
     metrics = {EVAL + name: float(f"{mean:.6g}") for name, mean in score["metrics"].items()}
     return {EVAL_RETURN: round(score["mean"], 3), EVAL_CRASHED: round(score["crashed_share"], 4), **metrics}
-
-
-def _children_s() -> float:
-    """CPU time of all ended child processes, in seconds."""
-    used = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return used.ru_utime + used.ru_stime

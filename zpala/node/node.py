@@ -69,7 +69,7 @@ from zpala.runs.record import Record, add_revision, make_record
 from zpala.runs.trained_models import record_of
 from zpala.runs.trust import note_as_trusted
 from zpala.runs.wandb_upload import WandbUpload
-from zpala.system.child_process import stop_fork_server
+from zpala.system.child_process import start_fork_server, stop_fork_server
 from zpala.system.logging_guard import restore_loggers
 from zpala.system.memory import MemoryLimit, available_bytes, free_bytes
 from zpala.system.signals import SAME_SIGNAL_S, signal_name
@@ -307,6 +307,7 @@ class _Node:
             step_s=self._config.environment.timeout_s,
             instances=evaluation_instances(self._config, built.claim.rank, directory.instances_path),
             env_steps=0 if earlier is None else int(earlier.state["cluster_env_steps"]),
+            start_method=start_fork_server() if built.record.workers else "spawn",  # the workers' server has imported PyTorch already
         )
         stack.callback(self._evaluations.stop)
         self._saver = Saver(
