@@ -249,7 +249,19 @@ class OwnActing(PPO):
         return super().act(rollout, t, start, stop)
 
 
+class Counting:
+    rollouts = 0
+
+    def begin(self, rollout: Rollout, progress: float) -> None:
+        self.rollouts += 1
+
+
+class OwnBeginning(Counting, PPO):
+    pass
+
+
 def test_environments_stay_in_lock_step_where_results_would_change() -> None:
     assert isinstance(collector_for("ppo"), FirstReady)
     assert isinstance(collector_for("ppo", run__deterministic=True), LockStep)
     assert isinstance(collector_for(f"{__name__}:OwnActing"), LockStep)
+    assert isinstance(collector_for(f"{__name__}:OwnBeginning"), LockStep)

@@ -125,7 +125,7 @@ class Algorithm(ABC):
     HEADS: ClassVar[Heads] = "actor_critic"  # the kind of network
     SUPPORTS_LSTM: ClassVar[bool] = False  # it passes the state of an LSTM to ``ActorCritic.step`` and ``unroll``
     SUPPORTS_SQUASHING: ClassVar[bool] = False  # it acts with ``distribution.actions(draws)``, and learns from the draws
-    SUPPORTS_UNEVEN_STEPS: ClassVar[bool] = False  # see the top of this file; a subclass with its own ``act`` must set it again
+    SUPPORTS_UNEVEN_STEPS: ClassVar[bool] = False  # see above; a subclass with another ``begin`` or ``act`` must set it again
     LEARNS_MEANWHILE: ClassVar[bool] = False  # ``learn_meanwhile`` makes optimiser steps
     ONE_STEP: ClassVar[bool] = False  # one optimiser step per rollout, so that learning can reuse the activations of acting
     Settings: ClassVar[type[AlgorithmSettings]] = AlgorithmSettings  # the table [algorithm] of the run file
@@ -133,7 +133,8 @@ class Algorithm(ABC):
 
     def __init_subclass__(cls, **arguments: Any) -> None:
         super().__init_subclass__(**arguments)
-        if "act" in vars(cls) and "SUPPORTS_UNEVEN_STEPS" not in vars(cls):
+        declaring = next(base for base in cls.__mro__ if "SUPPORTS_UNEVEN_STEPS" in vars(base))
+        if any(getattr(cls, method) is not getattr(declaring, method, None) for method in ("begin", "act")):
             cls.SUPPORTS_UNEVEN_STEPS = False
 
     def __init__(self, network: Network, flat: FlatParameters, optimizer: Optimizer, settings: Any, *, seed: int) -> None:
