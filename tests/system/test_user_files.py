@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import multiprocessing
 import sys
+import time
 from collections.abc import Iterator
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -46,6 +47,19 @@ def test_a_file_finds_its_neighbours_and_hides_no_installed_module(tmp_path: Pat
     import wave
 
     assert hasattr(wave, "open")
+
+
+def test_the_threads_of_many_actors_can_import_a_file_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    class SlowCache(dict[str, object]):
+        def __delitem__(self, folder: str) -> None:
+            time.sleep(0.05)
+            super().__delitem__(folder)
+
+    path = write(tmp_path / "simulator.py", "LENGTH = 7")
+    import_file(path)
+    monkeypatch.setattr(sys, "path_importer_cache", SlowCache(missing=None))
+    with ThreadPoolExecutor(4) as threads:
+        assert [module.LENGTH for module in threads.map(import_file, [path] * 4)] == [7] * 4
 
 
 def test_files_of_one_name_stay_two_modules(tmp_path: Path) -> None:

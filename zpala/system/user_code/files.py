@@ -24,6 +24,7 @@ from types import CodeType, ModuleType
 from typing import Any
 
 from zpala.errors import ConfigError
+from zpala.system.locks import ForkSafeLock
 from zpala.system.paths import user_path
 
 STORED_NAME = re.compile(r"object:(\w+)_[0-9a-f]{16}")  # see ``objects``
@@ -34,6 +35,7 @@ _TOPOLOGIES = PACKAGE.parent / "topologies"  # in a checkout, the shipped ones l
 _NOT_THE_USERS = [PACKAGE, _TOPOLOGIES, *(Path(sysconfig.get_path(kind)).resolve() for kind in ("stdlib", "purelib", "platlib"))]
 _imported_texts: dict[str, tuple[Path, bytes]] = {}  # by module: its file, and the file's content at the import
 _importing = threading.local()
+_caches_lock = ForkSafeLock()  # ``invalidate_caches`` can raise KeyError if two threads call it at once
 _log = logging.getLogger(__name__)
 
 __path__: list[str] = []  # lets modules lie below this one; ``_Finder`` finds them
@@ -113,7 +115,8 @@ def import_file(path: Path) -> ModuleType:
     root = import_root(path)
     if str(root) not in sys.path:
         sys.path.append(str(root))
-    importlib.invalidate_caches()  # the file may be newer than the cached listing of its folder
+    with _caches_lock:
+        importlib.invalidate_caches()  # the file may be newer than the cached listing of its folder
     return importlib.import_module(".".join([__name__, _digest(str(root)), *path.relative_to(root).with_suffix("").parts]))
 
 
