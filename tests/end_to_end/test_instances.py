@@ -11,8 +11,10 @@ import pytest
 import zpala
 
 SIMULATOR = """
-import fcntl, json, os
+import fcntl, json, os, threading
 import gymnasium
+
+assert threading.current_thread() is threading.main_thread(), "many simulators install signal handlers here"
 
 def make(zpala_instance, log):
     port = os.open(f"{log}.{zpala_instance.index}", os.O_CREAT | os.O_RDWR)  # never closed

@@ -58,6 +58,7 @@ from zpala.node.replay_keeping import ReplayKeeping
 from zpala.node.resume import Command, choose_run, known_nodes, starts_anew
 from zpala.node.save_and_restore import Saver, content_of, find_checkpoint, restore
 from zpala.node.shutdown import Ending, exit_code_of, log_error
+from zpala.rl.environments.names import resolve
 from zpala.rl.environments.stepping import EnvironmentSpec
 from zpala.rl.environments.wrapper_state import Learned
 from zpala.rl.learning.algorithm import start_run
@@ -181,6 +182,7 @@ def _build(
     monitor = Monitor(config.node.metrics_port, claim.listener.getsockname()[0])
     config = with_own_environments(config, claim.rank, len(hosts))
     probe = inherited_probe() or check_environment(config, claim.rank)
+    resolve(config.environment.id)  # imports its module, also after the launcher's probe: some expect the main thread
     spec = probe.spec
     here = [other.rank for other, own in machine.own_addresses(hosts).items() if own]
     nodes_here = max(1, len(here))
