@@ -212,6 +212,16 @@ def test_a_bug_ends_the_run_with_its_traceback(start: Start, args: dict[str, Any
     assert 'raise KeyError("a bug")' in "".join(traceback.format_exception(caught.value))
 
 
+def test_a_typo_ends_the_run_early_also_with_a_penalty(start: Start) -> None:
+    run = start(("raise", "step 9"), wrappers=[f"{__name__}:misspelt"], penalty=1.0)
+    with pytest.raises(EnvironmentFailed, match="AttributeError"):
+        run.steps(4)
+
+
+def misspelt(env: Any) -> Any:
+    return TransformReward(env, lambda reward: env.rewrad_scale * reward)
+
+
 def test_with_a_penalty_nearly_all_episodes_may_crash_at_once(start: Start) -> None:
     episodes = start(name="Buggy", args={"chance": 0.95}, penalty=1.0).steps(150)
     assert len([episode for episode in episodes if episode.crashed and episode.length == 1]) > 350

@@ -25,6 +25,7 @@ from zpala.system.user_code.imports import raised_at
 REPLACEMENTS_MAX = 6
 _TOLERATED = 5  # crashes, beyond one for each environment, that both rules about episodes ignore
 _TOLERATED_WITH_PENALTY = 200  # with a penalty, the policy must first find a safe action by chance
+_TYPOS = (NameError, AttributeError, TypeError, ImportError)  # no safe action is to be expected after these
 _RECENT_EPISODES = 1000
 _DEVIATIONS = 3.0  # by which crashes must outnumber other episodes
 _FIRST_LINES = 20  # crashes that are all logged
@@ -44,6 +45,7 @@ class Crash:
         traceback: The formatted exception; empty if there was none.
         in_step: Whether a step failed. Only then can an action be the cause.
         fatal: Whether the other environments of the same process or vector environment are lost, too.
+        is_typo: Whether the type of the exception suggests a mistake in the code rather than a failure of the simulation.
     """
 
     environment: int | None
@@ -51,12 +53,13 @@ class Crash:
     traceback: str = ""
     in_step: bool = False
     fatal: bool = False
+    is_typo: bool = False
 
     @classmethod
     def of(cls, error: BaseException, environment: int | None, where: str, *, in_step: bool = False, fatal: bool = False) -> Crash:
         """Describes the exception ``error``. ``where`` begins the text."""
         text = f"{where} {type(error).__name__}: {error}{raised_at(error)}"
-        return cls(environment, text, "".join(traceback.format_exception(error)).rstrip(), in_step, fatal)
+        return cls(environment, text, "".join(traceback.format_exception(error)).rstrip(), in_step, fatal, isinstance(error, _TYPOS))
 
     def cause(self) -> SimulatorTraceback | None:
         """Returns the ``__cause__`` for an error about this crash."""
@@ -111,7 +114,7 @@ class CrashMonitor:
             self._crashed.appendleft(not self.penalises(crash))
             self._shortest_crashed = min(self._shortest_crashed, length)
             stuck = not self.has_finished and self._longest <= self._shortest_crashed
-            tolerated = _TOLERATED_WITH_PENALTY if self.penalises(crash) else _TOLERATED
+            tolerated = _TOLERATED_WITH_PENALTY if self.penalises(crash) and not crash.is_typo else _TOLERATED
             if stuck and len(self._crashed) > self._num_envs + tolerated:
                 problem = f"All {len(self._crashed)} episodes so far have crashed in this step"
                 raise EnvironmentFailed(f"{crash.text}. {problem}{self._advice(crash)}") from crash.cause()
