@@ -195,11 +195,11 @@ class Evaluations:
     def _play(self, path: Path) -> None:
         """Evaluates the checkpoint ``path``; the result is in its ``EVALUATION``. Raises RuntimeError."""
         arguments = [f"{name}={toml_value(value)}" for name, value in self._run.eval_args.items()]
-        options = ["--trust", "--seed", str(SEED), "--json", "--episodes", str(self._run.eval_episodes)]
-        options += [word for argument in arguments for word in ("--env-arg", argument)]
         first = self._instances[0]
-        options += ["--num-envs", str(len(self._instances)), "--first-instance", str(first.index)]
+        options = ["--num-envs", str(len(self._instances)), "--first-instance", str(first.index)]
         options += ["--instance-folder", str(first.directory.parent)]
+        options += ["--trust", "--seed", str(SEED), "--json", "--episodes", str(self._run.eval_episodes)]
+        options += [word for argument in arguments for word in ("--env-arg", argument)]
         output = self._node / "evaluation.txt"
         with (path / EVALUATION).open("wb") as result, output.open("wb") as errors:
             process = self._process = ChildProcess(

@@ -33,7 +33,9 @@ def own_settings_kept(*, importing: bool = False) -> Iterator[None]:
     """
     global _directory_of_environments
     errors, filters, folder, place = np.geterr(), list(warnings.filters), os.getcwd(), locale.setlocale(locale.LC_ALL)
-    threads, device, gradients = torch.get_num_threads(), torch.get_default_device(), torch.is_grad_enabled()
+    with _lock:  # a thread's first call fixes its number, and must not see the one that ``torch_threads`` sets for a moment
+        threads = torch.get_num_threads()
+    device, gradients = torch.get_default_device(), torch.is_grad_enabled()
     handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP)}
     begun_in = folder if importing else _directory_of_environments or folder
     os.chdir(begun_in)
