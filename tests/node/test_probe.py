@@ -18,12 +18,12 @@ from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.errors import ConfigError
 from zpala.node import step_timing
-from zpala.node.build import choose_workers
+from zpala.node.build import check_environment, choose_workers
 from zpala.node.probe import Probe, probe_environment, specification
 from zpala.node.step_timing import slow_step_s
 from zpala.rl.environments.instances import Instance, numbered_instances
 from zpala.rl.environments.make import make_environments, probed_environment
-from zpala.runs.record import make_record
+from zpala.runs.record import add_revision, make_record
 
 
 class Sleeps(gymnasium.Env[Any, Any]):
@@ -163,6 +163,15 @@ def test_a_resumed_run_keeps_the_decision_unless_its_environments_have_changed()
     other = configure("Sleeps", environment__args={"length": 7})
     assert choose_workers(config, probe, make_record(config, probe.spec), earlier, 0)[0] == 2
     assert choose_workers(other, probe, make_record(other, probe.spec), earlier, 0)[0] == 0
+
+
+def test_a_run_that_has_decided_is_not_measured_again(tmp_path: Path) -> None:
+    config = load_config(None, {"run.directory": tmp_path}, {})
+    assert not check_environment(config, 0).needs_workers, "CartPole is fast"
+    node = tmp_path / "nodes/n0"
+    node.mkdir(parents=True)
+    add_revision(node, make_record(config, specification(config.environment)).model_copy(update={"workers": 2}))
+    assert check_environment(config, 0).needs_workers
 
 
 @pytest.mark.parametrize("name", [f"{__name__}:Numbered", "Numbered-v0"])

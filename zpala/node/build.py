@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -15,7 +16,7 @@ from typing import Any
 import torch
 
 from zpala.config.sections import NETWORK_NAMES, Config, EnvironmentConfig, NodeConfig
-from zpala.errors import ConfigError, Error, ExitCode, UnsupportedEnvironment
+from zpala.errors import ConfigError, Error, ExitCode, RunDirectoryError, UnsupportedEnvironment
 from zpala.gossip.codec import shortened
 from zpala.gossip.hosts import HostList
 from zpala.gossip.messages import WORD_MAX
@@ -40,7 +41,7 @@ from zpala.rl.models.networks import Network, build_network
 from zpala.rl.registry import ALGORITHMS, build_algorithm, find_algorithm
 from zpala.rl.rollout import Rollout
 from zpala.rl.seeding import environment_seeds, seed_process, torch_seed
-from zpala.runs.record import Record
+from zpala.runs.record import Record, make_record, newest_record
 from zpala.system.locks import ForkSafeLock
 from zpala.system.memory import STOP_SHARE
 from zpala.system.threads import Supervisor
@@ -51,13 +52,14 @@ network_lock = ForkSafeLock()  # held while a network is built: PyTorch draws it
 NODE_BYTES = 500_000_000  # memory of a node without its replay buffer: PyTorch, a network for images and a rollout
 NAMED_SOURCES_MAX = 24  # source files with a field of their own in the agreement, which has to fit into one message
 ACTORS_MAX = 128  # each needs about five file descriptors, and a process often may have only 1,024
+_DECIDED_BEFORE = "the run has decided so before"
 
 _log = logging.getLogger(__name__)
 
 
 def check_environment(config: Config, rank: int) -> Probe:
     """Probes the environment of the node ``rank``, and that of its evaluations. Raises ConfigError."""
-    probe = probe_environment(config, BLOCK * rank)
+    probe = _probe_for_resuming(config, rank) or probe_environment(config, BLOCK * rank)
     if probe.spec.own_size and config.environment.cluster_envs is not None:
         raise ConfigError("environment.cluster_envs: the vector environment decides its own size, so it can't be divided. Use num_envs.")
     check_evaluation(config.with_workers(1) if probe.needs_workers else config, probe.spec, rank)
@@ -73,11 +75,30 @@ def choose_workers(config: Config, probe: Probe, record: Record, earlier: Record
     settings = config.environment
     if settings.workers != "auto":
         return settings.workers, probe.reason
-    if earlier is not None and earlier.task == record.task:
-        deciding = {"environment.workers", "environment.num_envs", "run.deterministic"}
-        if deciding.isdisjoint(earlier.differences(record)):
-            return earlier.workers, "the run has decided so before"
+    if earlier is not None and _decision_holds(earlier, record):
+        return earlier.workers, _DECIDED_BEFORE
     return probe.workers(settings.num_envs, free_bytes), probe.reason
+
+
+def _decision_holds(earlier: Record, now: Record) -> bool:
+    """Returns whether the number of workers in ``earlier`` was chosen for the environments and settings of ``now``."""
+    deciding = {"environment.workers", "environment.num_envs", "run.deterministic"}
+    return earlier.task == now.task and deciding.isdisjoint(earlier.differences(now))
+
+
+def _probe_for_resuming(config: Config, rank: int) -> Probe | None:
+    """Probes without steps, which may be expensive, if the run directory has a decision about workers that still holds."""
+    if config.environment.workers != "auto" or config.run.directory is None:
+        return None
+    earlier = None
+    with suppress(RunDirectoryError):  # the node that owns the record reports it
+        earlier = next(filter(None, map(newest_record, sorted(config.run.directory.glob("nodes/*")))), None)
+    if earlier is None:
+        return None
+    probe = probe_environment(config.with_workers(earlier.workers), BLOCK * rank)
+    if not _decision_holds(earlier, make_record(config, probe.spec)):
+        return None
+    return replace(probe, reason=_DECIDED_BEFORE)
 
 
 def evaluation_instances(config: Config, rank: int, folder: Path) -> list[Instance]:
