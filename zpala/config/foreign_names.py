@@ -21,8 +21,8 @@ class Counterpart(NamedTuple):
 
 
 _NO_COUNTERPART = (
-    "action_noise alpha autotune capture_video clip_obs clip_reward exploration_noise noise_clip optimize_memory_usage policy_delay "
-    "policy_frequency policy_noise replay_buffer_class replay_buffer_kwargs sde_sample_freq stats_window_size target_entropy "
+    "action_noise alpha autotune capture_video clip_obs clip_reward exploration_noise noise_clip optimize_memory_usage "
+    "policy_noise replay_buffer_class replay_buffer_kwargs sde_sample_freq stats_window_size target_entropy "
     "target_noise_clip target_policy_noise tensorboard_log use_sde verbose"
 )
 _EPSILON = Counterpart("algorithm.epsilon", "It is [start, end, fraction of the run].")
@@ -64,6 +64,8 @@ COUNTERPARTS: Mapping[str, Counterpart] = {
     "num_iterations": Counterpart("run.total_env_steps", "It counts env_steps, not updates."),
     "num_minibatches": Counterpart("algorithm.minibatch_size", "It is num_steps x num_envs / num_minibatches."),
     "policy": Counterpart("network.name", "The default fits the observations."),
+    "policy_delay": Counterpart("algorithm.policy_delay"),
+    "policy_frequency": Counterpart("algorithm.policy_delay"),
     "policy_kwargs": Counterpart("network.hidden_sizes", "The section [network] has the other settings of the network."),
     "policy_lr": _ONE_RATE,
     "q_lr": _ONE_RATE,

@@ -276,6 +276,7 @@ class NetworkConfig(Section):
         False, description="Box actions: use a tanh-squashed Gaussian instead of clipping a Gaussian; sac always does."
     )
     dueling: bool = Field(False, description="Q-learning: dueling network (state value plus advantages).")
+    critic_layer_norm: bool = Field(False, description="sac: layer normalisation in the hidden layers of the critics, as in DroQ.")
     hidden_sizes: tuple[Annotated[int, Field(ge=1)], ...] = Field(
         (64, 64), min_length=1, description="Widths of the hidden layers of the mlp."
     )

@@ -55,6 +55,10 @@ def refuse_combinations(name: str, kind: type[Algorithm], spec: EnvironmentSpec,
             f"network.dueling: {name} doesn't learn action values. Set it to false, or use {values}.",
         ),
         (
+            not twin_critics and network["critic_layer_norm"],
+            f"network.critic_layer_norm: only the critics of sac have layer normalisation, and the algorithm is {name}. Set it to false.",
+        ),
+        (
             network["squash_actions"] and not isinstance(spec.actions, Box),
             f"network.squash_actions: it needs Box actions, but those of {spec.id} are {actions}. Set it to false.",
         ),

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.distributions import Independent, Normal, TanhTransform, TransformedDistribution
 
 from tests.rl.rollouts import act_everywhere, fill_with_noise
-from zpala.rl.algorithms.sac import SAC, SACSettings
+from zpala.rl.algorithms.sac import SAC, DropoutMasks, SACSettings
 from zpala.rl.environments.action_spaces import Box
 from zpala.rl.environments.observations import ObservationPart
 from zpala.rl.environments.stepping import EnvironmentSpec
@@ -22,6 +22,7 @@ from zpala.rl.rollout import Rollout
 LOW, HIGH = (-1.0, 0.0), (3.0, 10.0)
 SPEC = EnvironmentSpec("test", (3,), np.dtype(np.float32), Box(LOW, HIGH), 1, False, "test")
 SETTINGS = SACSettings(gamma=0.9, max_grad_norm=1e9, learning_starts=0, train_frequency=6.0, batch_size=40, capacity=1000)
+DROQ = {"critic_dropout": 0.2, "policy_delay": 3, "initial_temperature": 0.3}
 
 
 class Own(nn.Module):
@@ -36,10 +37,11 @@ class Own(nn.Module):
         return features
 
 
-def agent_of(seed: int = 5, name: str = "mlp") -> SAC:
-    network = build_network(SPEC, name, (16,), "relu", False, 3, heads="twin_critics")
+def agent_of(seed: int = 5, name: str = "mlp", *, droq: bool = False, optimizer: Any = "adam") -> SAC:
+    network = build_network(SPEC, name, (16, 12), "relu", False, 3, heads="twin_critics", critic_layer_norm=droq)
     flat = FlatParameters(network)
-    return SAC(network, flat, build_optimizer(OptimizerSettings(name="adam"), flat.numel), SETTINGS, seed=seed)
+    settings = SETTINGS.model_copy(update=DROQ) if droq else SETTINGS
+    return SAC(network, flat, build_optimizer(OptimizerSettings(name=optimizer), flat.numel, "cpu", flat.learning), settings, seed=seed)
 
 
 def going_on(agent: SAC, before: Rollout | None, seed: int) -> Rollout:
@@ -66,19 +68,42 @@ def policy(network: TwinCritics, observation: Tensor) -> tuple[Normal, Any]:
     return gaussian, TransformedDistribution(Independent(gaussian, 1), [TanhTransform(cache_size=1)])
 
 
+def slow_values(network: TwinCritics, observation: Tensor, action: Tensor, dropout: Tensor | None) -> Tensor:
+    """The values f32[2] of one transition, critic by critic. With ``dropout`` f32[2, 28], the layers are DroQ's."""
+    parameters = dict(network.critics.named_parameters())
+    values = []
+    for k in range(2):
+        x = observation
+        if f"trunks.{k}.0.module.layer.weight" in parameters:
+            x = (parameters[f"trunks.{k}.0.module.layer.weight"] @ x + parameters[f"trunks.{k}.0.module.layer.bias"]).tanh()
+        x = torch.cat([x, action])
+        for layer, units in enumerate((slice(0, 16), slice(16, 28))):
+            x = x @ parameters[f"mlp.hidden.{layer}.weight"][k] + parameters[f"mlp.hidden.{layer}.bias"][k, 0]
+            if dropout is not None:
+                x = x * dropout[k, units]
+                x = (x - x.mean()) / (x.var(correction=0) + 1e-5).sqrt()
+            x = x.relu()
+        values.append(x @ parameters["mlp.value.weight"][k] + parameters["mlp.value.bias"][k, 0])
+    return torch.cat(values)
+
+
+@pytest.mark.parametrize("variant", ["sac", "droq", "droq, critics only"])
 @pytest.mark.parametrize("name", ["mlp", f"{__name__}:Own"])
-def test_the_gradient_is_that_of_a_slow_reference(name: str) -> None:
+def test_the_gradient_is_that_of_a_slow_reference(name: str, variant: str) -> None:
     """Every loss with a network of its own, transition by transition; each loss moves its own parameters only."""
-    agent = agent_of(name=name)
+    agent = agent_of(name=name, droq=variant != "sac")
     target = copy.deepcopy(agent.network)
     rollouts = played(agent, 1)
     assert agent.optimizer.steps > 3
-    target.load_state_dict({name: view.clone() for name, view in agent.flat.views(agent.target.vector).items()})
+    agent.optimizer.steps = 7 if variant == "droq, critics only" else 6
+    target.critics.load_state_dict(agent.flat.views_of(agent.network.critics, agent.target.vector))
     assert agent.replay is not None
     stream = torch.Generator()
     stream.set_state(agent.local_state()["draws"])
     batch = agent.replay.sample(40, stream)
     noise = torch.empty(2, 40, 2).normal_(generator=stream)
+    masks = DropoutMasks(0.2, (2, 40, 28), agent.device)
+    target_masks, critic_masks, actor_masks = ([None] * 40 if variant == "sac" else masks.draw(stream).unbind(1) for _ in range(3))
     critics, actor, heat = (copy.deepcopy(agent.network) for _ in range(3))
     temperature = agent.network.log_temperature.detach().exp()
     middle, half = (torch.tensor(HIGH) + torch.tensor(LOW)) / 2, (torch.tensor(HIGH) - torch.tensor(LOW)) / 2
@@ -92,17 +117,17 @@ def test_the_gradient_is_that_of_a_slow_reference(name: str) -> None:
         with torch.no_grad():
             gaussian, squashed = policy(agent.network, behind)
             action = (gaussian.mean + gaussian.stddev * noise[1, i]).tanh()
-            worth = target(behind[None], action[None]).min() - temperature * squashed.log_prob(action)
+            worth = slow_values(target, behind, action, target_masks[i]).min() - temperature * squashed.log_prob(action)
             total = rollout.rewards[t, n] + 0.9 * worth * ~rollout.terminated[t, n]
-        values = critics(seen[None], ((rollout.actions[t, n] - middle) / half)[None])
+        values = slow_values(critics, seen, (rollout.actions[t, n] - middle) / half, critic_masks[i])
         gaussian, squashed = policy(actor, seen)
         action = (gaussian.mean + gaussian.stddev * noise[0, i]).tanh()
         log_probability = squashed.log_prob(action)
-        actor_loss = temperature * log_probability - agent.network(seen[None], action[None]).min()
+        actor_loss = temperature * log_probability - slow_values(agent.network, seen, action, actor_masks[i]).min()
         losses.append((0.5 * (values - total).square().sum(), actor_loss, -heat.log_temperature * (log_probability.detach() - len(LOW))))
     expected: dict[str, Any] = {}
     for network, loss, prefixes in zip(
-        (critics, actor, heat), zip(*losses, strict=True), (("critics", "value"), ("trunk", "policy"), ("log_temperature",)), strict=True
+        (critics, actor, heat), zip(*losses, strict=True), (("critics",), ("trunk", "policy"), ("log_temperature",)), strict=True
     ):
         torch.stack([each.squeeze() for each in loss]).mean().backward()  # type: ignore[no-untyped-call]
         expected |= {name: each.grad for name, each in network.named_parameters() if name.startswith(prefixes)}
@@ -112,11 +137,67 @@ def test_the_gradient_is_that_of_a_slow_reference(name: str) -> None:
     found = agent.flat.views(agent.flat.gradients)
     assert found.keys() == expected.keys()
     for name, gradient in found.items():
+        if variant == "droq, critics only" and not name.startswith("critics"):
+            assert not gradient.any(), name
+            continue
         assert torch.allclose(gradient, expected[name], rtol=1e-3, atol=1e-5), name
         assert gradient.any(), name
-    named = dict(zip(SAC.NUMBERS, numbers, strict=True))
+    named = dict(zip(SAC.NUMBERS, numbers, strict=False))
     assert named["critic_loss"] == pytest.approx(np.mean([each[0].item() for each in losses]), rel=1e-3)
-    assert named["actor_loss"] == pytest.approx(np.mean([each[1].item() for each in losses]), rel=1e-3, abs=1e-5)
+    if variant == "droq, critics only":
+        assert "actor_loss" not in named
+    else:
+        assert named["actor_loss"] == pytest.approx(np.mean([each[1].item() for each in losses]), rel=1e-3, abs=1e-5)
+
+
+@pytest.mark.parametrize("optimizer", ["adam", "rmsprop"])
+def test_with_a_delay_policy_and_critics_move_as_with_an_optimiser_each(optimizer: str) -> None:
+    agent = agent_of(droq=True, optimizer=optimizer)
+    agent.settings = agent.settings.model_copy(update={"learning_starts": 1000})
+    played(agent, 1)
+    assert agent.replay is not None
+    expected = {name: tensor.clone() for name, tensor in agent.flat.named_parameters().items()}
+    kind = torch.optim.Adam if optimizer == "adam" else torch.optim.RMSprop
+    reference = kind(expected.values(), lr=0.01, eps=1e-5)
+    for step in range(8):
+        assert agent._learn(agent.replay, 0.01, 0.0)[0]
+        for name, gradient in agent.flat.views(agent.flat.gradients).items():
+            expected[name].grad = gradient.clone() if step in (0, 3, 6) or name.startswith("critics") else None
+        reference.step()
+        torch.testing.assert_close(agent.flat.named_parameters(), expected)
+
+
+def test_a_delayed_policy_learns_from_frozen_critics() -> None:
+    agent = agent_of(droq=True)
+    agent.network.freeze(["critics"])
+    before = {name: tensor.clone() for name, tensor in agent.flat.named_parameters().items()}
+    played(agent, 1)
+    for name, tensor in agent.flat.named_parameters().items():
+        assert torch.equal(tensor, before[name]) == name.startswith("critics"), name
+
+
+def test_statistics_of_a_delayed_policy_are_means_over_its_own_steps() -> None:
+    agent = agent_of(droq=True)
+    statistics = agent.update(going_on(agent, None, 0), 0.0, 0.0)
+    assert agent.optimizer.steps > 3
+    assert statistics.named["temperature"] == pytest.approx(0.3)
+
+
+def test_a_trained_network_keeps_its_temperature() -> None:
+    agent = agent_of(droq=True)
+    played(agent, 1)
+    trained = agent.flat.parameters.clone()
+    SAC(agent.network, agent.flat, agent.optimizer, agent.settings, seed=0)
+    assert torch.equal(agent.flat.parameters, trained)
+
+
+def test_dropout_hits_every_unit_at_its_rate_and_independently() -> None:
+    masks, stream = DropoutMasks(0.1, (2, 3, 4), torch.device("cpu")), torch.Generator().manual_seed(1)
+    drawn = torch.stack([masks.draw(stream).flatten() for _ in range(4000)])
+    assert drawn.unique().tolist() == pytest.approx([0.0, 1 / 0.9])
+    assert (drawn.mean(0) - 1.0).abs().max() < 0.025
+    with_next_mask = torch.cat([drawn[:-1], drawn[1:]], dim=1)
+    assert (torch.corrcoef(with_next_mask.T) - torch.eye(48)).abs().max() < 0.08
 
 
 def test_first_actions_are_spread_over_the_whole_box() -> None:
@@ -130,8 +211,9 @@ def test_first_actions_are_spread_over_the_whole_box() -> None:
         assert 0.05 < shares.min() < shares.max() < 0.2
 
 
-def test_random_streams_and_target_continue_from_the_local_state() -> None:
-    first, second = agent_of(5), agent_of(6)
+@pytest.mark.parametrize("droq", [False, True])
+def test_random_streams_and_target_continue_from_the_local_state(droq: bool) -> None:
+    first, second = agent_of(5, droq=droq), agent_of(6, droq=droq)
     last = played(first)[-1]
     second.flat.parameters.copy_(first.flat.parameters)
     for name, vector in second.optimizer.state.items():
@@ -145,7 +227,7 @@ def test_random_streams_and_target_continue_from_the_local_state() -> None:
     assert found[0] == found[1]
     assert torch.equal(first.flat.parameters, second.flat.parameters)
     assert torch.equal(first.target.vector, second.target.vector)
-    assert not torch.equal(first.target.vector, first.flat.parameters)
+    assert not torch.equal(first.target.vector, first.flat.parameters[first.flat.span(first.network.critics)])
 
 
 @pytest.mark.parametrize("parts", [False, True], ids=["an image", "an image and numbers"])

@@ -2,26 +2,33 @@
 
 The policy maximises return plus temperature times entropy. One optimiser step updates policy, critics and temperature, each with the
 gradient of its own loss. There is no initial phase of random actions, because the initial policy is almost uniform between the bounds.
+
+DroQ (Hiraoka et al. 2022, arXiv 2110.02034) makes many steps per env_step. It is SAC with ``network.critic_layer_norm``, ``critic_dropout``
+and ``policy_delay``; the preset sac-droq sets them.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
 
 import torch
 from pydantic import Field
 from torch import Tensor
+from torch.func import functional_call
 
 from zpala.rl.learning.algorithm import Fixed
 from zpala.rl.learning.hyperparameters import Schedule
 from zpala.rl.learning.off_policy import OffPolicy, ReplaySettings
-from zpala.rl.learning.optimizers import Optimizer, backward_and_clip
+from zpala.rl.learning.optimizers import Delay, Optimizer, backward_and_clip
 from zpala.rl.learning.q_learning import TargetAlgorithm, TargetNetwork
-from zpala.rl.learning.replay_buffer import Replay, Transitions
+from zpala.rl.learning.replay_buffer import Replay
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import Heads, Network, TwinCritics
 from zpala.rl.rollout import Rollout
+
+MASK_OFFSETS = 2**16  # number of different dropout masks
 
 
 class SACSettings(ReplaySettings):
@@ -40,6 +47,45 @@ class SACSettings(ReplaySettings):
     target_update_weight: float = Field(
         0.005, gt=0, le=1, description="Soft-update factor of the target critics (tau), applied at every optimiser step."
     )
+    policy_delay: int = Field(1, ge=1, description="Policy and temperature learn in every Nth optimiser step, the critics in all.")
+    critic_dropout: float = Field(0.0, ge=0, lt=1, description="Dropout rate in the hidden layers of the critics while they learn.")
+    initial_temperature: float = Field(
+        1.0, gt=0, allow_inf_nan=False, description="Weight of the entropy at the start of a run; the temperature is learned from then on."
+    )
+
+
+class DropoutMasks:
+    """Random masks f32[*shape] on ``device``. An element is 0 with the probability ``rate``, and 1 / (1 - rate) otherwise.
+
+    On a CPU, drawing every element anew takes half as long as the critics' pass. So a mask is a window, at a random offset, of one
+    longer sequence. The sequence is the same in every run, so that checkpoints don't need it.
+    """
+
+    def __init__(self, rate: float, shape: tuple[int, ...], device: torch.device) -> None:
+        self._shape = shape
+        self._size = math.prod(shape)
+        uniform = torch.rand(self._size + MASK_OFFSETS, generator=torch.Generator().manual_seed(0), dtype=torch.float32)
+        self._sequence = torch.full_like(uniform, 1.0 / (1.0 - rate)).where(uniform >= rate, 0.0).to(device)
+
+    def draw(self, generator: torch.Generator) -> Tensor:
+        """Returns a mask, which must not be changed. ``generator`` is one of the CPU."""
+        offset = int(torch.randint(MASK_OFFSETS, (), generator=generator))
+        return self._sequence[offset : offset + self._size].view(self._shape)
+
+
+class StepInputs(NamedTuple):
+    """The batch and the random numbers of one optimiser step. For the first six, see ``Transitions``."""
+
+    observations: Tensor
+    actions: Tensor
+    rewards: Tensor
+    next_observations: Tensor
+    terminated: Tensor
+    discounts: Tensor
+    noise: Tensor  # f32[2, B, D], for the actions in the observations and in the next observations
+    target_dropout: Tensor | None  # the masks of the critics' three passes; see ``TwinMLP.forward``
+    critic_dropout: Tensor | None
+    actor_dropout: Tensor | None
 
 
 class SAC(OffPolicy, TargetAlgorithm):
@@ -57,7 +103,7 @@ class SAC(OffPolicy, TargetAlgorithm):
         "network.hidden_sizes": [256, 256],
         "network.activation": "relu",
     }  # stable-baselines3
-    NUMBERS = ("critic_loss", "actor_loss", "mean_q", "entropy", "temperature", "grad_norm")
+    NUMBERS = ("grad_norm", "critic_loss", "mean_q", "actor_loss", "entropy", "temperature")
     Settings = SACSettings
     settings: SACSettings
     network: TwinCritics
@@ -65,8 +111,13 @@ class SAC(OffPolicy, TargetAlgorithm):
     def __init__(self, network: Network, flat: FlatParameters, optimizer: Optimizer, settings: SACSettings, *, seed: int) -> None:
         super().__init__(network, flat, optimizer, settings, seed=seed)
         self.policy = self.network.distribution
-        self.target = TargetNetwork(network, flat, 1, settings.target_update_weight)
+        self.target = TargetNetwork(self.network.critics, flat, 1, settings.target_update_weight)
         self._generator = self._streams["generator"] = torch.Generator(self.device).manual_seed(seed)
+        if self.network.log_temperature.item() == 0.0:  # a trained network, as in an evaluation, keeps its temperature
+            self.network.log_temperature.detach().fill_(math.log(settings.initial_temperature))
+        optimizer.delay = Delay(flat.span(self.network.critics).start, settings.policy_delay)  # the critics come last in the vector
+        mask_shape = (2, settings.batch_size, sum(self.network.critics.mlp.hidden_sizes))
+        self._masks = DropoutMasks(settings.critic_dropout, mask_shape, self.device) if settings.critic_dropout else None
 
     def begin(self, rollout: Rollout, progress: float) -> None:
         """Draws the noise of the whole rollout: actions don't depend on how the environments are grouped."""
@@ -87,39 +138,56 @@ class SAC(OffPolicy, TargetAlgorithm):
         return self.policy.actions(self.policy.draw(self.network.policies(observation), noise))
 
     def _learn(self, replay: Replay, learning_rate: float, progress: float) -> tuple[bool, list[float]]:
-        settings = self.settings
+        learns_policy = self.optimizer.steps % self.settings.policy_delay == 0
+        descent = self._descent if learns_policy else self._critic_descent
+        found: list[float] = self.executor.run(descent, self._step_inputs(replay), {}).tolist()
+        return self._step(found, learning_rate), found[1:]
+
+    def _step_inputs(self, replay: Replay) -> StepInputs:
         batch = self._drawn(replay)
-        noise = torch.empty((2, settings.batch_size, *self.policy.noise_shape), dtype=torch.float32)
+        noise = torch.empty((2, self.settings.batch_size, *self.policy.noise_shape), dtype=torch.float32)
         self.policy.fill(noise, self._draws)
-        found: list[float] = self.executor.run(self._descent, batch, {"noise": self.executor.hold("noise", noise)}).tolist()
-        finite = self._step(found, learning_rate)
-        _, grad_norm, *numbers = found
-        return finite, [*numbers, grad_norm]
+        masks = [None if self._masks is None else self._masks.draw(self._draws) for _ in range(3)]
+        return StepInputs(
+            batch.observations, batch.actions, batch.rewards, batch.next_observations, batch.terminated, batch.discounts, noise, *masks
+        )
 
-    def _descent(self, batch: Transitions, fixed: Fixed) -> Tensor:
-        """The gradient, and the result of ``backward_and_clip`` with the other statistics."""
-        network, policy, (noise, next_noise) = self.network, self.policy, fixed["noise"]
-        temperature = network.log_temperature.detach().exp()
-        with torch.no_grad():
-            outputs = network.policies(batch.next_observations)
-            draws = policy.draw(outputs, next_noise)
-            log_probabilities = policy.evaluate(outputs, draws).log_probabilities
-            next_values = self.target(batch.next_observations, draws.tanh()).amin(0) - temperature * log_probabilities
-            targets = torch.addcmul(batch.rewards, batch.discounts * ~batch.terminated, next_values)
-        values = network(batch.observations, policy.bounds.in_units(batch.actions))
-        critic_loss = 0.5 * (values - targets).square().mean(-1).sum()
+    def _critic_descent(self, inputs: StepInputs, fixed: Fixed) -> Tensor:
+        """Computes the gradient of the critics alone. Returns the result of ``backward_and_clip``."""
+        features = self.network.critics.features(self.network.critic_inputs(inputs.observations))
+        critic_loss, mean_q = self._critic_loss(inputs, features)
+        return backward_and_clip(self.flat, critic_loss, self.settings.max_grad_norm, (critic_loss, mean_q))
 
-        outputs = network.policies(batch.observations)
-        draws = policy.draw(outputs, noise)
-        actions, log_probabilities = draws.tanh(), policy.evaluate(outputs, draws).log_probabilities
-        # The policy's loss needs the critics' gradient with respect to the actions, not to their own parameters.
-        chosen = actions.detach().requires_grad_()
-        chosen_values = network(batch.observations, chosen).amin(0)
-        (slope,) = torch.autograd.grad(chosen_values.sum(), chosen)
-        actor_loss = (temperature * log_probabilities - (slope * actions).sum(-1)).mean()
-        entropy = -log_probabilities.detach().mean()
-        temperature_loss = (network.log_temperature * (entropy + actions.shape[-1])).sum()  # the target entropy is -D
-
-        shown_loss = -temperature * entropy - chosen_values.mean()
-        numbers = (critic_loss, shown_loss.squeeze(), values.mean(), entropy, temperature.squeeze())
+    def _descent(self, inputs: StepInputs, fixed: Fixed) -> Tensor:
+        """Computes the gradient of critics, policy and temperature. Returns the result of ``backward_and_clip``."""
+        features = self.network.critics.features(self.network.critic_inputs(inputs.observations))
+        critic_loss, mean_q = self._critic_loss(inputs, features)
+        actor_loss, entropy = self._actor_loss(inputs, features.detach())
+        target_entropy = -inputs.actions.shape[-1]
+        temperature_loss = self.network.log_temperature.squeeze() * (entropy - target_entropy)
+        numbers = (critic_loss, mean_q, actor_loss, entropy, self._temperature())
         return backward_and_clip(self.flat, critic_loss + actor_loss + temperature_loss, self.settings.max_grad_norm, numbers)
+
+    def _critic_loss(self, inputs: StepInputs, features: Tensor) -> tuple[Tensor, Tensor]:
+        """Returns the sum of both critics' losses, and their mean value of the actions taken."""
+        with torch.no_grad():
+            next_actions, log_probabilities = self._sample(inputs.next_observations, inputs.noise[1])
+            next_values = self.target(self.network.critic_inputs(inputs.next_observations), next_actions, inputs.target_dropout)
+            soft_values = next_values.amin(0) - self._temperature() * log_probabilities
+            targets = inputs.rewards + inputs.discounts * soft_values.masked_fill(inputs.terminated, 0.0)
+        values = self.network.critics.mlp(features, self.policy.bounds.in_units(inputs.actions), inputs.critic_dropout)
+        return 0.5 * (values - targets).square().mean(-1).sum(), values.detach().mean()
+
+    def _actor_loss(self, inputs: StepInputs, features: Tensor) -> tuple[Tensor, Tensor]:
+        """Returns the policy's loss and its entropy. The gradient passes through the critics, but skips their parameters."""
+        actions, log_probabilities = self._sample(inputs.observations, inputs.noise[0])
+        mlp = self.network.critics.mlp
+        constants = {name: parameter.detach() for name, parameter in mlp.named_parameters()}
+        values = functional_call(mlp, constants, (features, actions, inputs.actor_dropout), tie_weights=False)
+        return (self._temperature() * log_probabilities - values.amin(0)).mean(), -log_probabilities.detach().mean()
+
+    def _sample(self, observations: Tensor, noise: Tensor) -> tuple[Tensor, Tensor]:
+        return self.policy.sample_in_units(self.network.policies(observations), noise)
+
+    def _temperature(self) -> Tensor:
+        return self.network.log_temperature.detach().squeeze().exp()

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from abc import abstractmethod
+from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any, ClassVar, Literal
 
@@ -21,6 +23,11 @@ from zpala.rl.learning.replay_buffer import Replay, Transitions, bytes_needed
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import Network
 from zpala.rl.rollout import Rollout
+
+SPARE_TIME_WINDOW = 200  # env_steps over which the optimiser steps in spare time are counted
+ENOUGH_STEPS = 0.75  # share of the steps of ``min_train_frequency`` below which the log reports too little spare time
+
+_log = logging.getLogger(__name__)
 
 
 class ReplaySettings(AlgorithmSettings):
@@ -42,6 +49,33 @@ class ReplaySettings(AlgorithmSettings):
     scale_with_nodes: bool = Field(True, description="Increase lr with the number of live nodes.")
 
 
+class SpareTime:
+    """Logs once if the environments leave too little time for the optimiser steps of ``min_train_frequency``."""
+
+    def __init__(self) -> None:
+        self._env_steps = 0
+        self._steps = 0
+        self._logged = False
+
+    def count(self, env_steps: int, steps: int, settings: ReplaySettings) -> None:
+        """Counts the env_steps and the optimiser steps of one update."""
+        self._env_steps += env_steps
+        self._steps += steps
+        if self._logged or self._env_steps < SPARE_TIME_WINDOW:
+            return
+        ratio = self._steps / self._env_steps
+        self._env_steps = self._steps = 0
+        if ratio * settings.min_train_frequency < ENOUGH_STEPS:
+            self._logged = True
+            _log.info(
+                "the environments leave spare time for only %.2g of the %.2g optimiser steps per env_step that "
+                "algorithm.min_train_frequency allows. If env_steps are expensive, lower algorithm.train_frequency: the environments then "
+                "wait for more steps.",
+                ratio,
+                1.0 / settings.min_train_frequency,
+            )
+
+
 class OffPolicy(Algorithm):
     """Stores every rollout, and makes at least one optimiser step per ``train_frequency`` env_steps. Subclasses define ``_learn``.
 
@@ -51,7 +85,7 @@ class OffPolicy(Algorithm):
     A node that resumes without a saved replay buffer fills a new one first.
 
     Attributes:
-        NUMBERS: names of the statistics that ``_learn`` returns.
+        NUMBERS: names of the statistics that ``_learn`` returns. A step may leave out the last ones.
     """
 
     LEARNS_MEANWHILE = True
@@ -66,7 +100,10 @@ class OffPolicy(Algorithm):
         self._owed = 0.0  # optimiser steps that are due
         self._steps = 0  # optimiser steps since the last ``update``
         self._step_s = 0.0  # mean duration of an optimiser step
-        self._means: list[float] = []  # of the last update with an optimiser step; empty before the first one
+        self._means: dict[str, float] = {}  # each statistic's mean in the last update that computed it
+        self._counts: Counter[str] = Counter()  # optimiser steps since the last ``update`` that computed each statistic
+        self._spare_time = SpareTime()
+        self._offered_spare_time = False  # ``learn_meanwhile`` could make steps since the last ``update``
         self._batch: Transitions | None = None  # the newest one
         self._saved: Mapping[str, Tensor] = {}  # replay buffer from a checkpoint, loaded with the first rollout
 
@@ -90,6 +127,7 @@ class OffPolicy(Algorithm):
         if self.replay is None or not self._learns(self.replay):
             return True
         settings = self.settings
+        self._offered_spare_time = True
         while self._owed + env_steps / settings.train_frequency >= self._steps + 1 or (
             env_steps / settings.min_train_frequency >= self._steps + 1 and time_left() >= self._step_s
         ):
@@ -112,10 +150,13 @@ class OffPolicy(Algorithm):
             while finite and self._owed >= self._steps + 1:
                 finite = self._step_once(replay, learning_rate, progress)
             self._owed = max(0.0, self._owed - self._steps)  # steps beyond those that were due don't replace later ones
+        if self._offered_spare_time:
+            self._spare_time.count(env_steps, self._steps, self.settings)
+        self._offered_spare_time = False
+        self._counts.clear()
         ratio, self._steps = self._steps / max(env_steps, 1), 0
         shown = {"replay_fill": len(replay) / replay.capacity, "replay_ratio": ratio}
-        means = dict(zip(self.NUMBERS, self._means, strict=True)) if self._means else {}
-        return Statistics(finite, {**means, **shown})
+        return Statistics(finite, {**self._means, **shown})
 
     def last_batch(self, rollout: Rollout) -> Mapping[str, NDArray[Any]]:
         return {} if self._batch is None else {name: tensor.numpy() for name, tensor in self._batch._asdict().items()}
@@ -128,7 +169,7 @@ class OffPolicy(Algorithm):
     def replay_state(self) -> Mapping[str, Tensor]:
         if self.replay is None or not self.settings.keep_replay:
             return {}
-        progress = torch.tensor([self._env_steps, self._owed, *self._means], dtype=torch.float64)
+        progress = torch.tensor([self._env_steps, self._owed, *self._means.values()], dtype=torch.float64)
         return {**self.replay.state(), "progress": progress}
 
     def load_replay_state(self, state: Mapping[str, Tensor]) -> None:
@@ -161,7 +202,10 @@ class OffPolicy(Algorithm):
         took_s = time.perf_counter() - began
         self._step_s += (took_s - self._step_s) * (0.1 if self._step_s else 1.0)
         self._steps += 1
-        self._means = [mean + (number - mean) / self._steps for mean, number in zip(self._means or numbers, numbers, strict=True)]
+        for name, number in zip(self.NUMBERS, numbers, strict=False):
+            self._counts[name] += 1
+            mean = self._means.get(name, number)
+            self._means[name] = mean + (number - mean) / self._counts[name]
         if finite:
             self.average()
         return finite
@@ -173,6 +217,7 @@ class OffPolicy(Algorithm):
             saved, self._saved = self._saved, {}
             if saved:
                 self.replay.load_state(saved)
-                self._env_steps, self._owed, *self._means = saved["progress"].tolist()
+                self._env_steps, self._owed, *means = saved["progress"].tolist()
+                self._means = dict(zip(self.NUMBERS, means, strict=False))
                 self._env_steps = int(self._env_steps)
         return self.replay

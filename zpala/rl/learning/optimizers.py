@@ -7,9 +7,10 @@ steps taken. Padding has gradient 0 and stays 0 in the parameters. Frozen parame
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, Protocol
+from typing import Any, Literal, NamedTuple, Protocol
 
 import torch
 from torch import Tensor
@@ -19,11 +20,19 @@ from zpala.rl.learning.hyperparameters import AlgorithmSettings
 from zpala.rl.models.flat_parameters import FlatParameters
 
 
+class Delay(NamedTuple):
+    """The parameters before the offset ``stop``, and their state, change only in every ``period``-th step, beginning with the first."""
+
+    stop: int = 0
+    period: int = 1
+
+
 class Optimizer(Protocol):
     """Interface of an optimiser. Joining a run overwrites its vectors in place."""
 
     steps: int
     max_grad_norm: float | Tensor | None  # ``step`` clips the gradients to this L2 norm; None: the caller has clipped them
+    delay: Delay
 
     @property
     def state(self) -> Mapping[str, Tensor]: ...
@@ -55,7 +64,19 @@ Learning = Callable[[], Sequence[slice]]  # the parts of the vectors that a step
 
 
 def _everything() -> Sequence[slice]:
-    return [slice(None)]
+    return [slice(0, sys.maxsize)]
+
+
+def _due(parts: Sequence[slice], delay: Delay, steps: int) -> Iterator[tuple[slice, int]]:
+    """Yields the pieces of ``parts`` that change after ``steps`` steps, each with the number of steps that have changed it before."""
+    for part in parts:
+        if delay.period == 1 or part.start >= delay.stop:
+            yield part, steps
+            continue
+        if steps % delay.period == 0:
+            yield slice(part.start, min(part.stop, delay.stop)), steps // delay.period
+        if part.stop > delay.stop:
+            yield slice(delay.stop, part.stop), steps
 
 
 class RMSprop:
@@ -74,6 +95,7 @@ class RMSprop:
     ) -> None:
         self.steps = 0
         self.max_grad_norm: float | Tensor | None = None
+        self.delay = Delay()
         self._learning = learning
         self._settings = settings
         self._square_average = torch.full((numel,), settings.initial_square_average, dtype=torch.float32, device=device)
@@ -83,13 +105,13 @@ class RMSprop:
     def step(self, parameters: Tensor, gradients: Tensor, lr: float) -> None:
         if self.max_grad_norm is not None:
             clip_gradient_norm(gradients, self.max_grad_norm)
-        self.steps += 1
         alpha, epsilon = self._settings.alpha, self._settings.epsilon
-        for part in self._learning():
+        for part, _ in _due(self._learning(), self.delay, self.steps):
             v, gradient = self._square_average[part], gradients[part]
             v.mul_(alpha).addcmul_(gradient, gradient, value=1.0 - alpha)
             root = (v + epsilon).sqrt_() if self._settings.epsilon_inside_root else v.sqrt().add_(epsilon)
             parameters[part].addcdiv_(gradient, root, value=-lr)
+        self.steps += 1
 
 
 class Adam:
@@ -104,6 +126,7 @@ class Adam:
     ) -> None:
         self.steps = 0
         self.max_grad_norm: float | Tensor | None = None
+        self.delay = Delay()
         self._learning = learning
         self._constants: Any = {"beta1": settings.beta1, "beta2": settings.beta2, "eps": settings.epsilon}
         first, second = (torch.zeros(numel, dtype=torch.float32, device=device) for _ in range(2))
@@ -116,8 +139,8 @@ class Adam:
             clip_gradient_norm(gradients, self.max_grad_norm)
         first, second = self.state.values()
         options: Any = {"fused": True, "amsgrad": False, "weight_decay": 0.0, "maximize": False, **self._constants}
-        for part in self._learning():
-            self._step.fill_(self.steps)
+        for part, steps in _due(self._learning(), self.delay, self.steps):
+            self._step.fill_(steps)
             adam([parameters[part]], [gradients[part]], [first[part]], [second[part]], [], [self._step], lr=lr, **options)
         self.steps += 1
 
@@ -163,7 +186,8 @@ def backward_and_clip(flat: FlatParameters, total: Tensor, max_grad_norm: float 
     Returns: f32[2 + K] for ``apply_step``: ``total``, the L2 norm before clipping, the K ``numbers`` (scalars of the device).
     """
     flat.zero_gradients()
-    total.backward()  # type: ignore[no-untyped-call]
+    if total.requires_grad:  # all parameters of this loss may be frozen
+        total.backward()  # type: ignore[no-untyped-call]
     norm = clip_gradient_norm(flat.gradients, max_grad_norm)
     return torch.stack([total.detach(), norm, *(number.detach() for number in numbers)])
 

@@ -62,24 +62,24 @@ class TargetNetwork:
     """The network with older parameters, which stay on the node. Frozen ones and the statistics of observations are the present ones.
 
     Args:
-        network: its parameters are ``flat``'s views.
+        network: the whole network or a submodule; its parameters are ``flat``'s views.
         update_steps: optimiser steps between two updates of the target.
         update_weight: soft-update factor: 1 copies the parameters (Mnih et al. 2015), less is a moving average (Lillicrap et al. 2016).
     """
 
     def __init__(self, network: nn.Module, flat: FlatParameters, update_steps: int, update_weight: float = 1.0) -> None:
-        self._network, self._parameters = network, flat.parameters
+        self._network, self._parameters = network, flat.parameters[flat.span(network)]
         self._update_steps, self._update_weight = update_steps, update_weight
-        self.vector = flat.parameters.detach().clone()
-        self._views = flat.views(self.vector)
+        self.vector = self._parameters.detach().clone()
+        self._views = flat.views_of(network, self.vector)
         self._present = dict(network.named_parameters())
         self._steps = 0  # since the target's last update
 
     @torch.no_grad()
-    def __call__(self, *inputs: Tensor) -> Tensor:
+    def __call__(self, *inputs: object) -> Tensor:
         """The target network's output for ``inputs``, without a graph."""
         views = {name: self._views[name] if now.requires_grad else now for name, now in self._present.items()}
-        values: Tensor = functional_call(self._network, views, inputs)
+        values: Tensor = functional_call(self._network, views, inputs, tie_weights=False)
         return values
 
     def count_step(self) -> None:

@@ -237,6 +237,13 @@ class SquashedGaussian(Gaussian):
         moving = torch.addcmul(mean, log_std.exp(), noise)
         return Evaluated(gaussian.log_probabilities - _log_slope(draws), gaussian.entropies + _log_slope(moving))
 
+    def sample_in_units(self, outputs: Tensor, noise: Tensor) -> tuple[Tensor, Tensor]:
+        """Returns actions f32[B, D] in -1 .. 1 and their log-densities f32[B]. Gradients pass through the draw (reparameterisation)."""
+        draws = self.draw(outputs, noise)
+        log_std = outputs[..., self._dimensions :]
+        gaussian = -(0.5 * noise.square() + log_std).sum(-1) - 0.5 * self._dimensions * math.log(2.0 * math.pi)
+        return draws.tanh(), gaussian - _log_slope(draws)
+
     def actions(self, draws: Tensor) -> Tensor:
         return self.bounds.stretched(draws.tanh())
 

@@ -81,6 +81,21 @@ class FlatParameters(FlatVector):
         """The live parameters by name, as views."""
         return dict(self._parameter_views)
 
+    def span(self, module: nn.Module) -> slice:
+        """Returns the part of the vectors that has the parameters of ``module``, which is the network or one of its submodules."""
+        wanted = set(module.parameters())
+        entries = [entry for entry, parameter in zip(self.entries, self._owned, strict=True) if parameter in wanted]
+        return slice(entries[0].offset, entries[-1].stop)
+
+    def views_of(self, module: nn.Module, vector: Tensor) -> dict[str, Tensor]:
+        """Cuts ``vector``, which has the layout of ``span(module)``, into the parameters of ``module``, by their names in it."""
+        start = self.span(module).start
+        entries = dict(zip(self._owned, self.entries, strict=True))
+        return {
+            name: entries[parameter]._replace(offset=entries[parameter].offset - start).view(vector)
+            for name, parameter in module.named_parameters()
+        }
+
     def learning(self) -> list[slice]:
         """The parts of the vectors that the optimiser changes: all parameters with ``requires_grad``."""
         return self._parts([parameter.requires_grad for parameter in self._owned])

@@ -13,7 +13,6 @@ from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Literal, NamedTuple, cast
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -21,6 +20,7 @@ from zpala.rl.environments.action_spaces import Box, Discrete
 from zpala.rl.environments.observations import ObservationPart
 from zpala.rl.environments.stepping import EnvironmentSpec, MaskedRow
 from zpala.rl.models.activation_cache import Activations
+from zpala.rl.models.critics import Critics, TwinMLP
 from zpala.rl.models.distributions import Distribution, Gaussian, SquashedGaussian, distribution_for
 from zpala.rl.models.flat_parameters import matching
 from zpala.rl.models.lstm import LSTM
@@ -146,7 +146,7 @@ class Network(nn.Module, ABC):
         for module in self.modules():
             if isinstance(module, Trunk):
                 module.emphasise()
-            elif isinstance(module, LSTM):
+            elif isinstance(module, LSTM | TwinMLP):
                 module.initialise(generator)
 
 
@@ -276,30 +276,30 @@ class ActionValues(Network):
 class TwinCritics(Network):
     """A squashed Gaussian policy and two critics Q(s, a), each with its own trunk (Haarnoja et al. 2018, arXiv 1812.05905).
 
-    Args:
-        critics: trunks for observations and the action, see ``Combined``. If ``trunk`` takes the whole observation, each has one like it,
-            and gets the action beside its features.
     Attributes:
         log_temperature: f32[1], logarithm of the entropy's weight. It is a parameter, so it is averaged and saved like the others.
     """
 
-    def __init__(self, inputs: Inputs, trunk: Trunk, critics: Sequence[Trunk], distribution: SquashedGaussian) -> None:
+    def __init__(self, inputs: Inputs, trunk: Trunk, critics: Critics, distribution: SquashedGaussian) -> None:
         super().__init__(inputs, trunk)
         self.distribution = distribution
         self.policy = linear(trunk.size, distribution.outputs)
-        self.critics = nn.ModuleList(critics)
-        self.value = nn.ModuleList(linear(critic.size, 1) for critic in critics)
+        self.critics = critics
         self.log_temperature = nn.Parameter(torch.zeros(1, dtype=torch.float32))
 
     def forward(self, observation: Tensor, actions: Tensor) -> Tensor:
         """Observations [B, ...] and actions f32[B, D] in -1 .. 1 -> f32[2, B], the value by each critic."""
+        values: Tensor = self.critics(self.critic_inputs(observation), actions)
+        return values
+
+    def critic_inputs(self, observation: Tensor) -> tuple[Tensor, ...]:
+        """Observations [B, ...] -> the argument of ``Critics.features``."""
         x = self.inputs(observation)
+        if isinstance(x, tuple):
+            return x
         if isinstance(self.trunk, ImageTrunk | OwnTrunk):
-            x = actions, x
-        else:
-            vector, *images = x if isinstance(x, tuple) else (x,)
-            x = torch.cat([as_numbers(vector.flatten(1)), actions], dim=-1), *images
-        return torch.stack([value(critic(x)).squeeze(-1) for critic, value in zip(self.critics, self.value, strict=True)])
+            return x.new_empty((len(x), 0), dtype=torch.float32), x
+        return (as_numbers(x.flatten(1)),)
 
     def policies(self, observation: Tensor) -> Tensor:
         """Observations [B, ...] -> policy outputs f32[B, 2 D]."""
@@ -307,9 +307,8 @@ class TwinCritics(Network):
         return torch.cat([mean, log_std.clamp(*LOG_STD)], dim=-1)
 
     def describe(self) -> str:
-        critic = cast(Trunk, self.critics[0])
         policy = self.distribution.describe()
-        return f"{self.inputs.describe()}{self.trunk.name} {self.trunk.layers()}, policy {policy}, 2 critics {critic.layers()}"
+        return f"{self.inputs.describe()}{self.trunk.name} {self.trunk.layers()}, policy {policy}, 2 critics {self.critics.layers()}"
 
 
 @torch.random.fork_rng(devices=[])  # PyTorch's layers draw weights from the global generator; ``initialise`` replaces them
@@ -330,6 +329,7 @@ def build_network(
     normalize_observations: bool = False,
     squash_actions: bool = False,
     dueling: bool = False,
+    critic_layer_norm: bool = False,
 ) -> Network:
     """The network for ``spec``, on the CPU, initialised from ``seed``.
 
@@ -343,6 +343,7 @@ def build_network(
         normalize_observations: vectors get mean 0 and standard deviation 1, see ``Normalizer``.
         squash_actions: actor_critic: see ``SquashedGaussian``.
         dueling: action_values: see ``ActionValues``.
+        critic_layer_norm: twin_critics: see ``TwinMLP``.
     Raises:
         ValueError: the network does not fit observations, actions or initial weights.
     """
@@ -385,17 +386,17 @@ def build_network(
     if heads == "action_values":
         network = ActionValues(inputs, first, cast(Discrete, spec.actions).n, dueling=dueling)
     elif heads == "twin_critics":
-        box, numbers = cast(Box, spec.actions), np.dtype(np.float32)
-        seen = spec.parts or [ObservationPart("observation", spec.observation_shape, numbers, 0)]
-        parts = [*([] if own else seen), ObservationPart("", box.shape, numbers, 0)]
-
-        def towers() -> dict[str, Trunk]:
-            return (
-                {"own": trunk()} if own else {part.name: of_one(part.shape) for part in seen if image_trunk(name, part.shape) is not None}
-            )
-
-        critics = [Combined(parts, towers(), hidden_sizes, activation) for _ in range(2)]
-        network = TwinCritics(inputs, first, critics, SquashedGaussian(box.low, box.high))
+        box = cast(Box, spec.actions)
+        shapes = [part.shape for part in spec.parts] or [spec.observation_shape]
+        if own:
+            trunks = [[trunk()] for _ in range(2)]
+            vector_size = 0
+        else:
+            trunks = [[of_one(shape) for shape in shapes if image_trunk(name, shape) is not None] for _ in range(2)]
+            vector_size = sum(math.prod(shape) for shape in shapes if image_trunk(name, shape) is None)
+        features = vector_size + sum(image.size for image in trunks[0])
+        mlp = TwinMLP(features + len(box.low), hidden_sizes, activation, critic_layer_norm)
+        network = TwinCritics(inputs, first, Critics(trunks, mlp), SquashedGaussian(box.low, box.high))
     else:
         separate = first.name == MLP.name and core == "none" if separate_critic == "auto" else separate_critic
         distribution = distribution_for(spec.actions, squash=squash_actions)

@@ -20,6 +20,7 @@ from zpala.rl.environments.observations import IMAGE_MIN, ObservationPart, is_im
 from zpala.rl.models.activation_cache import Convolution, Linear, Scaling
 
 Activation = Literal["tanh", "relu"]
+ACTIVATIONS = {"tanh": torch.tanh_, "relu": torch.relu_}  # in place: faster
 
 # Between 1 / the standard deviation of Pong's pixels (scaled to [0, 1]) over picture and time, 5, and 1 / that of one pixel over time, 40.
 CONTRAST = 10.0
@@ -76,7 +77,7 @@ class MLP(Trunk):
         super().__init__()
         self.size = hidden_sizes[-1]
         self._activation_name = activation
-        self._activation = {"tanh": torch.tanh_, "relu": torch.relu_}[activation]  # in place: faster
+        self._activation = ACTIVATIONS[activation]
         self._sizes = [math.prod(observation_shape), *hidden_sizes]
         self.hidden = nn.ModuleList(linear(a, b) for a, b in itertools.pairwise(self._sizes))
 

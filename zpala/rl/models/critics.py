@@ -1,0 +1,109 @@
+"""SAC's two critics Q(s, a). Their fully connected layers are stacked, so that one batched product computes a layer of both."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from zpala.rl.models.trunks import ACTIVATIONS, Activation, Trunk
+
+
+class TwinLinear(nn.Module):
+    """Two independent linear layers: f32[2, B, inputs] -> f32[2, B, outputs]."""
+
+    def __init__(self, inputs: int, outputs: int) -> None:
+        super().__init__()
+        self.weight = nn.Parameter(torch.zeros(2, inputs, outputs, dtype=torch.float32))
+        self.bias = nn.Parameter(torch.zeros(2, 1, outputs, dtype=torch.float32))
+
+    def forward(self, x: Tensor) -> Tensor:
+        if self.weight.shape[-1] == 1:  # on a CPU, batched products with one column are slow
+            return (x * self.weight.mT).sum(-1, keepdim=True) + self.bias
+        return torch.baddbmm(self.bias, x, self.weight)
+
+
+class TwinMLP(nn.Module):
+    """Two independent MLPs with one output each. A hidden layer is linear, dropout, layer normalisation, activation, as in DroQ.
+
+    Args:
+        inputs: The number of features and action dimensions together.
+        layer_norm: Whether to normalise the hidden layers. The normalisation has no parameters.
+    """
+
+    def __init__(self, inputs: int, hidden_sizes: Sequence[int], activation: Activation, layer_norm: bool) -> None:
+        super().__init__()
+        self.hidden_sizes = list(hidden_sizes)
+        self._sizes = [inputs, *hidden_sizes]
+        self._activation = activation
+        self._layer_norm = layer_norm
+        self.hidden = nn.ModuleList(TwinLinear(a, b) for a, b in itertools.pairwise(self._sizes))
+        self.value = TwinLinear(hidden_sizes[-1], 1)
+
+    def forward(self, features: Tensor, actions: Tensor, dropout: Tensor | None = None) -> Tensor:
+        """Returns the values f32[2, B].
+
+        Args:
+            features: f32[2, B, F], from ``Critics.features``.
+            actions: f32[B, D] in -1 .. 1.
+            dropout: f32[2, B, sum(hidden_sizes)], a factor for every hidden unit; None: no dropout.
+        """
+        x = torch.cat([features, actions.expand(2, -1, -1)], dim=-1)
+        masks = () if dropout is None else torch.split(dropout, self.hidden_sizes, dim=-1)
+        for number, layer in enumerate(self.hidden):
+            x = layer(x)
+            if masks:
+                x = x * masks[number]
+            if self._layer_norm:
+                x = functional.layer_norm(x, x.shape[-1:])
+            x = ACTIVATIONS[self._activation](x)
+        values: Tensor = self.value(x)
+        return values.squeeze(-1)
+
+    def initialise(self, generator: torch.Generator) -> None:
+        """Draws orthogonal weights, with the gain sqrt 2 in hidden layers."""
+        for layer in self.modules():
+            if isinstance(layer, TwinLinear):
+                gain = 1.0 if layer is self.value else math.sqrt(2.0)
+                for weight in layer.weight:
+                    nn.init.orthogonal_(weight, gain=gain, generator=generator)
+
+    def layers(self) -> str:
+        """Returns a short description of sizes and activation."""
+        normalisation = " layer norm" if self._layer_norm else ""
+        return f"{'-'.join(map(str, self._sizes))}{normalisation} {self._activation}"
+
+
+class Critics(nn.Module):
+    """Two critics. Each has its own trunk for every image, and an MLP on the trunks' features, the vector and the action.
+
+    Args:
+        trunks: For each of the two critics, one trunk per image. A network of the user is one trunk for the whole observation.
+    """
+
+    def __init__(self, trunks: Sequence[Sequence[Trunk]], mlp: TwinMLP) -> None:
+        super().__init__()
+        self._trunks = trunks
+        self.trunks = nn.ModuleList(nn.ModuleList(of_critic) for of_critic in trunks)
+        self.mlp = mlp
+
+    def forward(self, parts: Sequence[Tensor], actions: Tensor, dropout: Tensor | None = None) -> Tensor:
+        """Returns the values f32[2, B]. For the arguments, see ``features`` and ``TwinMLP.forward``."""
+        values: Tensor = self.mlp(self.features(parts), actions, dropout)
+        return values
+
+    def features(self, parts: Sequence[Tensor]) -> Tensor:
+        """Returns each critic's features f32[2, B, F]. ``parts`` are a vector f32[B, V], then the input of each trunk."""
+        vector, *images = parts
+        features = [vector.expand(2, -1, -1)]
+        for image, first, second in zip(images, *self._trunks, strict=True):
+            features.append(torch.stack([first(image), second(image)]))
+        return torch.cat(features, dim=-1)
+
+    def layers(self) -> str:
+        """Returns a short description of one critic."""
+        return ", ".join([*(trunk.layers() for trunk in self._trunks[0]), self.mlp.layers()])
