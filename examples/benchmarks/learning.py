@@ -81,6 +81,8 @@ MASKED = (
     *("--preset", "ppo-cartpole", "--env", str(HERE / "masked_cartpole.py:make")),
     *(word for setting in (*LONGER, *NETWORK) for word in ("--set", setting)),
 )
+# Deterministic runs make no optimiser steps in spare time, so their returns don't depend on the machine's load.
+DROQ = Variant(("--preset", "sac-droq", "--deterministic"))
 TASKS: Mapping[str, Task] = {
     "cartpole": Task(
         "CartPole-v1",
@@ -118,6 +120,23 @@ TASKS: Mapping[str, Task] = {
         nodes=2,
         seeds=3,
         variants={"ppo": preset("ppo-pendulum", sb3="ppo"), "sac": preset("sac-pendulum", budget=20_000, sb3="sac")},
+    ),
+    "halfcheetah_early": Task("HalfCheetah-v5", 3_000.0, budget=16_000, nodes=1, seeds=3, variants={"droq": DROQ}),
+    "pendulum_early": Task(
+        "Pendulum-v1",
+        -250.0,
+        budget=3_000,
+        nodes=1,
+        seeds=3,
+        variants={"droq": DROQ, "sac": Variant(("--preset", "sac-pendulum", "--deterministic"))},
+    ),
+    "reacher_early": Task(
+        "Reacher-v5",
+        -7.0,
+        budget=3_000,
+        nodes=1,
+        seeds=3,
+        variants={"droq": DROQ, "sac": Variant(("--algorithm", "sac", "--deterministic"))},
     ),
     "masked_cartpole": Task(
         "CartPole-v1 without velocities",

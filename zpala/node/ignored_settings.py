@@ -17,6 +17,7 @@ from zpala.gossip.hosts import HostList
 from zpala.rl.algorithms.nstep_q import NStepQSettings
 from zpala.rl.environments.stepping import EnvironmentSpec
 from zpala.rl.learning.off_policy import ReplaySettings
+from zpala.rl.models.critics import TwinMLP
 from zpala.rl.models.networks import Network
 from zpala.rl.models.trunks import MLP, Convolutions
 from zpala.rl.registry import find_algorithm
@@ -49,7 +50,7 @@ def _without_effect(config: Config, spec: EnvironmentSpec, network: Network, hos
     if environment.cluster_envs is not None and abs(environment.num_envs - environment.cluster_envs / len(hosts)) >= 1:
         yield "environment.num_envs", "with environment.cluster_envs, which replaces it"
 
-    if not any(isinstance(module, MLP) for module in network.modules()):
+    if not any(isinstance(module, MLP | TwinMLP) for module in network.modules()):
         for name in ("network.hidden_sizes", "network.activation"):
             yield name, f"with the network {network.trunk.name}: it is for the mlp"
     if not any(isinstance(module, Convolutions) for module in network.modules()):

@@ -200,6 +200,21 @@ def test_steps_run_while_environments_step_and_more_of_them_if_there_is_time() -
     assert steps_of(0.0, 24) == (6, 0)  # the extra steps before don't replace later ones
 
 
+@pytest.mark.parametrize(("time_left", "lines"), [(0.0, 1), (1e9, 0), (None, 0)], ids=["no spare time", "enough", "deterministic"])
+def test_too_little_spare_time_is_logged_once(time_left: float | None, lines: int, caplog: pytest.LogCaptureFixture) -> None:
+    agent = q_agent(DQN, DQNSettings(learning_starts=100, train_frequency=24.0, min_train_frequency=8.0, capacity=1000))
+    caplog.set_level("INFO", "zpala")
+    rollout = None
+    for seed in range(30):
+        rollout = going_on(agent, rollout, seed)
+        rollout.valid.fill_(True)
+        if time_left is not None:
+            assert agent.learn_meanwhile(24, 1e-3, 0.0, lambda: time_left)
+        assert agent.update(rollout, 1e-3, 0.0).finite
+    assert len(caplog.messages) == lines
+    assert all("only 0.0417 of the 0.125 optimiser steps per env_step" in message for message in caplog.messages)
+
+
 def test_epsilon_is_one_number_that_falls() -> None:
     agent = q_agent(DQN, DQNSettings(epsilon=(1.0, 0.2, 0.5), capacity=1000))
     rollout, epsilons = None, []

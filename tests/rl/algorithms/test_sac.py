@@ -194,7 +194,7 @@ def test_a_trained_network_keeps_its_temperature() -> None:
 def test_dropout_hits_every_unit_at_its_rate_and_independently() -> None:
     masks, stream = DropoutMasks(0.1, (2, 3, 4), torch.device("cpu")), torch.Generator().manual_seed(1)
     drawn = torch.stack([masks.draw(stream).flatten() for _ in range(4000)])
-    assert drawn.unique().tolist() == pytest.approx([0.0, 1 / 0.9])
+    assert np.unique(drawn).tolist() == pytest.approx([0.0, 1 / 0.9])
     assert (drawn.mean(0) - 1.0).abs().max() < 0.025
     with_next_mask = torch.cat([drawn[:-1], drawn[1:]], dim=1)
     assert (torch.corrcoef(with_next_mask.T) - torch.eye(48)).abs().max() < 0.08

@@ -68,7 +68,7 @@ class SpareTime:
         if ratio * settings.min_train_frequency < ENOUGH_STEPS:
             self._logged = True
             _log.info(
-                "the environments leave spare time for only %.2g of the %.2g optimiser steps per env_step that "
+                "the environments leave spare time for only %.3g of the %.3g optimiser steps per env_step that "
                 "algorithm.min_train_frequency allows. If env_steps are expensive, lower algorithm.train_frequency: the environments then "
                 "wait for more steps.",
                 ratio,
