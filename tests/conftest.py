@@ -50,6 +50,12 @@ def _own_state_folder(tmp_path_factory: pytest.TempPathFactory) -> None:
 
 
 @pytest.fixture(autouse=True, scope="session")
+def _no_compiler() -> None:
+    """Nodes neither compile their steps nor use those that earlier runs on this machine have compiled."""
+    os.environ["CXX"] = "no-compiler"
+
+
+@pytest.fixture(autouse=True, scope="session")
 def _zero_copy_thread() -> None:
     """pyzmq frees zero-copy buffers in a thread that lives as long as the process: it belongs to no single test."""
     garbage.gc.start()

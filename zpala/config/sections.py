@@ -307,6 +307,11 @@ class NodeConfig(Section):
         pattern=r"^(auto|cpu|cuda(:\d+)?)$",
         description="cpu, cuda or cuda:1; auto: CUDA if available. The nodes of a machine take its GPUs in turn.",
     )
+    compile: bool | Literal["auto"] = Field(
+        "auto",
+        description="Compile the steps of acting and learning on the CPU, with shipped algorithms and the mlp; needs a C++ compiler. "
+        "auto: if that shortens the run, and not with run.deterministic.",
+    )
     cuda_graphs: bool = Field(True, description="Use CUDA graphs on a GPU, with shipped algorithms and networks.")
     threads: Annotated[int, Field(ge=1)] | Literal["auto"] = Field(
         "auto", description="Threads of PyTorch and ALE; auto: cores (or quota) / nodes here, 1 for vector observations."

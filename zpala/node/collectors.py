@@ -93,6 +93,7 @@ class FirstReady(Collector):
         self._queue = StepQueue(rollout, algorithm.per_step(), algorithm.device)
         self.buffer = self._queue.current
         algorithm.reuse_activations = False  # some are those of older parameters
+        algorithm.executor.acting_batches_vary = True
 
     def _fill(self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile) -> None:
         queue, report = self._queue, self._report

@@ -46,6 +46,7 @@ from zpala.node.build import (
     with_own_environments,
 )
 from zpala.node.callbacks import Callbacks
+from zpala.node.compiler import build_compiler
 from zpala.node.console import FOLLOWED_VARIABLE, Console
 from zpala.node.evaluation import Evaluations
 from zpala.node.ignored_settings import warn_of_ignored_settings
@@ -277,6 +278,10 @@ class _Node:
         self._record = add_revision(directory.path, built.record)
         if earlier is not None and history.resumed is not None:
             self._callbacks.load_state(earlier.state.get("callbacks", {}), history.resumed.decision.args)
+        self._compiler = build_compiler(self._config, built.spec, parts.flat, self._interrupted)
+        if self._compiler is not None:
+            parts.algorithm.executor = self._compiler
+            stack.callback(self._compiler.close)
         self._collector = build_collector(self._config, built.spec, parts.algorithm, self._report)
         self._start_environments(0)
         if earlier is None:
@@ -416,6 +421,8 @@ class _Node:
         episodes, self._report.ended = self._report.ended, []
         cluster_env_steps = self._connection.view.other_env_steps + progress.env_steps
         self._callbacks.updated(episodes, self._share_of_budget(cluster_env_steps))
+        if self._compiler is not None:
+            self._compiler.updated(self._share_of_budget(cluster_env_steps), time.monotonic())
         if self._saver.last != self._written:  # in another thread
             self._written = self._saver.last
             self._callbacks.call("on_checkpoint", self._written)

@@ -97,7 +97,7 @@ class PolicyGradient(Algorithm):
                 state = torch.where(fresh.unsqueeze(-1), 0.0, rollout.extra[STATES][t - 1, start:stop])
                 rollout.extra[STATES_BEFORE][cells] = state
             inputs = ActInputs(self._observation(rollout, t, start, stop), self._noise[cells], fresh, state)
-            actions, *kept = self.executor.run(self._act, inputs, {})
+            actions, *kept = self.executor.act(self._act, inputs, {})
             for name, tensor in zip(self._kept, kept, strict=True):
                 rollout.extra[name][cells] = tensor
         return actions
@@ -266,7 +266,7 @@ class A2C(PolicyGradient):
         """
         if not rollout.valid.any():
             return Statistics(True, {})
-        found = self.executor.run(self._learn, self._batch(rollout), self._fixed(rollout)).tolist()
+        found = self.executor.learn(self._learn, self._batch(rollout), self._fixed(rollout)).tolist()
         finite = apply_step(found, self.flat, self.optimizer, learning_rate)
         _, grad_norm, *numbers = found
         return Statistics(finite, dict(zip(self.STATISTICS, (*numbers, grad_norm), strict=True)))

@@ -58,7 +58,7 @@ class NStepQ(QLearning):
         epsilon = self.exploration.mean_epsilon
         if not rollout.valid.any():
             return Statistics(True, {"epsilon": epsilon})
-        found = self.executor.run(self._learn, self._batch(rollout), {"observations": self._seen(rollout)}).tolist()
+        found = self.executor.learn(self._learn, self._batch(rollout), {"observations": self._seen(rollout)}).tolist()
         finite = self._step(found, learning_rate)
         td_loss, grad_norm, mean_q = found
         return Statistics(finite, {"td_loss": td_loss, "mean_q": mean_q, "epsilon": epsilon, "grad_norm": grad_norm})

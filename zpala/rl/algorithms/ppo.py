@@ -185,15 +185,20 @@ class PPO(PolicyGradient):
         valid = self._move(valid)
         for _ in range(self.settings.epochs):
             for chosen, learnt in split(valid, rollout.valid.numel()):
-                yield self.executor.run(learn, Minibatch(chosen, learnt, clip_range), fixed).tolist()
+                yield self.executor.learn(learn, Minibatch(chosen, learnt, clip_range), fixed).tolist()
 
     def _steps(self, valid: Tensor, cells: int) -> Iterator[tuple[Tensor, Tensor]]:
         """One epoch: the cells ``valid`` i64[V] in nearly equal parts, padded to the size that they have in a rollout without resets."""
         size = -(-cells // self._parts(cells))
         order = valid[torch.randperm(len(valid), generator=self._generator, device=self.device)]
         places = torch.arange(size, device=self.device)
+        everywhere = places < size
         for part in order.tensor_split(-(-len(valid) // size)):
-            yield functional.pad(part, (0, size - len(part))), places < len(part)
+            length = part.numel()
+            if length == size:
+                yield part, everywhere
+            else:
+                yield functional.pad(part, (0, size - length)), places < length
 
     def _environments(self, valid: Tensor, cells: int) -> Iterator[tuple[Tensor, Tensor]]:
         """One epoch of a recurrent network: a minibatch is the whole rollout of some environments, at least of one."""

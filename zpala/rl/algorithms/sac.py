@@ -127,7 +127,7 @@ class SAC(OffPolicy, TargetAlgorithm):
 
     def act(self, rollout: Rollout, t: int, start: int, stop: int) -> Tensor:
         with self._acting(rollout, t, start, stop):
-            return self.executor.run(self._act, (self._observation(rollout, t, start, stop), self._noise[t, start:stop]), {})
+            return self.executor.act(self._act, (self._observation(rollout, t, start, stop), self._noise[t, start:stop]), {})
 
     @torch.inference_mode()
     def choose(self, observations: Tensor, begins: Tensor, sampler: torch.Generator | None) -> Tensor:
@@ -140,7 +140,7 @@ class SAC(OffPolicy, TargetAlgorithm):
     def _learn(self, replay: Replay, learning_rate: float, progress: float) -> tuple[bool, list[float]]:
         learns_policy = self.optimizer.steps % self.settings.policy_delay == 0
         descent = self._descent if learns_policy else self._critic_descent
-        found: list[float] = self.executor.run(descent, self._step_inputs(replay), {}).tolist()
+        found: list[float] = self.executor.learn(descent, self._step_inputs(replay), {}).tolist()
         return self._step(found, learning_rate), found[1:]
 
     def _step_inputs(self, replay: Replay) -> StepInputs:

@@ -69,7 +69,7 @@ class Statistics:
 
 
 class Executor:
-    """Runs an algorithm's functions on its device: this one directly, ``cuda_graphs.Graphs`` as CUDA graphs.
+    """Runs an algorithm's functions on its device: this one directly, ``Graphs`` as CUDA graphs, and ``Compiler`` as compiled code.
 
     A function that can be recorded once and replayed
 
@@ -78,10 +78,14 @@ class Executor:
     * draws no random numbers, reads no tensor's value on the host, and has no shape that depends on one.
 
     Algorithms do everything else outside of it: values of truncated episodes, and the optimiser step, which needs a finite gradient.
+
+    Attributes:
+        acting_batches_vary: ``act`` gets batches of many sizes.
     """
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
+        self.acting_batches_vary = False
 
     def run(self, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed) -> Outputs:
         """``function(inputs, fixed)`` with the inputs moved to the device. The result is valid until the executor is used again.
@@ -92,6 +96,14 @@ class Executor:
         """
         moved = [None if each is None else each.to(self._device, non_blocking=True) for each in inputs]
         return function(rebuilt(inputs, moved), fixed)
+
+    def act(self, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed) -> Outputs:
+        """Does the same as ``run`` for the function that chooses actions, which may be compiled. It must write no tensor."""
+        return self.run(function, inputs, fixed)
+
+    def learn(self, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed) -> Outputs:
+        """Does the same as ``run`` for a function that computes a gradient, which may be compiled. It must write only the gradient."""
+        return self.run(function, inputs, fixed)
 
     def hold(self, name: str, tensor: Tensor) -> Tensor:
         """``tensor`` on the device, for ``fixed``. Its address is always the same for the same name and shape."""

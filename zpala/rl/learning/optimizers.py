@@ -14,7 +14,6 @@ from typing import Any, Literal, NamedTuple, Protocol
 
 import torch
 from torch import Tensor
-from torch.optim.adam import adam
 
 from zpala.rl.learning.hyperparameters import AlgorithmSettings
 from zpala.rl.models.flat_parameters import FlatParameters
@@ -129,6 +128,7 @@ class Adam:
         self.delay = Delay()
         self._learning = learning
         self._constants: Any = {"beta1": settings.beta1, "beta2": settings.beta2, "eps": settings.epsilon}
+        self._constants |= {"weight_decay": 0.0, "amsgrad": False, "maximize": False}
         first, second = (torch.zeros(numel, dtype=torch.float32, device=device) for _ in range(2))
         self.state = {"first_moment": first, "second_moment": second}
         self._step = torch.zeros((), dtype=torch.float32, device=device)  # the kernel's own count
@@ -138,10 +138,11 @@ class Adam:
         if self.max_grad_norm is not None:
             clip_gradient_norm(gradients, self.max_grad_norm)
         first, second = self.state.values()
-        options: Any = {"fused": True, "amsgrad": False, "weight_decay": 0.0, "maximize": False, **self._constants}
         for part, steps in _due(self._learning(), self.delay, self.steps):
-            self._step.fill_(steps)
-            adam([parameters[part]], [gradients[part]], [first[part]], [second[part]], [], [self._step], lr=lr, **options)
+            self._step.fill_(steps + 1)
+            vectors = [parameters[part]], [gradients[part]], [first[part]], [second[part]]
+            # ``torch.optim.adam.adam`` calls the same kernel, but for a small network its checks take longer than the step.
+            torch._fused_adam_(*vectors, [], [self._step], lr=lr, **self._constants)
         self.steps += 1
 
 
@@ -185,9 +186,7 @@ def backward_and_clip(flat: FlatParameters, total: Tensor, max_grad_norm: float 
         max_grad_norm: see ``clip_gradient_norm``.
     Returns: f32[2 + K] for ``apply_step``: ``total``, the L2 norm before clipping, the K ``numbers`` (scalars of the device).
     """
-    flat.zero_gradients()
-    if total.requires_grad:  # all parameters of this loss may be frozen
-        total.backward()  # type: ignore[no-untyped-call]
+    flat.set_gradients(total)
     norm = clip_gradient_norm(flat.gradients, max_grad_norm)
     return torch.stack([total.detach(), norm, *(number.detach() for number in numbers)])
 

@@ -149,7 +149,7 @@ class QLearning(TargetAlgorithm):
     def act(self, rollout: Rollout, t: int, start: int, stop: int) -> Tensor:
         with self._acting(rollout, t, start, stop):
             inputs = self._observation(rollout, t, start, stop), *self.exploration.chance(t, start, stop)
-            return self.executor.run(self._act, inputs, {})
+            return self.executor.act(self._act, inputs, {})
 
     @torch.inference_mode()
     def choose(self, observations: Tensor, begins: Tensor, sampler: torch.Generator | None) -> Tensor:

@@ -10,7 +10,8 @@ copy of another node's whole state does.
 from __future__ import annotations
 
 import warnings
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from fnmatch import fnmatchcase
 
 import torch
@@ -61,6 +62,7 @@ class FlatParameters(FlatVector):
         named.sort(key=lambda item: item[0] not in statistics)
         super().__init__(dict(named), statistics, device)
         self.gradients = torch.zeros_like(self.parameters)
+        self._traced = False
         self._parameter_views = self.views(self.parameters)
         self._owned: list[nn.Parameter] = []  # those of the module
         for (name, old), view, gradient in zip(named, self._parameter_views.values(), self.views(self.gradients).values(), strict=True):
@@ -133,6 +135,33 @@ class FlatParameters(FlatVector):
             raise ValueError(f"unknown parameters: {', '.join(unknown)}")
         for name, view in self._parameter_views.items():
             view.copy_(tensors[name])
+
+    @contextmanager
+    def traced(self) -> Iterator[None]:
+        """Lets ``set_gradients`` write the whole vector at once. The compiler assumes that the tensors which it writes don't overlap."""
+        self._traced = True
+        try:
+            yield
+        finally:
+            self._traced = False
+
+    def set_gradients(self, loss: Tensor) -> None:
+        """Overwrites ``gradients`` with the gradient of ``loss``, a f32 scalar with a graph. It is 0 for frozen and unused parameters."""
+        if not loss.requires_grad:  # all parameters of this loss are frozen
+            self.zero_gradients()
+            return
+        if not self._traced:
+            self.zero_gradients()
+            loss.backward()  # type: ignore[no-untyped-call]
+            return
+        learnt = [parameter for parameter in self._owned if parameter.requires_grad]
+        gradients = dict(zip(learnt, torch.autograd.grad(loss, learnt, materialize_grads=True), strict=True))
+        pieces = []
+        for parameter, entry in zip(self._owned, self.entries, strict=True):
+            gradient = gradients[parameter] if parameter.requires_grad else torch.zeros_like(parameter)
+            pieces.append(gradient.flatten())
+            pieces.append(gradient.new_zeros(entry.stop - entry.offset - entry.size))
+        self.gradients.copy_(torch.cat(pieces))
 
     def zero_gradients(self) -> None:
         """Sets every gradient to 0 and keeps it a view (never use ``zero_grad``, which drops it)."""

@@ -1,0 +1,298 @@
+"""Compiles the steps of acting and learning when that shortens the run, while training continues with the plain steps.
+
+The learner only traces a step (``rl/learning/tracing.py``). A child process compiles it, so the node answers peers and signals as always,
+and never holds the compiler's memory. Libraries stay in a cache folder, for all nodes and runs of the user on this machine. A lock lets
+only one of them compile at a time.
+
+With ``run.deterministic``, a step is either never compiled, or before its first use: the rounding of the two forms differs.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import logging
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any
+
+from zpala.config.sections import NETWORK_NAMES, Config
+from zpala.errors import Error, Interrupted
+from zpala.rl.environments.stepping import EnvironmentSpec
+from zpala.rl.learning.algorithm import Executor, Fixed, Inputs, Outputs
+from zpala.rl.learning.tracing import Arguments, Function, Program, Trace, build_library
+from zpala.rl.models.flat_parameters import FlatParameters
+from zpala.rl.registry import ALGORITHMS
+from zpala.system.cgroups import cpu_name
+from zpala.system.child_process import ChildProcess
+from zpala.system.memory import free_bytes
+from zpala.system.threads import LOOK_S
+
+CACHE_VARIABLE = "TORCHINDUCTOR_CACHE_DIR"
+LOOK_UP_AFTER_S = 5.0  # of training, before a node looks for libraries in the cache
+COMPILE_AFTER_S = 30.0  # of training, before it compiles: many runs with a large budget are only tried and then stopped
+SHARE_MIN = 0.05  # of the learner's time in a step; with less, the node mostly waits for its environments
+SAVED_SHARE = 0.7  # of a plain step's time
+COMPILE_COST_S = 30.0
+COMPILE_LIMIT_S = 900.0  # for one step, including the wait for other nodes
+COMPILE_BYTES = 1_500_000_000  # free memory that compiling needs
+
+_log = logging.getLogger(__name__)
+
+
+class CompileError(Exception):
+    """A step can't be compiled; the text is the reason."""
+
+
+@dataclass(slots=True)
+class _Step:
+    """A function with inputs of one shape.
+
+    Attributes:
+        purpose: "acting" or "learning", for the log.
+        inputs, fixed: The arguments of its first call.
+        plain_s: The time of all calls of the plain function.
+        library: The place of the compiled ``trace`` in the cache. Both are set together.
+    """
+
+    purpose: str
+    function: Function
+    inputs: Arguments
+    fixed: Fixed
+    plain_s: float = 0.0
+    trace: Trace | None = None
+    library: Path = Path()
+    compiled: Function | None = None
+
+
+def build_compiler(config: Config, spec: EnvironmentSpec, flat: FlatParameters, interrupted: Callable[[], bool]) -> Compiler | None:
+    """Returns the executor for a run that may compile its steps, or None. See ``Compiler`` for the arguments."""
+    wanted = config.node.compile
+    if wanted is False or (wanted == "auto" and config.run.deterministic):
+        return None
+    if flat.parameters.device.type != "cpu" or spec.images:
+        if wanted is True:
+            _log.info("training continues without compiling its steps: only networks for vectors on the CPU gain by it")
+        return None
+    return Compiler(config, flat, interrupted)
+
+
+def _obstacle(config: Config) -> str | None:
+    """Returns why the steps of this run can't be compiled, or None. A trace would miss what the user's code does besides arithmetic."""
+    if config.algorithm.name not in ALGORITHMS:
+        return "the algorithm is your own"
+    if config.network.name not in NETWORK_NAMES:
+        return "the network is your own"
+    if config.network.lstm_size:
+        return "the network has an LSTM"
+    program = os.environ.get("CXX", "clang++" if sys.platform == "darwin" else "g++")  # as PyTorch chooses
+    if shutil.which(program) is None:
+        return f"the C++ compiler {program} is not installed"
+    return None
+
+
+class Compiler(Executor):
+    """Runs the steps of ``act`` and ``learn`` in compiled form as soon as they have one. After a failure, it compiles no further steps.
+
+    Args:
+        interrupted: Polled while a deterministic run waits for the compiler; true ends the wait with ``Interrupted``.
+    Raises:
+        Error: In ``act`` or ``learn`` of a deterministic run, a compilation has failed.
+    """
+
+    def __init__(self, config: Config, flat: FlatParameters, interrupted: Callable[[], bool]) -> None:
+        super().__init__(flat.parameters.device)
+        self._flat = flat
+        self._obstacle = _obstacle(config)  # logged when the first step would be compiled
+        self._interrupted = interrupted
+        self._always = config.node.compile is True
+        self._waits = config.run.deterministic
+        self._may_end_early = bool(config.run.targets) or config.run.eval_patience is not None
+        self._steps: dict[tuple[Any, ...], _Step] = {}
+        self._job: _Job | None = None
+        self._failed = False
+        self._first_update: tuple[float, float] | None = None  # its time, and the run's progress then
+        self._look_at = 0.0
+        if self._always and self._obstacle is not None:
+            self._give_up(self._obstacle)
+
+    def act(self, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed) -> Outputs:
+        if self.acting_batches_vary:  # every size would need a library of its own
+            return self.run(function, inputs, fixed)
+        return self._call("acting", function, inputs, fixed)
+
+    def learn(self, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed) -> Outputs:
+        return self._call("learning", function, inputs, fixed)
+
+    def updated(self, progress: float, now: float) -> None:
+        """Call after every update. Starts to compile a step if that is worthwhile, and loads one that is ready.
+
+        Args:
+            progress: The used share of the run's budget, in [0, 1].
+            now: Monotonic seconds.
+        """
+        if self._first_update is None:
+            self._first_update = now, progress
+        if now < self._look_at:
+            return
+        self._look_at = now + LOOK_S
+        began, first_progress = self._first_update
+        elapsed_s = now - began
+        plain = [step for step in self._steps.values() if step.compiled is None]
+        for step in sorted(plain, key=lambda step: step.plain_s, reverse=True):
+            if self._job is not None:
+                if step is self._job.step:
+                    self._advance(step, may_compile=True)
+            elif self._always:
+                self._advance(step, may_compile=True)
+            elif elapsed_s >= LOOK_UP_AFTER_S and step.plain_s >= SHARE_MIN * elapsed_s:
+                gain_s = self._gain_s(step, progress - first_progress, 1.0 - progress)
+                self._advance(step, may_compile=elapsed_s >= COMPILE_AFTER_S and gain_s > COMPILE_COST_S)
+
+    def close(self) -> None:
+        """Ends the compilation that is under way, with all its processes."""
+        if self._job is not None:
+            self._job.close()
+            self._job = None
+
+    def _call(self, purpose: str, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed) -> Outputs:
+        key = function, *[None if tensor is None else tensor.shape for tensor in (*inputs, *fixed.values())]
+        step = self._steps.get(key)
+        if step is None:
+            step = self._steps[key] = _Step(purpose, function, inputs, fixed)
+            if self._waits:
+                self._wait_for(step)
+        outputs: Outputs
+        if step.compiled is not None:
+            outputs = step.compiled(inputs, fixed)
+        else:
+            began = time.perf_counter()
+            outputs = self.run(function, inputs, fixed)
+            step.plain_s += time.perf_counter() - began
+        return outputs
+
+    def _gain_s(self, step: _Step, done: float, left: float) -> float:
+        """Estimates the seconds that the compiled ``step`` would save. ``done`` and ``left`` are shares of the run's budget."""
+        if done <= 0.0:
+            return 0.0
+        future = left / done  # in units of the past
+        if self._may_end_early:
+            future = min(future, 1.0)
+        return SAVED_SHARE * step.plain_s * future
+
+    def _wait_for(self, step: _Step) -> None:
+        while step.compiled is None and not self._failed:
+            if self._interrupted():
+                raise Interrupted
+            self._advance(step, may_compile=True)
+            time.sleep(LOOK_S)
+
+    def _advance(self, step: _Step, may_compile: bool) -> None:
+        """Does what is possible without waiting: traces ``step``, starts or polls its job, and loads its library."""
+        if self._failed:
+            return
+        if self._obstacle is not None:
+            if may_compile:
+                self._give_up(self._obstacle)
+            return
+        try:
+            if step.trace is None:
+                step.trace = Trace(step.function, step.inputs, step.fixed, self._flat)
+                step.library = _cache_folder() / f"{step.trace.digest(cpu_name())}.so"
+            if step.library.exists():
+                self.close()
+                step.compiled = _load(step.trace, step.library)
+                _log.info("the step of %s is compiled now", step.purpose)
+            elif self._job is not None:
+                self._job.poll()
+            elif may_compile:
+                _log.info("compiling the step of %s in another process, which takes about half a minute", step.purpose)
+                self._job = _Job(step, step.trace.program)
+        except Exception as error:  # PyTorch raises many types, and the plain step still works
+            if self._waits and step.trace is not None:  # another attempt might succeed, and would give other results
+                raise Error(
+                    f"node.compile: the step of {step.purpose} can't be compiled: {_first_line(error)}. With run.deterministic, plain "
+                    "steps can't replace it, because they round differently. Try again, or start a run with node.compile = false."
+                ) from error
+            self._give_up(_first_line(error))
+
+    def _give_up(self, reason: str) -> None:
+        self.close()
+        self._failed = True
+        _log.info("training continues without compiling its steps: %s", reason)
+
+
+class _Job:
+    """Builds the library of ``step`` in a child process, as soon as no other node compiles."""
+
+    def __init__(self, step: _Step, program: Program) -> None:
+        self.step = step
+        self._program = program
+        self._deadline = time.monotonic() + COMPILE_LIMIT_S
+        self._child: ChildProcess | None = None
+        self._stack = ExitStack()
+        self._lock = self._stack.enter_context(step.library.with_name("lock").open("a"))
+        self._stack.callback(fcntl.flock, self._lock, fcntl.LOCK_UN)  # a copy of this process may keep the file open
+
+    def poll(self) -> None:
+        """Starts the child process if it is this node's turn. Raises CompileError or OSError if no library is to be expected."""
+        if time.monotonic() > self._deadline:
+            raise CompileError(f"compiling takes longer than {COMPILE_LIMIT_S:g} s")
+        if self._child is None:
+            with suppress(BlockingIOError):
+                fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                self._start()
+        elif self._child.connection.poll() and not self.step.library.exists():
+            try:
+                reason = self._child.connection.recv()
+            except EOFError:
+                reason = "the compiling process was killed"
+            raise CompileError(reason)
+
+    def close(self) -> None:
+        self._stack.close()
+
+    def _start(self) -> None:
+        if free_bytes() < COMPILE_BYTES:
+            raise CompileError(f"compiling needs {COMPILE_BYTES / 1e9:g} GB of free memory")
+        library, null = self.step.library, subprocess.DEVNULL
+        variables = {CACHE_VARIABLE: str(library.parent)}
+        self._child = self._stack.enter_context(ChildProcess(_build, self._program, library, stdout=null, stderr=null, variables=variables))
+
+
+def _build(connection: Connection, program: Program, library: Path) -> None:
+    """Runs in the child process, and sends the reason of a failure."""
+    try:
+        build_library(program, library)
+    except Exception as error:  # of any type
+        connection.send(_first_line(error))
+
+
+def _load(trace: Trace, library: Path) -> Function:
+    try:
+        return trace.load(library)
+    except RuntimeError:
+        library.unlink(missing_ok=True)  # if it is damaged, the next run builds it again
+        raise
+
+
+def _cache_folder() -> Path:
+    """Returns the folder of the libraries. Raises CompileError if another user could replace them, and OSError."""
+    parent = Path(os.environ.get(CACHE_VARIABLE) or tempfile.gettempdir()).absolute()
+    folder = parent / f"zpala-compiled-{os.getuid()}"
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if folder.lstat().st_uid != os.getuid():
+        raise CompileError(f"{folder} belongs to another user; set {CACHE_VARIABLE} to a folder of your own")
+    return folder
+
+
+def _first_line(error: Exception) -> str:
+    return str(error).strip().partition("\n")[0] or type(error).__name__

@@ -1,0 +1,163 @@
+"""Turns a function of an ``Executor`` into a shared library, with PyTorch's ahead-of-time compiler (AOTInductor).
+
+``Trace`` records the operations of one call, the backward pass included. ``build_library`` compiles them, usually in another process.
+The library has no tensors of its own: parameters and all other tensors that the function reads are its arguments, so it fits every node
+and run with the same shapes. A call of the library runs no Python between the operations, which is most of the time of a small network.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import operator
+import shutil
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.utils import _pytree as pytree
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from zpala.rl.learning.algorithm import Fixed, rebuilt
+from zpala.rl.models.flat_parameters import FlatParameters
+
+OPERATIONS_MAX = 1_500  # a loop over a long rollout has more, and would take many minutes to compile
+_UNTRACEABLE = {torch.Tag.data_dependent_output, torch.Tag.nondeterministic_seeded}
+_OPTIONS = {
+    "cpp.threads": 1,
+    "compile_threads": 1,  # no pool of processes
+    "aot_inductor.compile_wrapper_opt_level": "O0",  # of the code that only calls the kernels
+    "aot_inductor.precompile_headers": False,  # they would leave 280 MB in the folder for temporary files
+}
+
+Arguments = tuple[Tensor | None, ...]
+Function = Callable[[Any, Fixed], Any]
+
+
+class Layout(NamedTuple):
+    """What a library assumes of one of its arguments."""
+
+    shape: tuple[int, ...]
+    strides: tuple[int, ...]
+    dtype: torch.dtype
+
+
+class Program(NamedTuple):
+    """The operations of a function, and the layouts of their arguments. It can be pickled."""
+
+    graph: torch.fx.GraphModule
+    layouts: tuple[Layout, ...]
+
+
+class Trace:
+    """Calls ``function(inputs, fixed)`` once on the CPU, and records its operations. It must return a tensor or a tuple of them.
+
+    Args:
+        flat: The parameters whose gradient the function may set. It must write no other tensor.
+    Attributes:
+        program: The operations. Their arguments are the inputs, the fixed tensors, and all other tensors that the function has used.
+    Raises:
+        ValueError: The function reads the value of a tensor, draws random numbers, or has more than ``OPERATIONS_MAX`` operations.
+    """
+
+    def __init__(self, function: Function, inputs: Arguments, fixed: Fixed, flat: FlatParameters) -> None:
+        # A tensor that is passed twice would be taken for one argument.
+        inputs = rebuilt(inputs, [None if tensor is None else _copy(tensor) for tensor in inputs])
+        fixed = {name: _copy(tensor) for name, tensor in fixed.items()}
+        given = _arguments(inputs, fixed)
+        recorder = _Recorder(given)
+        with torch.inference_mode(False), flat.traced(), recorder:
+            outputs = function(inputs, fixed)
+        self._returns_tuple = isinstance(outputs, tuple)
+        self.program = recorder.program(outputs if self._returns_tuple else [outputs])
+        self._captured = [tensor.detach() for tensor in recorder.arguments[len(given) :]]
+
+    def digest(self, processor: str) -> str:
+        """Returns a name that differs between all libraries that may differ. ``processor`` is the model of the CPU."""
+        instructions = torch.backends.cpu.get_cpu_capability()
+        described = repr((self.program.graph.code, self.program.layouts, _OPTIONS, torch.__version__, processor, instructions))
+        return hashlib.sha256(described.encode()).hexdigest()[:32]
+
+    def load(self, library: Path) -> Function:
+        """Returns the function in compiled form, for inputs and fixed tensors of the traced shapes. Raises RuntimeError."""
+        runner = torch._C._aoti.AOTIModelContainerRunnerCpu(str(library), 1)  # noqa: SLF001 - the public loader imports the compiler
+        return self.bind(runner.run)
+
+    def bind(self, run: Callable[[list[Tensor]], Sequence[Tensor]]) -> Function:
+        """Gives ``run``, which takes and returns the tensors of ``program``, the signature of the traced function."""
+
+        def function(inputs: Arguments, fixed: Fixed) -> Any:
+            outputs = run(_arguments(inputs, fixed) + self._captured)
+            return tuple(outputs) if self._returns_tuple else outputs[0]
+
+        return function
+
+
+def build_library(program: Program, path: Path) -> None:
+    """Compiles ``program`` for this machine's CPU into the file ``path``, which appears only when it is complete.
+
+    Raises:
+        Exception: There is no C++ compiler, or PyTorch can't compile an operation.
+    """
+    from torch._inductor import aot_compile
+
+    examples = tuple(torch.empty_strided(shape, strides, dtype=dtype).zero_() for shape, strides, dtype in program.layouts)
+    built = aot_compile(program.graph, examples, options=dict(_OPTIONS))
+    Path(shutil.move(built, path.with_suffix(".part"))).replace(path)
+
+
+def _arguments(inputs: Arguments, fixed: Fixed) -> list[Tensor]:
+    return [tensor.contiguous() for tensor in (*inputs, *fixed.values()) if tensor is not None]
+
+
+def _copy(tensor: Tensor) -> Tensor:
+    with torch.inference_mode(False):  # autograd may need the copy
+        return tensor.clone(memory_format=torch.contiguous_format)
+
+
+class _Recorder(TorchDispatchMode):
+    """Writes the operations of this thread into a graph. Every tensor that no operation has returned is an argument of the graph.
+
+    PyTorch's ``make_fx`` would import the compiler, which stops the learner for seconds, and would patch ``nn.Module`` for all threads.
+    """
+
+    def __init__(self, arguments: Sequence[Tensor]) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.arguments: list[Tensor] = []
+        self._graph = torch.fx.Graph()
+        self._nodes: dict[Tensor, torch.fx.Node] = {}
+        self._last_argument: torch.fx.Node | None = None
+        for tensor in arguments:
+            self._node_of(tensor)
+
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        return False  # otherwise PyTorch imports it
+
+    def __torch_dispatch__(self, operation: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if not _UNTRACEABLE.isdisjoint(operation.tags):
+            raise ValueError(f"{operation} reads the value of a tensor or draws random numbers")
+        if len(self._graph.nodes) > OPERATIONS_MAX:
+            raise ValueError(f"a step has more than {OPERATIONS_MAX:,} operations")
+        result = operation(*args, **(kwargs or {}))
+        node = self._graph.call_function(operation, *pytree.tree_map_only(Tensor, self._node_of, (args, kwargs)))
+        if isinstance(result, Tensor):
+            self._nodes[result] = node
+        elif result is not None:
+            for index, tensor in enumerate(result):
+                self._nodes[tensor] = self._graph.call_function(operator.getitem, (node, index))
+        return result
+
+    def program(self, outputs: Sequence[Tensor]) -> Program:
+        """Ends the graph with ``outputs``."""
+        self._graph.output([self._node_of(tensor) for tensor in outputs])
+        layouts = tuple(Layout(tuple(tensor.shape), tensor.stride(), tensor.dtype) for tensor in self.arguments)
+        return Program(torch.fx.GraphModule({}, self._graph), layouts)
+
+    def _node_of(self, tensor: Tensor) -> torch.fx.Node:
+        if tensor not in self._nodes:
+            with self._graph.inserting_after(self._last_argument):
+                self._last_argument = self._nodes[tensor] = self._graph.placeholder(f"argument_{len(self.arguments)}")
+            self.arguments.append(tensor)
+        return self._nodes[tensor]
