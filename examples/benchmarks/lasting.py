@@ -21,12 +21,16 @@ import sys
 import tempfile
 import time
 from collections.abc import Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+import torch
+
 from examples.benchmarks.learning import ROOT, source_commit
 from examples.benchmarks.new_rows import NewRows
-from examples.benchmarks.sb3 import check, train
+from examples.benchmarks.sb3 import translate
+from examples.benchmarks.sb3_learner import make_environments, make_sb3
 from tests.end_to_end.processes import Process, Processes
 from zpala.config.options_and_variables import parse_assignment
 from zpala.config.precedence import load_config
@@ -122,8 +126,11 @@ def main() -> int:
     commit = source_commit()
     if options.sb3:
         config = load_config(None, {"preset": options.preset, **dict(map(parse_assignment, settings))}, {})
-        check(config)
-        train(config, options.threads, options.sb3_vector, MarkedLearner(options.num_envs, options.total_env_steps, marks))
+        recipe = translate(config)
+        with closing(make_environments(recipe, subprocesses=options.sb3_vector == "subproc")) as environments:
+            torch.set_num_threads(options.threads)
+            model = make_sb3(recipe, environments)
+            model.learn(options.total_env_steps, callback=MarkedLearner(options.num_envs, options.total_env_steps, marks))
     else:
         play_zpala(words, options.total_env_steps, marks)
     early, late = marks.speed(EARLY), marks.speed(LATE)

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import importlib.util
 import json
 import math
+import sys
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
 
-from examples.benchmarks import allreduce, cluster, exchange, sb3
+from examples.benchmarks import allreduce, cluster, exchange, libraries, sb3, stopwatch
 from examples.benchmarks.cluster_rivals import Ring
 from examples.benchmarks.pairs import orders, ratio
 from zpala.config.options_and_variables import parse_assignment
 from zpala.config.precedence import load_config
+from zpala.errors import ConfigError
 
 TINY = ["environment.num_envs=2", "environment.args.step_s=0.001", "network.hidden_sizes=[8]", "node.device=cpu"]
 
@@ -59,13 +64,50 @@ def test_an_exchange_is_compared(capsys: pytest.CaptureFixture[str]) -> None:
     assert all(ms > 0 for (ms,) in found.values())
 
 
+@pytest.mark.parametrize(("restart_at", "window_at"), [(None, 56.0), (58.0, 62.0)])
+def test_the_stopwatch_times_whole_updates_after_the_warm_up(
+    restart_at: float | None, window_at: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Updates of 10 env_steps: two fill the buffer, one compiles, two are still slow, and then each takes 2 s.
+    end_times = [1.0, 2.0, 50.0, 53.0, 56.0, 58.0, 60.0, 62.0, 64.0, 66.0, 68.0, 99.0]
+    result = tmp_path / "result.json"
+    watch = stopwatch.Stopwatch(str(result), learning_starts=25, warmup_s=4.0, window_s=5.0)
+    for update, end_time in enumerate(end_times, start=1):
+        monkeypatch.setattr(stopwatch, "time", SimpleNamespace(monotonic=partial(float, end_time), process_time=float))
+        if end_time == restart_at:
+            watch.restart()
+        watch.updated(10 * update)
+    measured = json.loads(result.read_text())
+    assert (measured["first_update_at"], measured["window_at"]) == (50.0, window_at)
+    assert (measured["window_s"], measured["env_steps_per_s"]) == (6.0, 5.0)
+
+
+@pytest.mark.parametrize("task", libraries.TASKS)
+def test_stable_baselines3_has_the_settings_of_every_task(task: str) -> None:
+    recipe = sb3.translate(libraries.task_config(libraries.TASKS[task]))
+    assert task == f"{recipe.algorithm.lower()}-{'images' if recipe.images else 'vectors'}"
+
+
+def test_settings_that_stable_baselines3_lacks_are_refused() -> None:
+    with pytest.raises(ConfigError, match=r"algorithm\.double"):
+        sb3.translate(load_config(None, {"algorithm.name": "dqn"}, {}))
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(180)
-def test_stable_baselines3_is_measured() -> None:
-    pytest.importorskip("stable_baselines3", reason="needs the extra bench")
-    config = load_config(None, {"preset": "cartpole", "environment.num_envs": 2, "node.device": "cpu"}, {})
-    sb3.check(config)
-    assert sb3.sps(config, 1, "dummy", 0.5) > 0
+@pytest.mark.skipif(sys.platform != "linux", reason="pins processes to a core")
+def test_the_libraries_do_the_same_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    pytest.importorskip("stable_baselines3", reason="needs the extra speed")
+    monkeypatch.setattr(libraries, "ENVIRONMENTS_S", 0.05)
+    learners = ["zpala-plain", "sb3"]
+    if importlib.util.find_spec("sbx"):
+        learners.append("sbx")
+    out = tmp_path / "libraries.jsonl"
+    assert libraries.main(["--tasks", "dqn-vectors", "--learners", *learners, "--warmup", "0", "--seconds", "0.1", "--out", str(out)]) == 0
+    parameters = (6 + 1) * 256 + (256 + 1) * 256 + (256 + 1) * 3  # Acrobot has 6 observations and 3 actions
+    work = f" {parameters:,}; {64 // 4} |"
+    assert "| DQN, Acrobot |" + work * len(learners) in capsys.readouterr().out.splitlines()
+    assert [json.loads(line)["learner"] for line in out.read_text().splitlines()] == ["environments", *learners]
 
 
 @pytest.mark.slow
