@@ -267,9 +267,9 @@ def hang_in_a_program(connection: Connection, program: object, library: Path) ->
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(180)
 def test_an_interruption_ends_the_wait_and_the_programs_of_the_compiler(cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "_build", hang_in_a_program)
-    monkeypatch.setattr(module, "COMPILE_LIMIT_S", 50.0)
     compiler = compiler_of(compile=True, deterministic=True, interrupted=(cache / "started").exists)
     with closing(compiler), pytest.raises(Interrupted):
         compiler.learn(doubled, (torch.ones(2),), {})
