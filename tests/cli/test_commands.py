@@ -74,6 +74,7 @@ def test_unsupported_combinations_with_action_values_are_rejected(
     ("options", "words"),
     [
         (("--set", "network.dueling=true"), ("network.dueling: ", "doesn't learn action values", "Set it to false")),
+        (("--set", "network.critic_layer_norm=true"), ("network.critic_layer_norm: ", "only the critics of sac", "Set it to false")),
         (("--set", "network.squash_actions=true"), ("network.squash_actions: ", "discrete 2", "Set it to false")),
         (("--env", CHOICES, "--set", "network.squash_actions=true"), ("network.squash_actions: ", "multi_discrete 2,3")),
         (("--env", PARTS, "--set", "network.name=nips_cnn"), ("network: nips_cnn needs images", "doesn't have", "Use mlp for vectors")),

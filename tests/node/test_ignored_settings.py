@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from zpala.config.precedence import load_config
 from zpala.config.toml_files import preset_names
 from zpala.gossip.hosts import parse_hosts
 from zpala.node.ignored_settings import warn_of_ignored_settings
+from zpala.rl.environments.action_spaces import Box
 from zpala.rl.models.networks import build_network
 
 IMAGES = spec((1, 8, 8), "uint8")
@@ -66,3 +68,11 @@ def test_presets_and_defaults_cause_no_warning(images: bool, tmp_path: Path, cap
     assert warned_of({"algorithm.name": "sac"}, tmp_path, caplog, images=images) == []
     for preset in preset_names():
         assert warned_of({"preset": preset, "algorithm.optimizer": "adam"}, tmp_path, caplog, images=images) == [], preset
+
+
+def test_with_images_the_critics_of_sac_use_the_hidden_sizes(caplog: pytest.LogCaptureFixture) -> None:
+    config = load_config(None, {"algorithm.name": "sac", "network.hidden_sizes": [8]}, {})
+    environment = replace(IMAGES, actions=Box((-1.0,), (1.0,)))
+    network = build_network(environment, "auto", (8,), "relu", False, 1, heads="twin_critics")
+    warn_of_ignored_settings(config, environment, network, parse_hosts("127.0.0.1:5670\n", "hosts.txt"))
+    assert not caplog.messages
