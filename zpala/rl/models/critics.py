@@ -24,7 +24,7 @@ class TwinLinear(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         if self.weight.shape[-1] == 1:  # on a CPU, batched products with one column are slow
             return (x * self.weight.mT).sum(-1, keepdim=True) + self.bias
-        return torch.baddbmm(self.bias, x, self.weight)
+        return torch.bmm(x, self.weight) + self.bias  # baddbmm first copies the bias into every row, which takes as long as a product
 
 
 class TwinMLP(nn.Module):
