@@ -82,7 +82,7 @@ MASKED = (
     *(word for setting in (*LONGER, *NETWORK) for word in ("--set", setting)),
 )
 # Deterministic runs make no optimiser steps in spare time, so their returns don't depend on the machine's load.
-DROQ = Variant(("--preset", "sac-droq", "--deterministic"))
+DROQ = Variant(("--preset", "sac-droq", "--deterministic", "--set", "node.compile=true"))
 TASKS: Mapping[str, Task] = {
     "cartpole": Task(
         "CartPole-v1",

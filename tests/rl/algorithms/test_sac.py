@@ -22,7 +22,7 @@ from zpala.rl.rollout import Rollout
 LOW, HIGH = (-1.0, 0.0), (3.0, 10.0)
 SPEC = EnvironmentSpec("test", (3,), np.dtype(np.float32), Box(LOW, HIGH), 1, False, "test")
 SETTINGS = SACSettings(gamma=0.9, max_grad_norm=1e9, learning_starts=0, train_frequency=6.0, batch_size=40, capacity=1000)
-DROQ = {"critic_dropout": 0.2, "policy_delay": 3, "initial_temperature": 0.3}
+DROQ = {"critic_dropout": 0.2, "policy_delay": 3, "policy_value": "mean", "initial_temperature": 0.3}
 
 
 class Own(nn.Module):
@@ -123,7 +123,9 @@ def test_the_gradient_is_that_of_a_slow_reference(name: str, variant: str) -> No
         gaussian, squashed = policy(actor, seen)
         action = (gaussian.mean + gaussian.stddev * noise[0, i]).tanh()
         log_probability = squashed.log_prob(action)
-        actor_loss = temperature * log_probability - slow_values(agent.network, seen, action, actor_masks[i]).min()
+        first, second = slow_values(agent.network, seen, action, actor_masks[i])
+        value = min(first, second) if variant == "sac" else (first + second) / 2
+        actor_loss = temperature * log_probability - value
         losses.append((0.5 * (values - total).square().sum(), actor_loss, -heat.log_temperature * (log_probability.detach() - len(LOW))))
     expected: dict[str, Any] = {}
     for network, loss, prefixes in zip(

@@ -3,15 +3,15 @@
 The policy maximises return plus temperature times entropy. One optimiser step updates policy, critics and temperature, each with the
 gradient of its own loss. There is no initial phase of random actions, because the initial policy is almost uniform between the bounds.
 
-DroQ (Hiraoka et al. 2022, arXiv 2110.02034) makes many steps per env_step. It is SAC with ``network.critic_layer_norm``, ``critic_dropout``
-and ``policy_delay``; the preset sac-droq sets them.
+DroQ (Hiraoka et al. 2022, arXiv 2110.02034) makes many steps per env_step. It is SAC with ``network.critic_layer_norm``, ``critic_dropout``,
+``policy_delay`` and ``policy_value``; the preset sac-droq sets them.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import ClassVar, NamedTuple
+from typing import ClassVar, Literal, NamedTuple
 
 import torch
 from pydantic import Field
@@ -48,6 +48,9 @@ class SACSettings(ReplaySettings):
         0.005, gt=0, le=1, description="Soft-update factor of the target critics (tau), applied at every optimiser step."
     )
     policy_delay: int = Field(1, ge=1, description="Policy and temperature learn in every Nth optimiser step, the critics in all.")
+    policy_value: Literal["min", "mean"] = Field(
+        "min", description="The policy maximises the smaller one of the two critics' values, or their mean. Targets always use the smaller."
+    )
     critic_dropout: float = Field(0.0, ge=0, lt=1, description="Dropout rate in the hidden layers of the critics while they learn.")
     initial_temperature: float = Field(
         1.0, gt=0, allow_inf_nan=False, description="Weight of the entropy at the start of a run; the temperature is learned from then on."
@@ -184,7 +187,8 @@ class SAC(OffPolicy, TargetAlgorithm):
         mlp = self.network.critics.mlp
         constants = {name: parameter.detach() for name, parameter in mlp.named_parameters()}
         values = functional_call(mlp, constants, (features, actions, inputs.actor_dropout), tie_weights=False)
-        return (self._temperature() * log_probabilities - values.amin(0)).mean(), -log_probabilities.detach().mean()
+        value = values.amin(0) if self.settings.policy_value == "min" else values.mean(0)
+        return (self._temperature() * log_probabilities - value).mean(), -log_probabilities.detach().mean()
 
     def _sample(self, observations: Tensor, noise: Tensor) -> tuple[Tensor, Tensor]:
         return self.policy.sample_in_units(self.network.policies(observations), noise)
