@@ -3,8 +3,8 @@
 The policy maximises return plus temperature times entropy. One optimiser step updates policy, critics and temperature, each with the
 gradient of its own loss. There is no initial phase of random actions, because the initial policy is almost uniform between the bounds.
 
-DroQ (Hiraoka et al. 2022, arXiv 2110.02034) makes many steps per env_step. It is SAC with ``network.critic_layer_norm``, ``critic_dropout``,
-``policy_delay`` and ``policy_value``; the preset sac-droq sets them.
+DroQ (Hiraoka et al. 2022, arXiv 2110.02034) makes many steps per env_step. It is SAC with ``network.critic_layer_norm``,
+``critic_dropout``, ``policy_delay`` and ``policy_value``; the preset sac-droq sets them.
 """
 
 from __future__ import annotations
