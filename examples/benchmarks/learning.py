@@ -125,7 +125,7 @@ TASKS: Mapping[str, Task] = {
     "pendulum_early": Task(
         "Pendulum-v1",
         -250.0,
-        budget=3_000,
+        budget=5_000,
         nodes=1,
         seeds=3,
         variants={"droq": DROQ, "sac": Variant(("--preset", "sac-pendulum", "--deterministic"))},
@@ -133,7 +133,7 @@ TASKS: Mapping[str, Task] = {
     "reacher_early": Task(
         "Reacher-v5",
         -7.0,
-        budget=3_000,
+        budget=5_000,
         nodes=1,
         seeds=3,
         variants={"droq": DROQ, "sac": Variant(("--algorithm", "sac", "--deterministic"))},
