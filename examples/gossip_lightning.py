@@ -21,7 +21,6 @@ import zpala
 
 parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
 parser.add_argument("--peers", required=True, help="file with a line host:port for every process")
-parser.add_argument("--insecure", action="store_true", help="connect to other machines without keys, in a network that you trust")
 parser.add_argument("--epochs", type=int, default=20)
 options = parser.parse_args()
 logging.basicConfig(level=logging.INFO, format="%(message)s")  # shows which processes have connected
@@ -62,8 +61,8 @@ class Classifier(lightning.LightningModule):
 images, labels = load_digits(return_X_y=True)  # 1,797 images of 8 x 8 pixels
 shuffled = torch.randperm(len(images), generator=torch.Generator().manual_seed(0))  # equal on all machines
 x, y = torch.tensor(images, dtype=torch.float32)[shuffled] / 16, torch.tensor(labels)[shuffled]
-lightning.seed_everything(zpala.rank(options.peers, insecure=options.insecure))  # before there is a Gossip object
-average = Average(peers=options.peers, insecure=options.insecure)
+lightning.seed_everything(zpala.rank(options.peers))  # before there is a Gossip object
+average = Average(peers=options.peers)
 trainer = lightning.Trainer(
     max_epochs=options.epochs, num_sanity_val_steps=0, callbacks=[average], logger=False, enable_checkpointing=False
 )

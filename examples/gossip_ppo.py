@@ -25,7 +25,6 @@ GAMMA, GAE_LAMBDA = 0.98, 0.8
 
 parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
 parser.add_argument("--peers", required=True, help="file with a line host:port for every process")
-parser.add_argument("--insecure", action="store_true", help="connect to other machines without keys, in a network that you trust")
 parser.add_argument("--env-steps", type=int, default=60_000, help="env_steps of each process")
 options = parser.parse_args()
 logging.basicConfig(level=logging.INFO, format="%(message)s")  # shows which processes have connected
@@ -53,7 +52,7 @@ values, advantages = torch.zeros(2, NUM_STEPS + 1, NUM_ENVS)
 episode_returns = np.zeros(NUM_ENVS)
 last_returns: deque[float] = deque(maxlen=50)
 
-with zpala.Gossip(agent, optimizer, peers=options.peers, insecure=options.insecure) as gossip:
+with zpala.Gossip(agent, optimizer, peers=options.peers) as gossip:
     torch.manual_seed(gossip.rank)
     observation, _ = envs.reset(seed=NUM_ENVS * gossip.rank)
     updates = options.env_steps // (NUM_STEPS * NUM_ENVS)

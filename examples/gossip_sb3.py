@@ -19,7 +19,6 @@ import zpala
 
 parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
 parser.add_argument("--peers", required=True, help="file with a line host:port for every process")
-parser.add_argument("--insecure", action="store_true", help="connect to other machines without keys, in a network that you trust")
 parser.add_argument("--env-steps", type=int, default=60_000, help="env_steps of each process")
 options = parser.parse_args()
 logging.basicConfig(level=logging.INFO, format="%(message)s")  # shows which processes have connected
@@ -42,6 +41,6 @@ class Average(BaseCallback):
 
 
 model = PPO("MlpPolicy", make_vec_env("CartPole-v1", n_envs=8), n_steps=32, batch_size=256, n_epochs=20, learning_rate=1e-3, verbose=1)
-with zpala.Gossip(model.policy, model.policy.optimizer, peers=options.peers, insecure=options.insecure) as gossip:
+with zpala.Gossip(model.policy, model.policy.optimizer, peers=options.peers) as gossip:
     model.set_random_seed(8 * gossip.rank)
     model.learn(options.env_steps, callback=Average(gossip), log_interval=20)

@@ -18,7 +18,6 @@ import zpala
 
 parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
 parser.add_argument("--peers", required=True, help="file with a line host:port for every process")
-parser.add_argument("--insecure", action="store_true", help="connect to other machines without keys, in a network that you trust")
 parser.add_argument("--epochs", type=int, default=20)
 options = parser.parse_args()
 logging.basicConfig(level=logging.INFO, format="%(message)s")  # shows which processes have connected
@@ -43,7 +42,7 @@ model = nn.Sequential(
 optimizer = torch.optim.SGD(model.parameters(), lr=0.02, momentum=0.9)
 loss = nn.CrossEntropyLoss()
 
-with zpala.Gossip(model, optimizer, peers=options.peers, insecure=options.insecure) as gossip:
+with zpala.Gossip(model, optimizer, peers=options.peers) as gossip:
     own = train[gossip.rank :: gossip.size]
     step = 0
     for _ in range(options.epochs):

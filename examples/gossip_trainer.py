@@ -20,7 +20,6 @@ import zpala
 
 parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
 parser.add_argument("--peers", required=True, help="file with a line host:port for every process")
-parser.add_argument("--insecure", action="store_true", help="connect to other machines without keys, in a network that you trust")
 parser.add_argument("--steps", type=int, default=1000)
 options = parser.parse_args()
 logging.basicConfig(level=logging.INFO, format="%(message)s")  # shows which processes have connected
@@ -54,7 +53,7 @@ data = [{"input_ids": block, "labels": block} for block in torch.split(text, 64)
 model = GPT2LMHeadModel(GPT2Config(vocab_size=256, n_positions=64, n_embd=64, n_layer=2, n_head=2, bos_token_id=0, eos_token_id=0))
 arguments = TrainingArguments(
     "runs/gossip_trainer",
-    seed=zpala.rank(options.peers, insecure=options.insecure),  # the Trainer sets it before there is a Gossip object
+    seed=zpala.rank(options.peers),  # the Trainer sets it before there is a Gossip object
     max_steps=options.steps,
     per_device_train_batch_size=32,
     learning_rate=3e-3,
@@ -62,4 +61,4 @@ arguments = TrainingArguments(
     save_strategy="no",
     report_to="none",
 )
-Trainer(model, arguments, train_dataset=data, callbacks=[Average(peers=options.peers, insecure=options.insecure)]).train()
+Trainer(model, arguments, train_dataset=data, callbacks=[Average(peers=options.peers)]).train()

@@ -26,6 +26,7 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 import zpala
 from zpala.errors import ExitCode
+from zpala.network.keys import new_key
 from zpala.system.child_process import ChildProcess, run_command
 
 ZPALA = (sys.executable, "-m", "zpala")
@@ -34,24 +35,37 @@ START_S = 600  # timeout for a cluster that adds machines
 END_S = 60.0  # time for the other nodes to end after the first one
 
 
-def hosts(group: PlacementGroup, port: int) -> str:
+def hosts(group: PlacementGroup, port: int, public_keys: list[str]) -> str:
     """The text of hosts.txt, with the present address of every bundle. Some may have none while Ray moves them."""
     machines = {machine["NodeID"]: machine["NodeManagerAddress"] for machine in ray.nodes()}
     places = placement_group_table(group)["bundles_to_node_id"]
-    return "".join(f"n{bundle} {machines.get(places[bundle], 'moving.invalid')}:{port + bundle}\n" for bundle in sorted(places))
+    addresses = {bundle: machines.get(places[bundle], "moving.invalid") for bundle in sorted(places)}
+    return "".join(f"n{bundle} {address}:{port + bundle} {public_keys[bundle]}\n" for bundle, address in addresses.items())
 
 
-def run_node(bundle: int, group: PlacementGroup, port: int, run_file: str, arguments: list[str]) -> int:
+def new_keys(count: int) -> tuple[list[str], list[str]]:
+    """Fresh keys for ``count`` nodes: the public keys, and the texts of the files with the secret keys."""
+    with tempfile.TemporaryDirectory() as folder:
+        keys = [new_key(Path(folder), f"n{bundle}") for bundle in range(count)]
+        return [key.public for key in keys], [key.path.read_text() for key in keys]
+
+
+def run_node(
+    bundle: int, secret: str, group: PlacementGroup, port: int, public_keys: list[str], run_file: str, arguments: list[str]
+) -> int:
     """Runs the node of ``bundle`` and keeps its hosts.txt up to date; returns its exit status."""
     with tempfile.TemporaryDirectory() as folder:
         peers, settings = Path(folder, "hosts.txt"), Path(folder, "run.toml")
+        key = Path(folder, "node.key")
+        key.touch(0o600)
+        key.write_text(secret)
         settings.write_text(run_file)
-        peers.write_text(hosts(group, port))
-        options = ("--peers", str(peers), "--name", f"n{bundle}", "--insecure", "--resume", "auto")
+        peers.write_text(hosts(group, port, public_keys))
+        options = ("--peers", str(peers), "--name", f"n{bundle}", "--key", str(key), "--resume", "auto")
         command = ["node", str(settings), *options, *arguments]
         with ChildProcess(run_command, command, grace_s=END_S) as node:  # it ends with this process, even if that is killed
             while (status := node.wait(LOOK_S)) is None:
-                if (text := hosts(group, port)) != peers.read_text():
+                if (text := hosts(group, port, public_keys)) != peers.read_text():
                     peers.write_text(text)
         if status == ExitCode.STOPPED or status > 128:
             raise ChildProcessError(f"node n{bundle} was stopped; Ray starts it again")
@@ -65,9 +79,10 @@ def train(options: argparse.Namespace, arguments: list[str]) -> int:
         sys.exit(f"Ray has no room for {options.nodes} nodes. See 'ray status', or reduce --nodes, --cpus or --gpus.")
     task = ray.remote(max_retries=-1, retry_exceptions=[ChildProcessError], num_cpus=options.cpus, num_gpus=options.gpus)(run_node)
     arguments = ["--run-dir", str(options.run_dir.absolute()), *arguments]
-    settings = (group, options.port, options.run_file.read_text(), arguments)
+    public_keys, secrets = new_keys(options.nodes)
+    settings = (group, options.port, public_keys, options.run_file.read_text(), arguments)
     places = [PlacementGroupSchedulingStrategy(group, bundle) for bundle in range(options.nodes)]
-    running = [task.options(scheduling_strategy=place).remote(bundle, *settings) for bundle, place in enumerate(places)]
+    running = [task.options(scheduling_strategy=place).remote(bundle, secrets[bundle], *settings) for bundle, place in enumerate(places)]
     statuses: list[int] = []
     while running:
         ended, running = ray.wait(running, timeout=END_S if 0 in statuses else None)

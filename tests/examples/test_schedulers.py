@@ -22,6 +22,7 @@ from tests.faults import namespaces
 from tests.faults.namespaces import Host, run
 from zpala.errors import ExitCode
 from zpala.network.binding import free_ports
+from zpala.network.discovery import read_hosts
 from zpala.network.keys import secret_keys
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -214,6 +215,7 @@ def test_a_slurm_job_that_is_preempted_continues(processes: Processes, tmp_path:
             "sbatch", "--parsable", "--nodes=4", EXAMPLES / "slurm.sbatch", EXAMPLES / "cartpole.toml", "--target-return", "475", *slow
         ).strip()
         output = processes("-F", f"slurm-{job}.out", command=("tail",))
+        output.wait_for("connections are encrypted", LIMIT_S)
         output.wait_for("averaged with 3/3 peers", LIMIT_S)
         ask("scontrol", "requeue", job)
         output.wait_for("ended .signal.", LIMIT_S)
@@ -252,8 +254,7 @@ def test_ray_starts_a_node_elsewhere_when_its_machine_fails(processes: Processes
         driver.wait_for("averaged with 2/2 peers", LIMIT_S)
 
         lost = tree(machines[1].all_processes["raylet"][0].process.pid)
-        commands = [Path(f"/proc/{pid}/cmdline").read_text().split("\0") for pid in lost]
-        (name,) = {command[command.index("--name") + 1] for command in commands if "--name" in command}
+        (name,) = (host.name for host in read_hosts(tmp_path / "run/hosts.txt")[1] if host.address == "127.0.0.3")
         for pid in lost:
             os.kill(pid, signal.SIGKILL)
         driver.wait_for(f"{name} is dead", LIMIT_S)
@@ -262,6 +263,7 @@ def test_ray_starts_a_node_elsewhere_when_its_machine_fails(processes: Processes
     finally:
         cluster.shutdown()
     assert driver.text.count("ended (target)") == 3
+    assert "connections are encrypted" in driver.text
     assert column(tmp_path / "run/nodes" / name, "gossip/exchanges")[-1] > 0
 
 

@@ -51,6 +51,16 @@ class Host:
         return f"[{self.address}]:{self.port}" if ":" in self.address else f"{self.address}:{self.port}"
 
     @property
+    def line(self) -> str:
+        """The node's line without its key."""
+        return self.name if self.name == self.host_port else f"{self.name} {self.host_port}"
+
+    @property
+    def label(self) -> str:
+        """Name and address of the node, for messages."""
+        return self.name if self.name == self.host_port else f"{self.name} ({self.host_port})"
+
+    @property
     def identity(self) -> str:
         """Identifies the node: name and key; without a name its key, without both its address."""
         unnamed = self.key is not None and self.name == self.host_port

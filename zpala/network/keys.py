@@ -18,6 +18,7 @@ import zmq
 from zmq.utils import z85
 
 from zpala.errors import ConfigError, SecurityError
+from zpala.gossip.hosts import HostList
 from zpala.system.paths import decode_text, user_path
 
 SUFFIX: Final = ".key"
@@ -100,6 +101,11 @@ def secret_keys(place: Path | None) -> tuple[SecretKey, ...]:
     else:
         return tuple(read_key(path / name) for name in names if name.endswith(SUFFIX))
     return (read_key(path),)
+
+
+def with_keys(hosts: HostList, folder: Path) -> str:
+    """The text of a hosts.txt in which every node of ``hosts`` has the public key of ``folder/NAME.key``. Raises SecurityError."""
+    return "".join(f"{host.line} {read_key(folder / f'{host.name}{SUFFIX}').public}\n" for host in hosts)
 
 
 def read_key(path: Path) -> SecretKey:

@@ -10,7 +10,9 @@ from pathlib import Path
 
 from zpala.config.sections import Config
 from zpala.errors import ConfigError
-from zpala.network.discovery import hosts_at_start, is_file, own_name
+from zpala.gossip.hosts import parse_hosts
+from zpala.network.discovery import SLURM, hosts_at_start, is_file, own_name
+from zpala.network.keys import with_keys
 from zpala.network.topology_files import load_topology
 from zpala.node.console import FOLLOWED_VARIABLE
 from zpala.runs.directory import Resume
@@ -30,6 +32,9 @@ def start_node(config: Config, *, peers: Path, resume: Resume = Resume.NEVER, en
     if ":" in config.environment.id and config.environment.workers != 0 and FOLLOWED_VARIABLE not in os.environ:
         start_fork_server("zpala.node.probe")  # it imports PyTorch for the probe while this process does
     text, hosts = hosts_at_start(peers, config.gossip.wait_for, config.gossip.start_timeout_s, environ)
+    if str(peers).startswith(SLURM) and config.node.key is not None:  # a job has no file that could hold the public keys
+        text = with_keys(hosts, config.node.key)
+        hosts = parse_hosts(text, str(peers))
     load_topology(config.gossip.topology, len(hosts))
     from zpala.node.node import run_node  # slow to import, so only after the checks
 
