@@ -24,6 +24,10 @@ PORTS = range(20_000, 32_000)  # below the ports that the kernel uses for outgoi
 WILDCARD = "*"
 
 
+class PortInUse(NetworkError):
+    """Another program listens on the port of every line that this node could claim."""
+
+
 @dataclass(frozen=True, slots=True)
 class Claim:
     """This process's line of hosts.txt, with its listening socket. ``key``: of the line; None if the file has no keys."""
@@ -108,7 +112,7 @@ def claim_line(
         if (listener := _listen(host, address)) is not None:
             return Claim(host.rank, listener, next((key for key in keys if key.public == host.key), None))
     used = "; ".join(f"line {host.source_line} ({host.name}, port {host.port})" for host, _ in candidates)
-    raise NetworkError(
+    raise PortInUse(
         f"all lines of the hosts file for this node are in use: {used}. Stop the node or program that uses the port ('ss -ltnp' shows it), "
         "or add a line for another node."
     )
@@ -224,7 +228,7 @@ def _is_loopback(address: str) -> bool:
 
 
 def _listed(hosts: Iterable[Host]) -> str:
-    shown = [host.name if host.name == host.host_port else f"{host.name} {host.host_port}" for host in hosts]
+    shown = [host.line for host in hosts]
     return ", ".join(shown[:8]) + (f" and {len(shown) - 8} more" if len(shown) > 8 else "")
 
 

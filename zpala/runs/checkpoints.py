@@ -26,7 +26,7 @@ import os
 import secrets
 import shutil
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -63,6 +63,7 @@ _MANIFEST, _STATE, _MODEL, _LEARNED, _OPTIMIZER, _LOCAL, _REPLAY = (
     "local.safetensors",
     "replay.safetensors",
 )
+_VERIFIED = (_STATE, _RECORD, _MODEL, _LEARNED, _OPTIMIZER, _LOCAL)  # the files that a manifest can list
 
 Tensors = Mapping[str, NDArray[Any]]
 
@@ -161,6 +162,29 @@ class CheckpointFolder:
             _move(next_best, self._path / BEST)
         _move(path, next_best)
         _move(next_best, self._path / BEST)
+
+    def adopt(self, copy: Path, name: str, edit_record: Callable[[bytes], bytes]) -> None:
+        """Verifies the ``portable_files`` in the hidden folder ``copy``, and makes them the checkpoint ``name``, with an edited record.
+
+        Raises:
+            ValueError: The copy is incomplete or damaged.
+            OSError: It can't be written.
+        """
+        manifest = _verified_manifest(copy)
+        record = edit_record((copy / _RECORD).read_bytes())
+        manifest["files"][_RECORD] = xxhash.xxh3_128_hexdigest(record)
+        (copy / _RECORD).write_bytes(record)
+        (copy / _MANIFEST).write_text(json.dumps(manifest, indent=2) + "\n", encoding="utf-8")
+        if name == BEST:
+            self.keep_as_best(copy)
+        else:
+            _move(copy, self._path / name)
+
+    def keep_only(self, names: Collection[str]) -> None:
+        """Removes all checkpoints but the best one and ``names``. Raises OSError."""
+        for path in checkpoint_paths(self._path):
+            if path.name not in names:
+                _remove(path)
 
     def _next_name(self) -> str:
         numbers = [int(path.name) for path in self._path.glob("[0-9]*") if path.name.isdecimal()] if self._path.is_dir() else []
@@ -262,6 +286,17 @@ def is_checkpoint(path: Path) -> bool:
     return (path / _MANIFEST).exists()
 
 
+def portable_files(path: Path) -> list[Path]:
+    """The files of the checkpoint ``path`` without its replay buffer, the manifest last; none if ``path`` is no checkpoint."""
+    files = [path / name for name in (*_VERIFIED, EVALUATION, _MANIFEST)]
+    return [file for file in files if file.exists()] if is_checkpoint(path) else []
+
+
+def fingerprint(path: Path) -> str:
+    """A digest that is equal for a checkpoint and its copies, also with an edited record; empty if ``path`` is no checkpoint."""
+    return " ".join(_digest_of(file) for file in portable_files(path) if file.name in (_STATE, EVALUATION))
+
+
 def names_best(path: Path) -> bool:
     """Whether ``path`` is RUN/best, which is no folder but stands for the best model of RUN."""
     return path.name == BEST and not path.exists() and path.parent.is_dir()
@@ -343,6 +378,24 @@ def _read(path: Path, complete: bool) -> Checkpoint:
         node=str(state.get("node", path.parent.parent.name)),
         path=path,
     )
+
+
+def _verified_manifest(path: Path) -> dict[str, Any]:
+    """The manifest of a checkpoint from another machine, without reading any other path that it may name. Raises ValueError."""
+    try:
+        manifest = dict(json.loads((path / _MANIFEST).read_bytes()))
+        digests = manifest["files"] = dict(manifest["files"])
+    except (FileNotFoundError, KeyError, TypeError):
+        raise ValueError(f"{_MANIFEST} is missing or lists no files") from None
+    if not {_STATE, _RECORD, _MODEL} <= digests.keys() <= set(_VERIFIED):
+        raise ValueError(f"{_MANIFEST} lists other files than a checkpoint has")
+    for name, digest in digests.items():
+        is_needed = name in (_STATE, _RECORD, _MODEL)  # if the node's disk was full, the others are missing
+        if (path / name).exists() and _digest_of(path / name) != digest:
+            raise ValueError(f"the checksum of {name} differs from {_MANIFEST}")
+        if is_needed and not (path / name).exists():
+            raise ValueError(f"{name} is missing")
+    return manifest
 
 
 @contextmanager

@@ -2,6 +2,7 @@
 
 RUN/
   run.json config.toml hosts.txt      written by the first node (or by launch)
+  records/  unfetched                 only with launch --peers: the launcher's record; a sign that the machines may have newer files
   nodes/<name>/
     run.json config.toml              this node's command, versions, host, start and end (see ``node_state``); its resolved configuration
     records/                          see ``zpala.runs.record``
@@ -131,7 +132,7 @@ def create_node_directory(
     path = node_path(run, node)
     facts: dict[str, object] = {"node": node, **process_facts(command)}
     try:
-        _refuse_links(path)
+        refuse_links(path)
         path.parent.mkdir(parents=True, exist_ok=True)
         if resume and path.is_dir():
             facts["earlier"] = _earlier(path / "run.json")
@@ -162,7 +163,7 @@ def create_node_directory(
     return NodeDirectory(run, path, node)
 
 
-def _refuse_links(node: Path) -> None:
+def refuse_links(node: Path) -> None:
     """Raises RunDirectoryError if a link is where ``node`` writes and deletes. In a run that somebody has sent, it may lead anywhere."""
     for path in (node.parent, node, *node.glob("*"), *node.glob("checkpoints/*"), *node.glob("checkpoints/*/*"), node / "wandb/id"):
         if path.is_symlink():

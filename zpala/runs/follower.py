@@ -13,14 +13,18 @@ from zpala.system.line_buffer import Lines
 
 
 class NodeFollower:
-    """Returns what a node's next process writes into ``directory``. Create it before that process starts."""
+    """Returns what a node's next process writes into ``directory``. Create it before that process starts.
 
-    def __init__(self, directory: Path) -> None:
+    Args:
+        started: The process has started before, so the facts in ``directory`` are its own.
+    """
+
+    def __init__(self, directory: Path, *, started: bool = False) -> None:
         self._directory = directory
         self._metrics = _GrowingFile(directory / "metrics.jsonl")
         self._log = _GrowingFile(directory / "log.txt")
         self._level = logging.INFO  # of the newest message
-        self._earlier_facts = read_process_facts(directory)
+        self._earlier_facts = None if started else read_process_facts(directory)
 
     def take_rows(self) -> list[dict[str, Any]]:
         """Returns the rows of metrics that are new since the last call."""

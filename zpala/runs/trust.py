@@ -28,6 +28,7 @@ from zpala.errors import RunDirectoryError
 from zpala.network.topology_files import shipped_topologies
 from zpala.rl.environments.instances import EVALUATION_MAX
 from zpala.runs.record import Record, digest, newest_record
+from zpala.system.paths import state_folder
 from zpala.system.user_code.files import absolute_file, import_root
 from zpala.system.user_code.imports import parse_call
 from zpala.system.user_code.objects import add_pickles
@@ -80,7 +81,7 @@ def settings_for_playing(record: Record, place: Path, overrides: Mapping[str, ob
 
 
 def settings_for_resuming(run: Path, overrides: Mapping[str, object], environ: Mapping[str, str], *, trust: bool) -> Config:
-    """The settings in the config.toml of ``run``, with the command's options and variables. The code comes from a node's record.
+    """The settings in the config.toml of ``run``, with the command's options and variables. The code comes from its record.
 
     Raises:
         RunDirectoryError: The settings need trust.
@@ -88,7 +89,8 @@ def settings_for_resuming(run: Path, overrides: Mapping[str, object], environ: M
     """
     source = file_source(run / "config.toml")
     settings = dict(source.values)
-    record = next(filter(None, map(newest_record, sorted(run.glob("nodes/*")))), None)  # all nodes have the same code
+    directories = [run, *sorted(run.glob("nodes/*"))]  # zpala launch --peers keeps a record of its own; all nodes have the same code
+    record = next(filter(None, map(newest_record, directories)), None)
     given = {**variables_source(environ).values, **overrides}
     if not trust and not _is_own(settings, record):
         settings = _without_code(settings, given, run)
@@ -187,10 +189,7 @@ def _is_noted(checksum: str) -> bool:
 
 def _notes_folder() -> Path:
     """Raises OSError if there is no home folder."""
-    for state in (os.environ.get("XDG_STATE_HOME", ""), os.path.expanduser("~/.local/state")):
-        if os.path.isabs(state):
-            return Path(state, "zpala", "trusted")
-    raise FileNotFoundError("there is no home folder")
+    return state_folder() / "trusted"
 
 
 def _settings_checksum(settings: Mapping[str, Any]) -> str:

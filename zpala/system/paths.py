@@ -22,6 +22,14 @@ def user_path(text: str | os.PathLike[str]) -> Path:
     return expanded
 
 
+def state_folder() -> Path:
+    """The folder of zpala's notes for this user, ``$XDG_STATE_HOME/zpala``. Raises OSError if there is no home folder."""
+    for state in (os.environ.get("XDG_STATE_HOME", ""), os.path.expanduser("~/.local/state")):
+        if os.path.isabs(state):
+            return Path(state, "zpala")
+    raise FileNotFoundError("there is no home folder")
+
+
 def decode_text(content: bytes) -> str:
     """The text of a file in UTF-8, or in UTF-16 with a byte order mark. Removes the mark, and converts line endings to newlines.
 

@@ -38,6 +38,8 @@ from zpala.system.user_code.fingerprints import essence
 if TYPE_CHECKING:
     from gymnasium.envs.registration import EnvSpec
 
+SHIPPED_VARIABLE = "SHIPPED_BY_ZPALA"  # on another machine: the folder below which the user's files have their usual paths
+
 _PYTHON = f"{sys.implementation.name} {sys.version_info.major}.{sys.version_info.minor}"  # these determine the bytecode
 _CLASS_ID = re.compile("[0-9a-f]{32}")  # cloudpickle's random id of a class
 
@@ -197,7 +199,9 @@ def _names_in(pickled: bytes) -> list[str]:
 
 
 def _header(pickled: bytes) -> Header:
-    return Header(**json.loads(io.BytesIO(pickled).readline()))
+    header = Header(**json.loads(io.BytesIO(pickled).readline()))
+    root = os.environ.get(SHIPPED_VARIABLE, "")
+    return dataclasses.replace(header, folders=[root + folder for folder in header.folders])
 
 
 # ---- pickles --------------------------------------------------------------------------------------------------------------------------
