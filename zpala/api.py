@@ -9,7 +9,8 @@ from operator import index
 from pathlib import Path
 from typing import Any
 
-from zpala.cluster.launch import launch
+from zpala.cluster.launch import choose_nodes, launch
+from zpala.cluster.remote.start import Machines
 from zpala.config.options_and_variables import OPTION_FIELDS, OTHER_NAMES
 from zpala.config.precedence import load_config
 from zpala.config.python_values import as_settings, plain
@@ -24,6 +25,7 @@ from zpala.runs.checkpoints import result_path
 from zpala.runs.directory import node_directories
 from zpala.runs.metrics_log import read_rows
 from zpala.runs.trained_models import trained
+from zpala.system.paths import user_path
 from zpala.system.user_code.files import forget_edited_files, stop_import
 
 __all__ = ["Policy", "Run", "TrainingFailed", "evaluate", "load_policy", "plot", "train", "video"]
@@ -125,16 +127,24 @@ def train(
     run_file: AnyPath | None = None,
     *,
     nodes: int | None = None,
+    peers: AnyPath | None = None,
+    python: AnyPath | None = None,
+    data: AnyPath | Sequence[AnyPath] = (),
+    detach: bool = False,
     settings: Mapping[str, object] | None = None,
     resume: bool | None = None,
     trust: bool = False,
     **options: object,
 ) -> Run:
-    """Trains on this machine, as ``zpala launch`` does.
+    """Trains on this machine or on others, as ``zpala launch`` does.
 
     Args:
         run_file: a TOML file with settings; examples/settings.md lists them.
         nodes: 1 to 256 processes, which average their models; by default 1, or as before with ``resume``.
+        peers: A hosts.txt. One node for each of its lines is started over ssh, in place of ``nodes``.
+        python: With ``peers``: the Python that has zpala on the machines.
+        data: With ``peers``: files or folders that the machines need besides your code.
+        detach: With ``peers``: return as soon as the nodes have been started. The same call later fetches the results.
         settings: further settings, such as ``{"algorithm.lr": 1e-3}``.
         resume: By default, the call continues the last run with the same settings, code and nodes, unless that has finished or is
             still running. True continues the run whose directory is given as ``run_file``. False always starts a new run.
@@ -148,6 +158,7 @@ def train(
     Raises:
         ConfigError: a setting is unknown or has an invalid value.
         RunDirectoryError: the run directory belongs to another run, or can't be created.
+        NetworkError, SecurityError: a machine of ``peers`` can't be reached, or ssh can't log in.
         TrainingFailed: a node failed, the run was stopped, or it did not reach its target.
         KeyboardInterrupt: Ctrl-C, after the checkpoint. A loop over several runs ends, too.
     """
@@ -162,12 +173,20 @@ def train(
     overrides = as_settings({**(settings or {}), **{fields[name]: value for name, value in options.items()}})
     nodes = plain("nodes", nodes)
     file = None if run_file is None else Path(run_file)
+    default_nodes = 1
     if resume:
-        config, nodes_before = resumed_launch(file, overrides, {}, trust=trust)
-        nodes = nodes or nodes_before
+        config, default_nodes = resumed_launch(file, overrides, {}, trust=trust)
     else:
         config = load_config(file, overrides, {})
-    run, status = launch(config, nodes=nodes or 1, resume=resume)
+    data_paths = [data] if isinstance(data, str | os.PathLike) else data
+    machines = Machines(
+        peers=None if peers is None else user_path(peers),
+        python=None if python is None else os.fspath(python),
+        data=[user_path(path) for path in data_paths] or None,
+        detach=detach,
+    )
+    chosen = choose_nodes(nodes, machines, config.run.directory if resume else None)
+    run, status = launch(config, nodes=chosen or default_nodes, resume=resume)
     if status == ExitCode.INTERRUPTED:
         raise KeyboardInterrupt
     if status != ExitCode.FINISHED:

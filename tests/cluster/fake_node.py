@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from multiprocessing.connection import Connection
 from pathlib import Path
 
+from tests.faults.machines import wait_until
 from zpala.gossip.messages import EndReason
 from zpala.node.console import FOLLOWED_VARIABLE, Console
 from zpala.runs.directory import NodeDirectory, create_node_directory
@@ -69,6 +70,20 @@ def follow_plan(plan: int | str, directory: NodeDirectory, metrics: MetricsLog) 
             else:
                 print("what went wrong", file=sys.stderr)
             return plan
+        case "killed" | "killed once" | "killed, then late":
+            with (run / f"{name}.starts").open("a") as starts:
+                starts.write("x")
+            if plan == "killed" or (run / f"{name}.starts").read_text() == "x":
+                os.kill(os.getpid(), signal.SIGKILL)
+            (run.parent / "ready").write_text("")
+            if plan == "killed, then late":  # waits for its peers
+                signal.pause()
+            return follow_plan(0, directory, metrics)
+        case "patient":  # finishes when the other one is ready
+            (run.parent / "ready").read_text()
+            if json.loads((run.parent / "plan.json").read_text())["n1"] == "killed once":
+                wait_until(lambda: (run / "nodes/n1/metrics.jsonl").exists())
+            return follow_plan(0, directory, metrics)
         case "fail" | "full":
             _log.error("the arm is broken", exc_info=ValueError("its joint"))
             return 7

@@ -16,7 +16,9 @@ from tests.cluster import fake_node
 from tests.node.test_resume import launch_command, start_run
 from tests.runs.test_record import untrained
 from zpala.cluster import launch as launching
-from zpala.cluster.launch import launch
+from zpala.cluster.launch import choose_nodes, launch
+from zpala.cluster.remote.start import Machines
+from zpala.cluster.watch import RESTARTS_MAX
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.errors import ConfigError, ExitCode, RunDirectoryError
@@ -27,7 +29,7 @@ from zpala.runs.directory import Resume, lock
 
 def configure(tmp_path: Path, **plan: int | str) -> Config:
     (tmp_path / "plan.json").write_text(json.dumps(plan))
-    if {"interrupt", "hangup"} & set(plan.values()):
+    if {"interrupt", "hangup", "patient"} & set(plan.values()):
         os.mkfifo(tmp_path / "ready")
     return load_config(None, {"run.directory": str(tmp_path / "run"), "run.total_env_steps": 2000, "run.target_return": 98}, {})
 
@@ -100,6 +102,45 @@ def test_a_child_that_cannot_start_ends_the_others(tmp_path: Path) -> None:
     status, text = start(configure(tmp_path, n0="wait", n1=3))
     assert status == 3
     assert "[n0] ended with exit status 75" in text
+
+
+@pytest.mark.slow
+def test_a_killed_node_is_started_again(tmp_path: Path) -> None:
+    status, text = start(configure(tmp_path, n0="patient", n1="killed once"))
+    assert (tmp_path / "run/n1.starts").read_text() == "xx"
+    assert status == 0
+    assert "[n1] the node was killed" in text
+
+
+@pytest.mark.slow
+def test_restarts_have_a_limit_and_a_node_with_an_error_gets_none(tmp_path: Path) -> None:
+    status, text = start(configure(tmp_path, n0=7, n1="killed"))
+    assert len((tmp_path / "run/n1.starts").read_text()) == 1 + RESTARTS_MAX
+    assert text.count("[n0] what went wrong") == 1
+    assert "[n1] ended with exit status 137" in text
+    assert status in (7, 137)
+
+
+@pytest.mark.slow
+def test_a_restarted_node_does_not_train_alone_after_the_run(tmp_path: Path) -> None:
+    status, text = start(configure(tmp_path, n0="patient", n1="killed, then late"))
+    assert "[n1] the run is over" in text
+    assert status == 0
+
+
+@pytest.mark.parametrize(
+    ("nodes", "machines"), [(2, Machines(Path("hosts.txt"))), (2, Machines(detach=True)), (None, Machines(python="x"))]
+)
+def test_options_for_local_and_remote_nodes_are_not_mixed(nodes: int | None, machines: Machines) -> None:
+    with pytest.raises(ConfigError, match=r"hosts\.txt"):
+        choose_nodes(nodes, machines, None)
+
+
+@pytest.mark.parametrize("line", ["-oProxyCommand=id:5670", "n0 -J:5670", "a;id:5670", "-n0 a:5670", "it's a:5670"])
+def test_a_line_that_ssh_or_a_shell_could_misread_is_refused(tmp_path: Path, line: str) -> None:
+    (tmp_path / "hosts.txt").write_text(line)
+    with pytest.raises(ConfigError, match=r"hosts\.txt:1"):
+        launch(configure(tmp_path), nodes=Machines(tmp_path / "hosts.txt"))
 
 
 def test_ctrl_c_reaches_every_child_and_ends_all(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ import pytest
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.network.binding import free_ports
-from zpala.node.resume import LAUNCH_HEADER, Command, choose_run, resumed_launch, starts_anew
+from zpala.node.resume import LAUNCH_HEADER, PEERS_HEADER, UNFETCHED, Command, choose_run, resumed_launch, starts_anew
 from zpala.runs.checkpoints import CheckpointFolder, Content
 from zpala.runs.directory import Resume, lock, node_path, write_run_files
 from zpala.runs.record import Record, SourceFile, add_revision
@@ -165,3 +165,14 @@ def test_launch_resumes_with_as_many_nodes_as_the_run_had_last() -> None:
 def test_launch_does_not_resume_a_run_of_several_machines() -> None:
     with pytest.raises(ConfigError, match="zpala node of n0"):
         resumed_launch(start_run(command()), {}, {}, trust=True)
+
+
+def test_a_launch_on_other_machines_returns_to_a_finished_run_until_it_has_all_files() -> None:
+    remote = command(None, PEERS_HEADER + HOSTS)
+    run = start_run(remote, "budget")
+    add_revision(run, remote.record)
+    (run / UNFETCHED).touch()
+    assert chosen(remote) == run
+    assert chosen(command(None, PEERS_HEADER + HOSTS.replace("10.0.0", "10.0.1"))) != run, "the old machines may still train"
+    (run / UNFETCHED).unlink()
+    assert chosen(remote) != run

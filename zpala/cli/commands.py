@@ -130,10 +130,40 @@ def launch(
             metavar="N",
             min=1,
             max=256,
-            help="Number of nodes (default 4; with --resume as before).",
+            help="Number of nodes on this machine (default 4; with --resume as before).",
             show_default=False,
         ),
     ] = None,
+    peers: Annotated[
+        Path | None,
+        typer.Option(
+            "--peers",
+            metavar="HOSTS.txt",
+            help="Start one node for each line '\\[name] host:port' of this file, over ssh, and fetch the results.",
+            show_default=False,
+            parser=user_path,
+        ),
+    ] = None,
+    python: Annotated[
+        str | None,
+        typer.Option(
+            "--python",
+            metavar="PATH",
+            help="With --peers: the Python that has zpala on the machines (default: the path of this one, else python3).",
+            show_default=False,
+        ),
+    ] = None,
+    data: Annotated[
+        list[Path] | None,
+        typer.Option(
+            "--data",
+            metavar="PATH",
+            help="With --peers: a file or folder that the machines need besides your code. Repeatable.",
+            show_default=False,
+            parser=user_path,
+        ),
+    ] = None,
+    detach: Annotated[bool, typer.Option("--detach", help="With --peers: return as soon as the nodes have been started.")] = False,
     resume: Annotated[
         bool | None,
         typer.Option(
@@ -148,21 +178,24 @@ def launch(
     *,
     overrides: dict[str, object],
 ) -> None:
-    """Train with several nodes on this machine."""
+    """Train with several nodes: on this machine, or with --peers on others."""
     from zpala.cluster.preload import preload_nodes
     from zpala.system.signals import end_on_signals
 
     end_on_signals((signal.SIGTERM, signal.SIGUSR1))  # until it has nodes; Ctrl-C restores the terminal
     preload_nodes()  # before the next imports, which take as long as those of the fork server
+    from zpala.cluster.launch import choose_nodes
     from zpala.cluster.launch import launch as launch_nodes
+    from zpala.cluster.remote.start import Machines
     from zpala.node.resume import resumed_launch
 
+    default_nodes = 4
     if resume:
-        settings, nodes_before = resumed_launch(run_file, overrides, os.environ, trust=trust)
-        nodes = nodes or nodes_before
+        settings, default_nodes = resumed_launch(run_file, overrides, os.environ, trust=trust)
     else:
         settings = load_config(run_file, overrides, os.environ)
-    raise typer.Exit(launch_nodes(settings, nodes=nodes or 4, resume=resume, verbose=verbose).status)
+    chosen = choose_nodes(nodes, Machines(peers, python, data or None, detach), settings.run.directory if resume else None)
+    raise typer.Exit(launch_nodes(settings, nodes=chosen or default_nodes, resume=resume, verbose=verbose).status)
 
 
 @app.command("eval")

@@ -19,6 +19,7 @@ from typing import Any
 
 import numpy as np
 
+from zpala.cluster.remote.control import Control
 from zpala.cluster.status import NodeReport, exit_state, look
 from zpala.errors import ConfigError, NetworkError, RunDirectoryError
 from zpala.gossip.membership import Liveness, Phase
@@ -123,6 +124,7 @@ class WatchedRun:
         self._states: dict[str, State | Phase | NoAnswer] = {}  # by the name of the node
         self._rows: dict[str, list[dict[str, Any]]] = {}  # without a directory
         self._started = time.monotonic()
+        self._control = Control()  # its connections end with the process
 
     def start(self) -> None:
         """Starts the threads, which end with the process."""
@@ -150,7 +152,7 @@ class WatchedRun:
 
     def _ask(self) -> None:
         config = {} if self._directory is None else tomllib.loads((self._directory / "config.toml").read_text(encoding="utf-8"))
-        reports = look(self._directory or self._peers, self._key, ANSWER_S)
+        reports = look(self._directory or self._peers, self._key, ANSWER_S, control=self._control)
         answers = [report.answer for report in reports]
         if self._directory is None:
             self._remember(answers)

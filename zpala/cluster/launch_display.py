@@ -25,9 +25,11 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
+from zpala.cluster.remote.plan import is_on_machines
 from zpala.config.sections import Config
 from zpala.errors import ExitCode
 from zpala.gossip.messages import EndReason
+from zpala.network.status_client import NoAnswer
 from zpala.runs.checkpoints import checkpoint_paths
 from zpala.runs.log_file import LogLine
 from zpala.runs.metrics_log import format_evaluation, format_number, format_percent, format_return
@@ -56,6 +58,7 @@ class ShownNode:
     ready: bool = False  # everything is built, it connects to its peers
     reason: EndReason | None = None  # why its training has ended
     exit_code: int | None = None
+    absence: str = ""  # shown in place of its phase if its machine can't be reached, or it was never started
 
     @property
     def failed(self) -> bool:
@@ -123,7 +126,7 @@ class Display:
             self._line(self._spaces)
         self._line(f"run directory {self._run}")
         if self._repeated:
-            self._line("continuing this run, which has not finished; --no-resume (in Python, resume=False) starts a new one")
+            self._line("continuing this run; --no-resume (in Python, resume=False) starts a new one")
         if self._live is not None:
             self._live.start(refresh=True)
         return self
@@ -143,10 +146,11 @@ class Display:
         for line in text.splitlines():
             self._messages.add(name, line, time.monotonic())
 
-    def take_row(self, name: str, row: dict[str, Any]) -> None:
+    def take_row(self, name: str, row: dict[str, Any], *, outdated: bool = False) -> None:
         """Takes a row of a node's metrics, and prints the result of every evaluation.
 
         An interval ends once every running node has a new row. Without a terminal, a line about all nodes is printed then.
+        An ``outdated`` row, whose successor has arrived with it, ends no interval.
         """
         state = self.states[name]
         repeated = "eval/return" in row and row.get("time_s") == state.row.get("time_s")  # an evaluation that ended after training
@@ -155,7 +159,7 @@ class Display:
         if evaluated > self._evaluated:
             self._evaluated = evaluated
             self._line(f"evaluation at {evaluated:,} env_steps: {format_evaluation(row, self._config.run.measure.name)}")
-        if repeated:
+        if repeated or outdated:
             return
         state.rows += 1
         alive = [state for state in self.states.values() if state.exit_code is None]
@@ -195,8 +199,9 @@ class Display:
             f"return {self.cluster_return()}",
         ]
         if self._gossips:
+            reported = [row for row in rows if "gossip/live" in row] or rows  # a resumed node has only its counts at first
             least = min(
-                rows, key=lambda row: (_value(row, "gossip/averaged") / max(_value(row, "gossip/live"), 1), _value(row, "gossip/live"))
+                reported, key=lambda row: (_value(row, "gossip/averaged") / max(_value(row, "gossip/live"), 1), _value(row, "gossip/live"))
             )
             parts.append(f"peers {_peers(least)}")
         if left := self._time_left():
@@ -222,10 +227,7 @@ class Display:
 
     def summarise(self, status: int, *, stopped_by: str | None = None) -> None:
         """Prints the final table, the result and the next command. ``stopped_by``: the signal that ended the run."""
-        self._print_messages(math.inf)
-        if self._live is not None:
-            self._live.stop()
-            self._live = None
+        self._end_live_view()
         self._console.print()
         self._console.print(self._table(len(self.states)))
         self._console.print()
@@ -234,6 +236,11 @@ class Display:
             self._line(f"return {self.cluster_return()} (last 100 episodes of all nodes)  {self._curve()}".rstrip())
         self._line(f"run directory {self._run}")
         zpala, run = _command(), shlex.quote(str(self._run))
+        if absent := self._absent_nodes():
+            self._line(f"{absent} may still be running, and may have files that are not here yet")
+            self._line(f"stop: {zpala} stop {run}")
+            self._line(f"watch and fetch: {zpala} launch {run} --resume")
+            return
         ended = {status, *(state.exit_code for state in self.states.values())}
         over = not ended.isdisjoint((ExitCode.FINISHED, ExitCode.TARGET_MISSED))  # also if a node was killed before
         if over:
@@ -243,11 +250,32 @@ class Display:
         elif not over:
             saved = any(checkpoint_paths(path / "checkpoints") for path in (self._run / "nodes").glob("*"))
             again = f"{zpala} launch {run} --resume"
-            self._line(f"continue: {again}" if saved else f"no checkpoint yet, start again: {again} -n {len(self.states)}")
+            count = "" if is_on_machines(self._run) else f" -n {len(self.states)}"
+            self._line(f"continue: {again}" if saved else f"no checkpoint yet, start again: {again}{count}")
+
+    def leave(self) -> None:
+        """Prints how to return to nodes that continue without the launcher."""
+        self._end_live_view()
+        zpala, run = _command(), shlex.quote(str(self._run))
+        self._line("the nodes continue on their machines")
+        self._line(f"watch and fetch: {zpala} launch {run} --resume")
+        self._line(f"state: {zpala} status {run}")
+        self._line(f"stop: {zpala} stop {run}")
+
+    def _end_live_view(self) -> None:
+        self._print_messages(math.inf)
+        if self._live is not None:
+            self._live.stop()
+            self._live = None
+
+    def _absent_nodes(self) -> str:
+        return ", ".join(state.name for state in self.states.values() if state.absence == NoAnswer.UNREACHABLE)
 
     def _result(self, status: int, stopped_by: str | None) -> str:
         if stopped_by is not None:
             return f"stopped by {stopped_by}"
+        if absent := self._absent_nodes():
+            return f"lost the connection to {absent}"
         target = " and ".join(map(str, self._config.run.targets))
         if status == ExitCode.TARGET_MISSED:
             return f"finished: budget spent, target {target} not reached,"
@@ -319,6 +347,8 @@ class Display:
         }
 
     def _phase(self, state: ShownNode) -> str:
+        if state.absence:
+            return state.absence
         if state.exit_code is None:
             return str(state.row.get("phase", State.STARTING))
         return f"exit {state.exit_code}" if state.failed else State.after_exit(state.exit_code).value

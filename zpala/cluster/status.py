@@ -6,7 +6,7 @@ import json
 import platform
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import mode
@@ -17,13 +17,15 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from zpala.cluster.remote.control import Control
+from zpala.cluster.remote.plan import is_on_machines
 from zpala.errors import RunDirectoryError, describe_status
-from zpala.gossip.hosts import Host
 from zpala.gossip.membership import WARM_UPDATES, Liveness, Phase
 from zpala.gossip.messages import PeerStatus, Status
 from zpala.network.discovery import is_file, read_hosts
 from zpala.network.keys import secret_keys
 from zpala.network.status_client import ANSWER_S, Answer, NoAnswer, ask
+from zpala.node.resume import UNFETCHED
 from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint
 from zpala.runs.directory import node_path
 from zpala.runs.metrics_log import format_return
@@ -56,12 +58,15 @@ class NodeReport:
         return f"other {self.setting}" if self.state is State.OTHER_SETTING else self.state.value
 
 
-def look(peers: Path, key: Path | None, answer_s: float = ANSWER_S, *, stop: bool = False) -> list[NodeReport]:
+def look(
+    peers: Path, key: Path | None, answer_s: float = ANSWER_S, *, stop: bool = False, control: Control | None = None
+) -> list[NodeReport]:
     """Asks every node of ``peers``, and compares the answers that come within ``answer_s`` seconds.
 
     Args:
         peers: as for ``zpala node``, or a run directory, which also tells how nodes have ended.
         stop: also ends the nodes, see ``ask``.
+        control: keeps the connections to the machines of ``zpala launch --peers`` for the next call.
     Raises:
         RunDirectoryError: ``peers`` is missing, or a folder but no run directory. Also what ``read_hosts`` and ``secret_keys`` raise.
     """
@@ -70,14 +75,23 @@ def look(peers: Path, key: Path | None, answer_s: float = ANSWER_S, *, stop: boo
     run = peers if peers.is_dir() else None
     if run is not None and not (run / "hosts.txt").is_file():
         raise RunDirectoryError(f"{run}: this is no run directory: it has no hosts.txt. Name the directory that the run printed.")
+    if run is not None and is_on_machines(run) and (run / UNFETCHED).exists():
+        with closing(Control()) as temporary:
+            return compared([report_of(*sighting) for sighting in (control or temporary).ask(run, answer_s)])
     _, hosts = read_hosts(peers if run is None else run / "hosts.txt")
     processes = [None if run is None else read_process_facts(node_path(run, host.name)) for host in hosts]
-    if not stop and all(process is not None and process.exit_code is not None for process in processes):
+    have_ended = all(process is not None and process.exit_code is not None for process in processes)
+    if not stop and (have_ended or is_on_machines(peers)):
         answers = [Answer(host) for host in hosts]  # other programs may have their ports by now
     else:
         nonce = _nonce_of(run) if stop else None
         answers = ask(hosts, secret_keys(key) if hosts.keyed else (), answer_s, stop=nonce)
-    return compared([NodeReport(answer, process, *node_state(answer, process)) for answer, process in zip(answers, processes, strict=True)])
+    return compared([report_of(answer, process) for answer, process in zip(answers, processes, strict=True)])
+
+
+def report_of(answer: Answer, process: ProcessFacts | None) -> NodeReport:
+    """The report about a node that has given ``answer``, and whose files say ``process``."""
+    return NodeReport(answer, process, *node_state(answer, process))
 
 
 def _nonce_of(run: Path | None) -> bytes:
@@ -98,7 +112,7 @@ def node_state(answer: Answer, process: ProcessFacts | None) -> tuple[State | Ph
         return NoAnswer.UNREACHABLE, f"it was started on {process.host}, and only programs there can connect to it: run this command there"
     if process.alive:
         return State.STARTING, ""
-    return State.KILLED, "its process was killed. To continue, repeat its command, which is in its run.json"
+    return State.KILLED, "its process was killed. To continue, repeat the command that started it"
 
 
 def exit_state(exit_code: int) -> tuple[State, str]:
@@ -110,14 +124,14 @@ def exit_state(exit_code: int) -> tuple[State, str]:
 def watch(peers: Path, key: Path | None, form: Callable[[Sequence[NodeReport]], str]) -> None:
     """Asks again every ``WATCH_S`` seconds and shows the newest answers, until Ctrl-C. Without a terminal, prints all of them."""
     console = Console(file=own_stdout())
-    with suppress(KeyboardInterrupt):
+    with suppress(KeyboardInterrupt), closing(Control()) as control:
         if not console.is_terminal or console.is_dumb_terminal:
-            while print_result(form(look(peers, key))):
+            while print_result(form(look(peers, key, control=control))):
                 time.sleep(WATCH_S)
             return
         with Live(console=console, auto_refresh=False) as live:
             while True:
-                live.update(Text(form(look(peers, key))), refresh=True)
+                live.update(Text(form(look(peers, key, control=control))), refresh=True)
                 time.sleep(WATCH_S)
 
 
@@ -177,17 +191,13 @@ def as_text(reports: Sequence[NodeReport]) -> str:
             ", ".join(names.get(peer.rank, str(peer.rank)) for peer in peers if peer.liveness != Liveness.ALIVE),
             f"{1000 * answer.round_trip_s:.1f} ms",
         )
-    advice = [f"{_called(report.answer.host)}: {report.label}: {report.advice}" for report in reports if report.advice]
+    advice = [f"{report.answer.host.label}: {report.label}: {report.advice}" for report in reports if report.advice]
     return "\n".join([text_of(table), "", *advice] if advice else [text_of(table)])
 
 
 def _present(status: Status) -> list[PeerStatus]:
     """The peers that have not left in order."""
     return [peer for peer in status.peers if peer.liveness != Liveness.LEFT]
-
-
-def _called(host: Host) -> str:
-    return host.name if host.name == host.host_port else f"{host.name} ({host.host_port})"
 
 
 def as_json(reports: Sequence[NodeReport]) -> str:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import time
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
-from zpala.cluster.status import NodeReport, look
+from zpala.cluster.remote.control import Control
+from zpala.cluster.remote.plan import is_on_machines
+from zpala.cluster.status import NodeReport, look, report_of
 from zpala.gossip.membership import ENDED
 from zpala.network.discovery import read_hosts
 from zpala.network.status_client import NoAnswer, wait_until_closed
@@ -16,6 +19,7 @@ from zpala.runs.node_state import State
 
 START_S = 15.0  # a node that starts its environments doesn't answer yet
 END_S = 60.0  # a large replay buffer takes long to write
+_STILL_RUNNING = f"still running after {END_S:g} s: it writes a large checkpoint, or hangs; read its log.txt"
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +33,9 @@ class Result:
 
 def stop(peers: Path, key: Path | None) -> list[Result]:
     """Ends every node of ``peers`` and waits until their processes have ended. See ``look`` for the arguments and exceptions."""
+    if is_on_machines(peers):
+        with closing(Control()) as control:
+            return [_remote_result(report_of(*before), report_of(*after)) for before, after in control.stop(peers, END_S)]
     _wait_for_start(peers)
     reports = look(peers, key, START_S, stop=True)
     asked = [report.answer.host for report in reports if report.answer.status is not None]
@@ -64,12 +71,24 @@ def _wait_for_end(run: Path, node: str, deadline: float) -> bool:
     return True
 
 
+def _remote_result(before: NodeReport, after: NodeReport) -> Result:
+    """``before`` and ``after`` are the reports about a node of ``zpala launch --peers`` around its signal."""
+    name = after.answer.host.name
+    if after.state is State.STARTING:  # its process lives
+        return Result(name, _STILL_RUNNING, ended=False)
+    if after.state is State.NOT_STARTED:
+        return Result(name, after.label, ended=True)
+    if before.state is State.STARTING and after.state is State.INTERRUPTED:
+        return Result(name, "stopped", ended=True)
+    return _result(after, closed=True)
+
+
 def _result(report: NodeReport, closed: bool) -> Result:
     host, status = report.answer.host, report.answer.status
     name = host.name
     if status is not None:
         if not closed:
-            return Result(name, f"still running after {END_S:g} s: it writes a large checkpoint, or hangs; read its log.txt", ended=False)
+            return Result(name, _STILL_RUNNING, ended=False)
         return Result(name, "finished already" if status.condition.phase in ENDED else "stopped", ended=True)
     match report.state:
         case State.STARTING if not closed:

@@ -3,6 +3,8 @@
 A command continues the last run with the same settings, code and nodes, unless that run has finished or is still running. Otherwise it
 starts a new run; only ``--resume`` with the directory continues a run that has finished or has other settings.
 
+``zpala launch --peers`` also returns to a run that is still running, or whose results are still on its machines.
+
 Runs without ``--run-dir`` are numbered: ``runs/<environment>__<preset>__s<seed>__<origin>__<number>``. The origin is the first node of
 hosts.txt, or the machine of ``zpala launch``. So nodes that share a folder arrive at the same name, without clocks or locks.
 """
@@ -30,6 +32,8 @@ from zpala.runs.trust import settings_for_resuming
 
 RUNS = Path("runs")
 LAUNCH_HEADER = "# Written by zpala launch: all nodes on this machine.\n"  # the first line of its hosts.txt
+PEERS_HEADER = "# Written by zpala launch --peers.\n"  # the same for nodes on other machines
+UNFETCHED = "unfetched"  # this file is in such a run until a launcher has seen all nodes end, and has their files
 
 _log = logging.getLogger(__name__)
 
@@ -52,8 +56,15 @@ class Command:
     def hosts(self) -> HostList:
         return parse_hosts(self.hosts_text, "hosts.txt")
 
+    @property
+    def is_remote(self) -> bool:
+        """Whether this is ``zpala launch --peers``."""
+        return self.node is None and self.hosts_text.startswith(PEERS_HEADER)
+
     def own_directories(self, run: Path) -> list[Path]:
-        """The directories that the nodes of this command already have in ``run``."""
+        """The directories with the records that this command already has in ``run``."""
+        if self.is_remote and (run / "records").is_dir():  # the files of its nodes may not have arrived yet
+            return [run]
         if self.node is None:
             return _node_directories(run)
         path = node_path(run, self.node)
@@ -105,7 +116,7 @@ def resumed_launch(
             "with --no-resume."
         )
     text, hosts = read_hosts(run / "hosts.txt")
-    if not text.startswith(LAUNCH_HEADER):
+    if not text.startswith((LAUNCH_HEADER, PEERS_HEADER)):
         raise ConfigError(f"{run}: zpala launch did not start this run. Repeat the command zpala node of {hosts[0].name}.")
     run = run.resolve()  # runs/latest may change
     if run.is_relative_to(Path.cwd()):
@@ -191,8 +202,12 @@ def _awaits_node(command: Command, run: Path) -> bool:
 
 def _obstacle(command: Command, run: Path) -> str:
     """Why ``command`` can't continue ``run``, as the predicate of a sentence; empty if it can."""
+    if command.is_remote and (run / UNFETCHED).exists():
+        return ""
     if _has_finished(run):
         return "has finished, and trains further only with a larger --total-env-steps"
+    if command.is_remote:
+        return ""
     for directory in command.own_directories(run):
         if _may_be_running(directory):
             return f"is still running, or was killed on another machine ({directory.name} has no exit status)"
@@ -234,6 +249,8 @@ def _has_same_nodes(command: Command, run: Path) -> bool:
         text, before = read_hosts(run / "hosts.txt")
     except ConfigError:
         return False
+    if command.is_remote:
+        return text.startswith(PEERS_HEADER) and [host.line for host in before] == [host.line for host in command.hosts]
     if command.node is None:
         return text.startswith(LAUNCH_HEADER) and len(before) == len(command.hosts)
     return before.discontinued(command.hosts, "") is None

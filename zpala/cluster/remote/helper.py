@@ -1,0 +1,383 @@
+"""The program that serves the launcher on the machine of one node, over stdin and stdout.
+
+It ends when the connection closes or stays silent. The node runs in a session of its own, so it
+outlives the helper. A shell waits for the node and writes down its exit status. If the machine
+goes down, the shell ends first, so a node without an exit status has not ended by itself.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import select
+import shlex
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+from zpala.cluster.remote import messages
+from zpala.cluster.remote.messages import (
+    ListedCheckpoint,
+    ListedFile,
+    NodeAnswer,
+    NodeView,
+    Place,
+    Reply,
+)
+from zpala.errors import Error
+from zpala.gossip import codec
+from zpala.gossip.hosts import Host, HostList, parse_hosts
+from zpala.network.binding import PortInUse, claim_line
+from zpala.network.keys import read_key
+from zpala.network.status_client import THREADS, ask
+from zpala.runs.checkpoints import BEST, checkpoint_paths, fingerprint, portable_files
+from zpala.runs.directory import directory_name, is_locked, lock, node_path
+from zpala.system.line_buffer import PIPE_BYTES
+from zpala.system.stdio import STDERR, STDOUT
+from zpala.system.watchdog import MARK
+from zpala.version import __version__
+
+IDLE_S = 30  # without a message or a ping; sshd may take hours to notice a dead connection
+REACH_S = 4.0
+KILL_S = 10.0
+OUTPUT_BYTES = 1 << 14  # of a node's stderr in one answer
+
+_OUTPUT = "output.txt"
+_PID = "pid"
+_STATUS = "exit-status-"  # and the generation; the file is empty from the release to the exit
+_SCRIPT = """\
+# Written by zpala launch. The inner shell becomes the node, so its process id is the node's.
+sh -c 'echo $$ > "$0"; exec "$@"' {pid} {command}
+echo $? > {status}
+"""
+
+
+class Helper:
+    """The public methods are the launcher's requests. ``open`` is the first of them."""
+
+    def __init__(self) -> None:
+        self._folder = Path()
+        self._name = ""
+        self._is_new = False  # this helper has created the folder, and has released no node
+        self._listener: socket.socket | None = None
+        self._held: subprocess.Popen[bytes] | None = None  # a node that waits for ``release``
+        self._status_file = Path()  # of that node
+
+    def open(self, run: str, name: str) -> Place:
+        """Chooses the folder of the node ``name``, without creating it."""
+        self._folder = Path.home().resolve() / messages.RUNS / run / directory_name(name)
+        self._name = name
+        return Place(folder=str(self._folder), python=sys.executable)
+
+    def view(self, generation: int, output_size: int) -> NodeView:
+        """Describes the node. The launcher has the first ``output_size`` bytes of its stderr."""
+        running = is_locked(self._folder)  # first, so that the files of an ended node are complete
+        status_file = self._folder / f"{_STATUS}{generation}"
+        status = status_file.read_text().strip() if status_file.exists() else None
+        output, output_size = _tail(self._folder / _OUTPUT, output_size)
+        growing = self._stats(messages.GROWING)
+        replaced = self._stats(messages.REPLACED)
+        return NodeView(
+            running=running,
+            checked=self._is_checked(),
+            started=status is not None,
+            exit_code=int(status) if status and not running else None,
+            output=output,
+            output_size=output_size,
+            growing={name: stat.st_size for name, stat in growing.items()},
+            replaced={name: _listed(stat) for name, stat in replaced.items()},
+            checkpoints=self.checkpoints(),
+        )
+
+    def checkpoints(self) -> dict[str, ListedCheckpoint]:
+        """Lists the node's complete checkpoints: the best one, then the others, oldest first."""
+        folder = self._directory / "checkpoints"
+        listed = {}
+        for path in (folder / BEST, *checkpoint_paths(folder)):
+            with suppress(FileNotFoundError):  # the node is just removing it
+                if files := portable_files(path):
+                    sizes = {file.name: file.stat().st_size for file in files}
+                    listed[path.name] = ListedCheckpoint(fingerprint=fingerprint(path), sizes=sizes)
+        return listed
+
+    def read(self, name: str, offset: int, size: int) -> bytes:
+        """Returns a part of a file in the node's directory, or nothing if it has been removed."""
+        try:
+            with (self._directory / name).open("rb") as file:
+                file.seek(offset)
+                return file.read(size)
+        except FileNotFoundError:
+            return b""
+
+    def missing(self, files: Sequence[tuple[str, int, int]]) -> list[str]:
+        """Returns the names of the ``files`` that aren't here with this size and time."""
+        return [name for name, *facts in files if _size_and_time(self._folder / name) != facts]
+
+    def free_bytes(self) -> int:
+        """Returns the free space on the disk of the node's folder."""
+        nearest = next(path for path in (self._folder, *self._folder.parents) if path.exists())
+        return shutil.disk_usage(nearest).free
+
+    def write(self, pieces: Sequence[tuple[str, int, bytes, int, int | None]]) -> None:
+        """Writes pieces of files: path in the node's folder, offset, data, mode and time."""
+        if not self._folder.exists():
+            self._folder.mkdir(mode=0o700, parents=True)
+            self._is_new = True
+        for name, offset, data, mode, modified_s in pieces:
+            path = self._folder / name
+            path.parent.mkdir(parents=True, exist_ok=True)
+            if offset == 0:
+                path.unlink(missing_ok=True)
+            with open(os.open(path, os.O_WRONLY | os.O_CREAT, mode), "wb") as file:
+                file.seek(offset)
+                file.write(data)
+            if modified_s is not None:
+                os.utime(path, (modified_s, modified_s))
+
+    def listen(self, hosts_text: str, address: str | None) -> bool:
+        """Listens on the node's port until ``release``. Returns False if the port is in use."""
+        hosts = parse_hosts(hosts_text, messages.HOSTS)
+        try:
+            claim = claim_line(hosts, name=self._name, listen=address, insecure=True)
+        except PortInUse:
+            return False
+        self._listener = claim.listener
+        self._listener.setblocking(True)
+        arguments = (self._listener, self._token(self._name))
+        threading.Thread(target=_answer_callers, args=arguments, daemon=True).start()
+        return True
+
+    def reach(self, hosts_text: str, names: Sequence[str]) -> dict[str, str]:
+        """Connects to the helpers of the nodes ``names``. Returns the reasons of the failures."""
+        hosts = [host for host in parse_hosts(hosts_text, messages.HOSTS) if host.name in names]
+        with ThreadPoolExecutor(2 * THREADS) as pool:
+            reasons = pool.map(lambda host: _obstacle(host, self._token(host.name)), hosts)
+        return {host.name: reason for host, reason in zip(hosts, reasons, strict=True) if reason}
+
+    def start(
+        self,
+        generation: int,
+        arguments: Sequence[str],
+        cwd: str,
+        variables: Mapping[str, str],
+    ) -> None:
+        """Starts ``zpala`` with ``arguments``. The node checks itself and awaits ``release``."""
+        command = [sys.executable, "-P", "-m", "zpala.cluster.remote.checked_node", "zpala"]
+        script = self._folder / "start.sh"
+        self._status_file = self._folder / f"{_STATUS}{generation}"
+        descriptor = lock(self._folder)  # the shell and the node inherit it
+        try:
+            if not is_locked(self._folder):
+                raise Error(
+                    f"{self._folder} has no file locks, so a running node can't be recognised. "
+                    f"Make ~/{messages.RUNS} a link to a folder on another file system."
+                )
+            text = _SCRIPT.format(
+                pid=shlex.quote(str(self._folder / _PID)),
+                command=shlex.join([*command, *arguments]),
+                status=shlex.quote(str(self._status_file)),
+            )
+            script.write_bytes(os.fsencode(text))
+            (self._folder / _PID).unlink(missing_ok=True)
+            self._status_file.unlink(missing_ok=True)
+            Path(cwd).mkdir(parents=True, exist_ok=True)
+            with (self._folder / _OUTPUT).open("wb") as output:
+                self._held = subprocess.Popen(
+                    ["/bin/sh", script],
+                    stdin=subprocess.PIPE,
+                    stdout=subprocess.PIPE,
+                    stderr=output,
+                    bufsize=0,
+                    cwd=cwd,
+                    env=_environment(variables),
+                    pass_fds=[descriptor],
+                    start_new_session=True,
+                )
+        finally:
+            os.close(descriptor)
+
+    def release(self) -> None:
+        """Lets the node of ``start`` train after its checks. It now outlives the helper."""
+        node: Any = self._held
+        self._stop_listening()
+        self._status_file.touch()
+        self._held = None
+        self._is_new = False
+        with suppress(BrokenPipeError):  # its checks have failed, and its exit status tells so
+            node.stdin.write(b"\n")
+        threading.Thread(target=node.communicate, daemon=True).start()  # leaves no zombie
+
+    def signal(self, number: int) -> bool:
+        """Sends a signal to the node. Returns False if it has no process, or none yet."""
+        try:
+            if not is_locked(self._folder):
+                return False
+            os.kill(int((self._folder / _PID).read_text()), number)
+        except (FileNotFoundError, ProcessLookupError, ValueError):
+            return False
+        return True
+
+    def ask(self, answer_s: float) -> NodeAnswer:
+        """Asks the node for its status, which the launcher may be unable to do itself."""
+        hosts = parse_hosts((self._folder / messages.HOSTS).read_text(), messages.HOSTS)
+        own = HostList(tuple(host for host in hosts if host.name == self._name))
+        (answer,) = ask(own, [read_key(self._folder / messages.KEY)], answer_s)
+        return NodeAnswer(
+            status=None if answer.status is None else codec.encode(answer.status),
+            round_trip_s=answer.round_trip_s,
+            problem=answer.problem,
+            advice=answer.advice,
+        )
+
+    def close(self) -> None:
+        """Removes all traces of a start that was not released."""
+        self._stop_listening()
+        if self._held is not None and self._held.poll() is None:
+            os.killpg(self._held.pid, signal.SIGKILL)
+            self._held.wait(KILL_S)
+        elif is_locked(self._folder):  # the helper of a later connection may have started a node
+            return
+        if self._held is not None:
+            self._status_file.unlink(missing_ok=True)
+        if self._is_new and not (self._folder / messages.RUN).exists():
+            shutil.rmtree(self._folder, ignore_errors=True)
+            with suppress(OSError):  # they hold the folders of other nodes or runs
+                self._folder.parent.rmdir()
+                self._folder.parent.parent.rmdir()
+
+    @property
+    def _directory(self) -> Path:
+        return node_path(self._folder / messages.RUN, self._name)
+
+    def _token(self, name: str) -> bytes:
+        """The line by which other helpers tell the helper of ``name`` from any other program."""
+        return f"{self._folder.parent.name} {name}\n".encode()
+
+    def _stop_listening(self) -> None:
+        if self._listener is not None:
+            with suppress(OSError):
+                self._listener.shutdown(socket.SHUT_RDWR)  # ends the ``accept`` of the other thread
+            self._listener.close()
+            self._listener = None
+
+    def _is_checked(self) -> bool:
+        """Whether the held node has written the line that ends its checks."""
+        node: Any = self._held
+        if node is None or node.poll() is not None:
+            return False
+        readable, _, _ = select.select([node.stdout], [], [], 0.0)
+        return bool(readable) and not self._status_file.exists()
+
+    def _stats(self, pattern: str) -> dict[str, os.stat_result]:
+        folders = (self._directory, self._directory / "tb", self._directory / "records")
+        paths = [path for folder in folders for path in sorted(folder.glob("*"))]
+        files = {str(path.relative_to(self._directory)): path for path in paths}
+        return {name: path.stat() for name, path in files.items() if re.fullmatch(pattern, name)}
+
+
+def _environment(variables: Mapping[str, str]) -> dict[str, str]:
+    """The node's arguments have all settings, and the node doesn't end with the launcher."""
+    ignored = ("ZPALA_", MARK)
+    inherited = {name: text for name, text in os.environ.items() if not name.startswith(ignored)}
+    environment = {**inherited, **variables}
+    programs = os.path.dirname(sys.executable)  # packages install their simulators there
+    environment["PATH"] = programs + os.pathsep + inherited.get("PATH", os.defpath)
+    if "PYTHONPATH" in inherited and "PYTHONPATH" in variables:
+        environment["PYTHONPATH"] += os.pathsep + inherited["PYTHONPATH"]
+    return environment
+
+
+def _listed(stat: os.stat_result) -> ListedFile:
+    return ListedFile(size=stat.st_size, version=f"{stat.st_ino} {stat.st_mtime_ns}")
+
+
+def _size_and_time(path: Path) -> list[int]:
+    if not path.is_file():
+        return []
+    stat = path.stat()
+    return [stat.st_size, int(stat.st_mtime)]
+
+
+def _tail(path: Path, offset: int) -> tuple[bytes, int]:
+    """The last ``OUTPUT_BYTES`` of a file after ``offset``, and the position of their end."""
+    if not path.exists():
+        return b"", 0
+    with path.open("rb") as file:
+        file.seek(max(offset, path.stat().st_size - OUTPUT_BYTES))
+        return file.read(OUTPUT_BYTES), file.tell()
+
+
+def _answer_callers(listener: socket.socket, token: bytes) -> None:
+    with suppress(OSError):  # the listener is closed
+        while True:
+            caller, _ = listener.accept()
+            with caller, suppress(OSError):
+                caller.sendall(token)
+
+
+def _obstacle(host: Host, token: bytes) -> str:
+    """Why this machine can't connect to the helper of ``host``; empty if it can."""
+    try:
+        with socket.create_connection((host.address, host.port), REACH_S) as connection:
+            answer = connection.recv(len(token))
+    except OSError as error:
+        return error.strerror or str(error)
+    return "" if answer == token else "another program answers"
+
+
+def _read(size: int) -> bytes:
+    data = os.read(0, min(size, PIPE_BYTES))
+    signal.alarm(IDLE_S)
+    return data
+
+
+def _write(descriptor: int, data: bytes) -> None:
+    rest = memoryview(data)
+    while rest:
+        rest = rest[os.write(descriptor, rest[:PIPE_BYTES]) :]
+        signal.alarm(IDLE_S)
+
+
+def _leave(number: int, frame: FrameType | None) -> None:
+    raise EOFError
+
+
+def _serve(helper: Helper, method: str, arguments: Mapping[str, Any]) -> Reply:
+    try:
+        return Reply(result=getattr(helper, method)(**arguments))
+    except Error as error:
+        return Reply(error=str(error))
+    except OSError as error:
+        problem = f"{error.filename or '~/' + messages.RUNS}: {error.strerror or error}"
+        advice = f"Solve this, or make ~/{messages.RUNS} there a link to another folder."
+        return Reply(error=f"{problem}. {advice}")
+
+
+def main() -> None:
+    """Answers requests until the connection ends."""
+    answers = os.dup(STDOUT)
+    os.dup2(STDERR, STDOUT)  # output of a library must not get between the messages
+    for number in (signal.SIGALRM, signal.SIGHUP, signal.SIGTERM):
+        signal.signal(number, _leave)
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    with closing(Helper()) as helper, suppress(EOFError, ConnectionError):
+        try:
+            _write(answers, b"\n" + messages.GREETING + __version__.encode() + b"\n")
+            while True:
+                reply = _serve(helper, *messages.receive(_read))
+                _write(answers, messages.encode(reply.model_dump()))
+        finally:
+            signal.alarm(0)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,245 @@
+"""A node on the machine of its line in hosts.txt, and the thread that follows it."""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from typing import TypeVar
+
+from zpala.cluster.remote.connection import Connection, Unreachable, printable
+from zpala.cluster.remote.messages import NodeView, Place
+from zpala.cluster.remote.mirror import Mirror
+from zpala.cluster.remote.plan import Plan
+from zpala.cluster.remote.shipping import Shipment, send
+from zpala.errors import Error, ExitCode
+from zpala.gossip.hosts import Host
+from zpala.node.console import FOLLOWED_VARIABLE
+from zpala.runs.directory import node_path
+
+VIEW_S = 0.5  # between two views of a node
+RETRY_S = 3.0  # between two attempts to connect
+JOIN_S = 10.0
+KILLED = 128 + signal.SIGKILL  # also stands for a node whose machine went down
+NOT_STARTED = -1  # in place of an exit status
+
+T = TypeVar("T")
+
+
+class RemoteNode:
+    """The node ``host`` of the run in the directory ``run``.
+
+    One thread at a time uses it, and any thread may call ``close``. All methods that ask the
+    machine connect if necessary, and raise the errors of ``Connection``.
+    """
+
+    def __init__(self, plan: Plan, host: Host, run: Path) -> None:
+        self.plan = plan
+        self.host = host
+        self._mirror = Mirror(node_path(run, host.name))
+        self._connection: Connection | None = None
+        self._place: Place | None = None
+        self._output_size = 0
+        self._closed = False
+
+    @property
+    def folder(self) -> str:
+        """The node's folder on its machine."""
+        return self._open()[1].folder
+
+    def call(self, result: type[T], method: str, **arguments: object) -> T:
+        """Calls a method of the machine's ``Helper``."""
+        return self._open()[0].call(result, method, **arguments)
+
+    def view(self) -> NodeView:
+        """Returns the node's state, with the output that is new since the last call."""
+        generation = self.plan.generation
+        view = self.call(NodeView, "view", generation=generation, output_size=self._output_size)
+        self._output_size = view.output_size
+        return view
+
+    def fetch(self, view: NodeView) -> bool:
+        """Fetches some of the new files in ``view``. Returns whether all of them are here now."""
+        return self._mirror.fetch(self._open()[0], self.folder, view)
+
+    def fetch_all(self) -> None:
+        """Fetches all files that the node has now."""
+        view = self.view()
+        for _ in range(len(view.checkpoints) + 1):
+            self.fetch(view)
+
+    def start(self, view: NodeView) -> None:
+        """Ships the run and starts the node, which checks itself and then waits for ``release``."""
+        shipment = Shipment(self.plan, self.host, self.folder)
+        send(self._open()[0], [*shipment.parcels(), *self._mirror.lost_files(view)])
+        self.call(
+            type(None),
+            "start",
+            generation=self.plan.generation,
+            arguments=shipment.arguments(),
+            cwd=shipment.cwd,
+            variables={**shipment.variables(), FOLLOWED_VARIABLE: "1"},
+        )
+        self._output_size = 0
+
+    def release(self) -> None:
+        """Lets the node train. From now on it doesn't need the launcher."""
+        self.call(type(None), "release")
+
+    def install_command(self, requirement: str) -> str:
+        """Returns the command that installs a package for this node."""
+        connection, place = self._open()
+        return connection.install_command(printable(place.python), requirement)
+
+    def disconnect(self) -> None:
+        """Ends the connection, and with it a node that was not released."""
+        connection = self._connection
+        self._connection = None
+        if connection is not None:
+            connection.close()
+
+    def close(self) -> None:
+        """Ends the connection for good."""
+        self._closed = True
+        self.disconnect()
+
+    def _open(self) -> tuple[Connection, Place]:
+        connection = self._connection
+        if connection is not None and self._place is not None:
+            return connection, self._place
+        if self._closed:
+            raise Unreachable("the connection was closed.")
+        connection = Connection(self.host, self.plan.python)
+        self._place = None
+        self._connection = connection
+        try:
+            connection.open()
+            self._place = connection.call(Place, "open", run=self.plan.folder, name=self.host.name)
+        except Error:
+            self.disconnect()
+            raise
+        return connection, self._place
+
+
+class RemoteProcess:
+    """Follows a ``RemoteNode`` in a thread, and shows it to the launcher as a ``ChildProcess``.
+
+    The thread fetches the node's files, and connects again whenever the connection ends.
+
+    Args:
+        start: Whether to start the node first, unless it is running.
+
+    Attributes:
+        stderr: A pipe with the node's stderr, and with messages about the connection.
+        connected: Whether the last attempt to reach the machine has succeeded.
+        running: Whether the node's process lived at that time.
+    """
+
+    def __init__(self, node: RemoteNode, *, start: bool) -> None:
+        self.connected = True
+        self.running = True
+        self._node = node
+        self._must_start = start
+        self._signal: int | None = None
+        self._sent_signal: int | None = None
+        self._exit_code: int | None = None
+        self._problem = ""  # the last one that was reported
+        self._closed = threading.Event()
+        reading, self._writing = os.pipe()
+        self.stderr = os.fdopen(reading, "rb", buffering=0)
+        self._thread = threading.Thread(target=self._run, name=node.host.name, daemon=True)
+        self._thread.start()
+
+    def poll(self) -> int | None:
+        """Returns the exit status once the node has ended and all its files are here, else None."""
+        return self._exit_code
+
+    def send_signal(self, number: int) -> None:
+        """Sends a signal to the node as soon as its machine can be reached."""
+        self._signal = number
+
+    def close(self) -> None:
+        """Stops following the node, which keeps running."""
+        self._closed.set()
+        self.stderr.close()
+        if self._exit_code is None:
+            self._node.close()
+        self._thread.join(JOIN_S)
+
+    def _run(self) -> None:
+        try:
+            while self._exit_code is None and not self._closed.is_set():
+                try:
+                    self._follow()
+                except (Error, OSError) as error:
+                    self._node.disconnect()
+                    self._report(printable(str(error)))
+                    self._closed.wait(RETRY_S)
+        finally:
+            self.connected = self._exit_code is not None  # a bug must not make the launcher wait
+            os.close(self._writing)
+
+    def _follow(self) -> None:
+        """Looks at the node once, and does what is due."""
+        view = self._node.view()
+        self.running = view.running
+        number = self._signal
+        if number != self._sent_signal and self._node.call(bool, "signal", number=number):
+            self._sent_signal = number
+        if not self._must_start:
+            self._write(view.output)
+        is_complete = self._node.fetch(view)
+        if not self.connected:
+            self._write(b"connected again\n")
+            self._problem = ""
+            self.connected = True
+        if not is_complete:
+            return
+        if view.running:
+            self._must_start = False
+        elif self._must_start and number is None:
+            self._node.start(view)
+            self._node.release()
+            self._must_start = False
+        else:
+            self._exit_code = self._exit_code_in(view)
+            return
+        self._closed.wait(VIEW_S)
+
+    def _exit_code_in(self, view: NodeView) -> int:
+        if self._must_start:
+            return ExitCode.STOPPED
+        if not view.started:
+            return NOT_STARTED
+        return KILLED if view.exit_code is None else view.exit_code
+
+    def _report(self, problem: str) -> None:
+        self.connected = False
+        if problem != self._problem and not self._closed.is_set():
+            self._problem = problem
+            text = f"{problem.rstrip('.')}. Trying again; a running node continues meanwhile.\n"
+            self._write(text.encode())
+
+    def _write(self, output: bytes) -> None:
+        with suppress(BrokenPipeError):  # this object is closed
+            os.write(self._writing, output)
+
+
+def at_once(nodes: Sequence[RemoteNode], work: Callable[[RemoteNode], T]) -> list[T]:
+    """Returns the results of ``work`` for all ``nodes``, each computed in a thread of its own."""
+    with ThreadPoolExecutor(max(len(nodes), 1)) as pool:
+        try:
+            return list(pool.map(work, nodes))
+        except BaseException:  # after Ctrl-C, only this ends the threads that wait for a machine
+            close_all(nodes)
+            raise
+
+
+def close_all(nodes: Sequence[RemoteNode]) -> None:
+    """Closes the connections of ``nodes`` at the same time, because a dead one takes seconds."""
+    with ThreadPoolExecutor(max(len(nodes), 1)) as pool:
+        list(pool.map(RemoteNode.close, nodes))

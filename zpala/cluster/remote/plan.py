@@ -1,0 +1,113 @@
+"""The launcher's notes about a run on other machines: where its nodes are, and their secret keys.
+
+They are in ``$XDG_STATE_HOME/zpala/launched/ID``, and the run's hosts.txt has the ID. People send
+run directories to each other, so these must neither hold secrets nor name programs to execute.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+import shutil
+from pathlib import Path
+
+from pydantic import BaseModel
+
+from zpala.errors import RunDirectoryError
+from zpala.gossip.hosts import Host, HostList, parse_hosts
+from zpala.network.keys import SUFFIX, new_key, read_key
+from zpala.node.resume import PEERS_HEADER
+from zpala.runs.directory import directory_name, write_atomically
+from zpala.system.paths import state_folder
+
+_ID_LINE = re.compile(r"^# id ([0-9a-f]{16})$", re.MULTILINE)
+_FILE = "plan.json"
+
+
+class Plan(BaseModel):
+    """All that is needed to find a node of the run, and to start it as its peers were started.
+
+    Attributes:
+        id: A random number in hex digits.
+        folder: The name of the run's folder on the machines.
+        generation: The number of times that all nodes were started together.
+        hosts_text: The run's hosts.txt, with the public keys.
+        python: The option --python.
+        data: The absolute paths of the option --data.
+        cwd: The launcher's working directory.
+        config: The settings, in TOML.
+        record: The ``Record``, in TOML.
+        init_files: The files that ``run.init_from`` stands for.
+        left_out: The names of the nodes that have not been started in this generation.
+    """
+
+    id: str
+    folder: str
+    generation: int = 0
+    hosts_text: str = ""
+    python: str | None = None
+    data: list[Path] = []
+    cwd: Path = Path()
+    config: str = ""
+    record: str = ""
+    init_files: list[Path] = []
+    left_out: list[str] = []
+
+    @property
+    def hosts(self) -> HostList:
+        return parse_hosts(self.hosts_text, "hosts.txt")
+
+    def key_file(self, host: Host) -> Path:
+        """Returns the file with the secret key of ``host``."""
+        return _folder_of(self.id) / f"{host.rank}{SUFFIX}"
+
+    def set_hosts(self, hosts: HostList) -> None:
+        """Makes ``hosts`` the nodes of the run, and creates a key for each new line."""
+        self.hosts_text = f"{PEERS_HEADER}# id {self.id}\n"
+        for host in hosts:
+            file = self.key_file(host)
+            key = read_key(file) if file.exists() else new_key(file.parent, file.stem)
+            self.hosts_text += f"{host.line} {key.public}\n"
+
+    def save(self) -> None:
+        """Writes the plan. Call ``set_hosts`` before. Raises OSError."""
+        write_atomically(_folder_of(self.id) / _FILE, self.model_dump_json(indent=2))
+
+    def discard(self) -> None:
+        """Removes the keys of a run that has not started."""
+        shutil.rmtree(_folder_of(self.id), ignore_errors=True)
+
+
+def new_plan(run: Path) -> Plan:
+    """Returns the plan of a new run, without nodes."""
+    identifier = secrets.token_hex(8)
+    return Plan(id=identifier, folder=f"{directory_name(run.name)[:100]}-{identifier[:8]}")
+
+
+def is_on_machines(run: Path) -> bool:
+    """Whether ``zpala launch --peers`` has started the run in the directory ``run``."""
+    return _id_of(run) is not None
+
+
+def load_plan(run: Path) -> Plan:
+    """Returns the plan of a run that ``is_on_machines``. Raises RunDirectoryError."""
+    try:
+        return Plan.model_validate_json((_folder_of(_id_of(run) or "") / _FILE).read_bytes())
+    except (OSError, ValueError):
+        raise RunDirectoryError(
+            f"{run}: you don't have the keys of this run on this machine. Use the account that has "
+            "launched it, or start a new run with --no-resume and --init-from."
+        ) from None
+
+
+def _id_of(run: Path) -> str | None:
+    try:
+        text = (run / "hosts.txt").read_text(encoding="utf-8", errors="replace")
+    except OSError:
+        return None
+    line = _ID_LINE.search(text)
+    return line[1] if line and text.startswith(PEERS_HEADER) else None
+
+
+def _folder_of(identifier: str) -> Path:
+    return state_folder() / "launched" / identifier

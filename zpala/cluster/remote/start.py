@@ -1,0 +1,313 @@
+"""Starts a run on the machines of hosts.txt, or finds its nodes there again.
+
+No node trains before all machines have passed their checks. The problems of all machines are
+reported together, and a start that fails leaves nothing behind.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import shlex
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from importlib import metadata
+from pathlib import Path
+
+from zpala.cluster.remote import messages
+from zpala.cluster.remote.connection import Unreachable, printable
+from zpala.cluster.remote.messages import NodeView
+from zpala.cluster.remote.node import RemoteNode, at_once, close_all
+from zpala.cluster.remote.plan import is_on_machines, load_plan, new_plan
+from zpala.cluster.remote.shipping import data_files, relocated
+from zpala.errors import ConfigError, Error, NetworkError, RunDirectoryError, describe_status
+from zpala.gossip.hosts import HostList
+from zpala.node.resume import PEERS_HEADER, RUNS, UNFETCHED, Command
+from zpala.runs.checkpoints import portable_files
+from zpala.runs.directory import unwritable, write_run_files
+from zpala.runs.node_state import State
+from zpala.runs.record import add_revision, describe_differences, parse_record
+from zpala.runs.trained_models import load_agents
+from zpala.runs.trust import note_as_trusted
+
+CHECK_S = 600.0  # importing PyTorch from a network drive takes minutes
+CHECK_VIEW_S = 0.2
+SHOWN_LINES = 12  # of the output of a node whose checks have failed
+_UNFETCHED_TEXT = "The machines may have newer files than this folder. zpala launch fetches them.\n"
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Machines:
+    """The options of ``zpala launch`` for other machines. A resumed run keeps those that are None.
+
+    Attributes:
+        peers: The hosts.txt.
+        python: The Python on the machines.
+        data: Files and folders that the machines get besides the code.
+        detach: Whether the launcher ends as soon as the nodes have been started.
+    """
+
+    peers: Path | None = None
+    python: str | None = None
+    data: Sequence[Path] | None = None
+    detach: bool = False
+
+
+class RemoteRun:
+    """The nodes of ``command`` in the locked directory ``run``. Call ``prepare``, then ``begin``.
+
+    Attributes:
+        attached: Whether an earlier command has started the nodes, and this one only follows them.
+        finished: Whether they had finished the run before this command.
+    """
+
+    def __init__(self, command: Command, run: Path, machines: Machines) -> None:
+        self._command = command
+        self._run = run
+        self._is_new = not is_on_machines(run)
+        self._problems: dict[RemoteNode, list[Error]] = {}
+        self._views: dict[RemoteNode, NodeView] = {}  # of the machines that have answered
+        self.plan = new_plan(run) if self._is_new else load_plan(run)
+        self.plan.python = machines.python or self.plan.python
+        if machines.data:
+            self.plan.data = [Path(os.path.abspath(path)) for path in machines.data]
+        self.nodes = [RemoteNode(self.plan, host, run) for host in command.hosts]
+        self.attached = False
+        self.finished = False
+
+    def prepare(self) -> None:
+        """Finds the running nodes. If there is none, brings all nodes to the point of starting.
+
+        Raises:
+            Error: The message lists the problems of all machines.
+        """
+        self._check_directory()
+        self._on_all(self.nodes, self._look)
+        changes = self._changes()
+        if any(view.running for view in self._views.values()):
+            if changes:
+                raise RunDirectoryError(
+                    f"{self._run}: this run is still running, and the command changes it: "
+                    f"{changes}. Stop it first: zpala stop {shlex.quote(str(self._run))}"
+                )
+            self.attached = True
+        if (self._run / UNFETCHED).exists() and not changes:
+            self.finished = any(map(_has_finished, self._views.values()))
+        if self.finished or self.attached:
+            self.attached = True
+            self._warn_of_edits()
+            return
+        self._renew_plan()
+        self._on_all(list(self._views), self._listen)
+        listening = [node.host.name for node in self._views if node not in self._problems]
+        self._on_all(list(self._views), self._start)
+        self._on_all(list(self._views), lambda node: self._reach(node, listening))
+        self._raise_problems()
+
+    def begin(self) -> None:
+        """Writes the run directory, and lets the prepared nodes train. Raises RunDirectoryError."""
+        try:
+            if not self.attached:
+                self.plan.left_out = [node.host.name for node in self._problems]
+            self.plan.save()
+            (self._run / UNFETCHED).write_text(_UNFETCHED_TEXT)
+            if self.attached:
+                return
+            text = self.plan.hosts_text
+            write_run_files(self._run, config_toml=self.plan.config, hosts_text=text, resume=True)
+        except OSError as error:
+            raise unwritable(self._run, error) from None
+        record = add_revision(self._run, self._command.record)
+        note_as_trusted(record.model_copy(update={"settings": relocated(record, "")}))
+        self._is_new = False
+        ready = [node for node in self.nodes if node not in self._problems]
+        self._on_all(ready, RemoteNode.release)
+
+    def problems(self) -> dict[str, str]:
+        """Returns why nodes are not watched now, by their names."""
+        return {node.host.name: str(errors[0]) for node, errors in self._problems.items()}
+
+    def is_idle(self, node: RemoteNode) -> bool:
+        """Whether this command has found a run that goes on without ``node``."""
+        view = self._views.get(node)
+        return self.attached and not self.finished and view is not None and not view.running
+
+    def note_start(self, node: RemoteNode) -> None:
+        """Remembers that ``node`` is no longer left out, so its machine may have results."""
+        if node.host.name in self.plan.left_out:
+            self.plan.left_out.remove(node.host.name)
+            with suppress(OSError):
+                self.plan.save()
+
+    def note_fetched(self) -> None:
+        """Remembers that all nodes have ended, and that the run directory has their files."""
+        (self._run / UNFETCHED).unlink(missing_ok=True)
+
+    def close(self) -> None:
+        """Ends the connections. A new run that has not begun is removed."""
+        close_all(self.nodes)
+        if not self._is_new:
+            return
+        self.plan.discard()
+        with suppress(OSError):  # the folder has other files
+            if (self._run / "hosts.txt").read_text(encoding="utf-8") == self._command.hosts_text:
+                (self._run / "hosts.txt").unlink()
+                self._run.rmdir()
+                RUNS.rmdir()
+
+    def _check_directory(self) -> None:
+        text = (self._run / "hosts.txt").read_text(encoding="utf-8", errors="replace")
+        if not text.startswith(PEERS_HEADER):
+            raise RunDirectoryError(
+                f"{self._run}: this run was not started with zpala launch --peers. Give another "
+                "--run-dir; --init-from starts a new run with its weights."
+            )
+        if self._is_new:
+            return
+        before = [host.name for host in self.plan.hosts]
+        if [host.name for host in self._command.hosts][: len(before)] != before:
+            raise ConfigError(
+                f"--peers: the file must begin with the nodes of {self._run}: {', '.join(before)}. "
+                "You can append lines, and change the address of a line that has a name."
+            )
+
+    def _changes(self) -> str:
+        """Describes how the command differs from the one that has started the nodes."""
+        if self._is_new:
+            return ""
+        if _lines(self.plan.hosts) != _lines(self._command.hosts):
+            return "it has another hosts.txt"
+        before = parse_record(self.plan.record, self._run)
+        now = self._command.record
+        code = before.sources.keys() | now.sources.keys()
+        differences = before.differences(now)
+        return describe_differences({name: differences[name] for name in differences.keys() - code})
+
+    def _warn_of_edits(self) -> None:
+        if edited := parse_record(self.plan.record, self._run).edited_files():
+            text = "%s has changed since the nodes were started. They keep the earlier version"
+            _log.warning(text, " and ".join(edited))
+
+    def _renew_plan(self) -> None:
+        plan = self.plan
+        config = self._command.config
+        for path in plan.data:
+            data_files(path)
+        if self._is_new and config.run.init_from is not None:
+            checkpoints, _ = load_agents([config.run.init_from])
+            plan.init_files = [file for old in checkpoints for file in portable_files(old.path)]
+        plan.generation += 1
+        plan.cwd = Path.cwd()
+        plan.config = config.to_toml()
+        plan.record = self._command.record.to_toml()
+        plan.set_hosts(self._command.hosts)
+
+    def _on_all(self, nodes: Sequence[RemoteNode], step: Callable[[RemoteNode], None]) -> None:
+        """Runs one step for all ``nodes`` at once, and collects the errors."""
+
+        def attempt(node: RemoteNode) -> None:
+            if self._is_down(node):
+                return
+            try:
+                step(node)
+            except Error as error:
+                self._problems.setdefault(node, []).append(error)
+                if isinstance(error, Unreachable):
+                    node.disconnect()
+
+        at_once(nodes, attempt)
+
+    def _is_down(self, node: RemoteNode) -> bool:
+        return any(isinstance(error, Unreachable) for error in self._problems.get(node, ()))
+
+    def _look(self, node: RemoteNode) -> None:
+        self._views[node] = node.view()
+
+    def _listen(self, node: RemoteNode) -> None:
+        address = self._command.config.node.listen
+        if not node.call(bool, "listen", hosts_text=self._command.hosts_text, address=address):
+            raise NetworkError(
+                f"port {node.host.port} is in use. If an earlier run has it, stop that: zpala stop "
+                "runs/latest. Otherwise choose another port; 'ss -ltnp' there shows the program."
+            )
+
+    def _start(self, node: RemoteNode) -> None:
+        """Starts a node, and waits for the result of its checks."""
+        node.start(self._views[node])
+        deadline = time.monotonic() + CHECK_S
+        output = b""
+        while time.monotonic() < deadline:
+            time.sleep(CHECK_VIEW_S)
+            view = node.view()
+            output = (output + view.output)[-messages.CHUNK_BYTES :]
+            if view.checked:
+                return
+            if not view.running:
+                raise _failed_check(node, view.exit_code, output)
+        raise ConfigError(f"the node has not created its environment within {CHECK_S:g} s.")
+
+    def _reach(self, node: RemoteNode, listening: Sequence[str]) -> None:
+        down = {other.host.name for other in self.nodes if self._is_down(other)}
+        others = [name for name in listening if name != node.host.name and name not in down]
+        hosts_text = self._command.hosts_text
+        reasons = node.call(dict[str, str], "reach", hosts_text=hosts_text, names=others)
+        hosts = [host for host in self._command.hosts if host.name in reasons]
+        if failures := [f"{host.host_port} ({printable(reasons[host.name])})" for host in hosts]:
+            raise NetworkError(
+                f"it can't connect to {', '.join(failures)}. Open the port in the firewalls, and "
+                "write addresses into hosts.txt that all machines can reach."
+            )
+
+    def _raise_problems(self) -> None:
+        """Raises one error for all problems, unless they are only machines that may be left out."""
+        errors = [(node, error) for node in self.nodes for error in self._problems.get(node, ())]
+        if not errors:
+            return
+        ready = len(self.nodes) - len(self._problems)
+        only_down = all(isinstance(error, Unreachable) for _, error in errors)
+        wait_for = self._command.config.gossip.wait_for
+        if only_down and wait_for != "all" and ready >= wait_for:
+            return
+        names: dict[str, list[str]] = {}  # by the problem that their machines have in common
+        for node, error in errors:
+            names.setdefault(str(error), []).append(node.host.label)
+        lines = ["no node was started, because of these problems:"]
+        lines += [f"* {', '.join(labels)}: {text}" for text, labels in names.items()]
+        if only_down and ready:
+            lines.append(f"--wait-for {ready} starts without these machines. They can join later.")
+        first = errors[0][1]
+        kind = NetworkError if isinstance(first, Unreachable) else type(first)
+        raise kind("\n".join(lines), first.exit_code)
+
+
+def _lines(hosts: HostList) -> list[str]:
+    return [host.line for host in hosts]
+
+
+def _has_finished(view: NodeView) -> bool:
+    return view.exit_code is not None and State.after_exit(view.exit_code) is State.FINISHED
+
+
+def _failed_check(node: RemoteNode, exit_code: int | None, output: bytes) -> ConfigError:
+    """Adds to the node's message what the user can do on the launcher's side."""
+    text = output.decode(errors="replace").replace(f"{node.folder}/{messages.FILES}", "")
+    text = "\n  ".join(printable(text).splitlines()[-SHOWN_LINES:])
+    if exit_code is None or exit_code > 128 or not text:
+        reason = "it was killed" if exit_code is None else describe_status(exit_code)
+        return ConfigError(f"the node ended while it checked its machine: {reason}. {text}".strip())
+    if missing := re.search(r"No module named '(\w+)|module '(\w+)[\w.]*' not found", text):
+        module = missing[1] or missing[2]
+        package = metadata.packages_distributions().get(module, [None])[0]
+        if package is None:
+            return ConfigError(f"{text}\n  If {module} is your own code, ship it with --data.")
+        command = node.install_command(f"{package}=={metadata.version(package)}")
+        return ConfigError(f"{text}\n  To install it: {command}")
+    if re.search("FileNotFoundError|No such file", text):
+        advice = "--data ships files. Open them by a path relative to this folder or to __file__."
+        return ConfigError(f"{text}\n  {advice}")
+    return ConfigError(text)

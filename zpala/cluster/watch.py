@@ -1,0 +1,367 @@
+"""The loop of ``zpala launch``: shows the nodes, starts killed ones again, and stops all together.
+
+One thread waits for output, timers and signals. The display is fed from the nodes' files:
+metrics.jsonl, log.txt and run.json. A node's stderr has the output of environments and the log
+lines that are not in log.txt; it is shown up to a limit. Nodes get Ctrl-C only from this process.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import selectors
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from types import FrameType
+
+from zpala.cluster.launch_display import Display, ShownNode
+from zpala.cluster.remote.node import KILLED, NOT_STARTED, RemoteProcess
+from zpala.errors import ExitCode, describe_status
+from zpala.network.status_client import NoAnswer
+from zpala.runs.follower import NodeFollower
+from zpala.runs.log_file import parse_log_line
+from zpala.runs.node_state import State
+from zpala.system.child_process import ChildProcess
+from zpala.system.line_buffer import PIPE_BYTES, ProcessOutput
+from zpala.system.signals import SAME_SIGNAL_S, ending_signals, signal_name, status_after
+
+TICK_S = 0.25
+RESTARTS_MAX = 3  # of one node within ``RESTARTS_S``
+RESTARTS_S = 3600.0
+ABSENT_S = 1800.0  # longest wait while no machine of a running node can be reached
+ABSENT_AT_END_S = 30.0  # the same once the run is over or stopping
+SETUP_FAILURES = {ExitCode.USAGE, ExitCode.NETWORK, ExitCode.SECURITY}  # these stop the others
+_IN_ORDER = {ExitCode.FINISHED, ExitCode.TARGET_MISSED, ExitCode.STOPPED}
+
+Process = ChildProcess | RemoteProcess
+
+
+@dataclass(slots=True)
+class WatchedNode:
+    """One node with its process and its files.
+
+    Attributes:
+        start_again: Starts another process, which resumes the node.
+        joining: Whether the process was started into a running run, and has not trained yet.
+        left_out: Whether the node has never been started, because its machine was down.
+        dismissed: Whether the run was over before the node could join. Its end is no failure.
+        killed: Whether the launcher has killed the process.
+        restarts: The times at which the node was started again, in monotonic seconds.
+    """
+
+    process: Process
+    start_again: Callable[[], Process]
+    files: NodeFollower
+    state: ShownNode
+    joining: bool = False
+    left_out: bool = False
+    dismissed: bool = False
+    killed: bool = False
+    restarts: list[float] = field(default_factory=list)
+    output: ProcessOutput = field(default_factory=ProcessOutput)
+
+    @property
+    def is_remote(self) -> bool:
+        return isinstance(self.process, RemoteProcess)
+
+    @property
+    def is_absent(self) -> bool:
+        """Whether the node's machine can't be reached."""
+        return isinstance(self.process, RemoteProcess) and not self.process.connected
+
+
+class Watch:
+    """Watches nodes until all have ended. ``close`` ends local ones, but not remote ones.
+
+    Args:
+        received: The list of ``signals``.
+        limit_s: The time that a node has for its checkpoint after a signal. Then it is killed.
+        attached: Whether an earlier launcher has started the nodes, so they may have trained.
+        finished: Whether the run is known to be finished, so that no node is started any more.
+
+    Attributes:
+        complete: Whether ``run`` has seen the end of every node that was started.
+    """
+
+    def __init__(
+        self,
+        display: Display,
+        received: Sequence[int],
+        limit_s: float,
+        *,
+        attached: bool = False,
+        finished: bool = False,
+    ) -> None:
+        self.complete = True
+        self._display = display
+        self._received = received
+        self._limit_s = limit_s
+        self._attached = attached
+        self._finished = finished
+        self._nodes: list[WatchedNode] = []
+        self._selector = selectors.DefaultSelector()
+        self._status = 0
+        self._forwarded = 0  # number of received signals that were sent on to the nodes
+        self._kill_at: float | None = None  # None until the nodes are told to stop
+        self._read_at = 0.0
+        self._heard_at = time.monotonic()  # when a running node could be reached last
+
+    def add(self, node: WatchedNode) -> None:
+        """Watches ``node``, too."""
+        self._nodes.append(node)
+        self._listen_to(node)
+
+    def run(self) -> int:
+        """Returns the exit status of the launcher, after it has printed the result."""
+        while self._running():
+            if self._is_leaving():
+                self.complete = False
+                self._display.leave()
+                return status_after(self._received[0])
+            self._show_output()
+            for node in self._running():
+                if node.process.poll() is not None:
+                    self._take_end(node)
+            self._dismiss_late_nodes()
+            self._forward_signals()
+            self._kill_slow_nodes()
+            self._give_up_absent_nodes()
+            self._display.refresh()
+        return self._summarise()
+
+    def close(self) -> None:
+        """Closes the processes of all nodes."""
+        self._selector.close()
+        for node in self._nodes:
+            node.process.close()
+
+    def _running(self) -> list[WatchedNode]:
+        return [node for node in self._nodes if node.state.exit_code is None]
+
+    def _is_leaving(self) -> bool:
+        """Only Ctrl-C stops the nodes of ``--peers``. A laptop that shuts down sends SIGTERM."""
+        if not self._received or not self._nodes[0].is_remote:
+            return False
+        return self._received[0] != signal.SIGINT
+
+    def _is_over(self) -> bool:
+        """Whether a node that starts now would find no peers, and would train alone."""
+        stopped = any(node.state.exit_code == ExitCode.STOPPED for node in self._nodes)
+        training = any(not node.joining and not node.is_absent for node in self._running())
+        return self._finished or (stopped and not training)
+
+    # ---- output ----------------------------------------------------------------------------------
+
+    def _listen_to(self, node: WatchedNode) -> None:
+        assert node.process.stderr is not None  # noqa: S101  # it is a pipe
+        os.set_blocking(node.process.stderr.fileno(), False)
+        self._selector.register(node.process.stderr, selectors.EVENT_READ, node)
+
+    def _show_output(self) -> None:
+        for key, _ in self._selector.select(TICK_S):
+            self._read_stderr(key)
+        if time.monotonic() >= self._read_at:  # an environment's output may end every wait at once
+            self._read_at = time.monotonic() + TICK_S
+            for node in self._running():
+                self._read_files(node)
+                node.state.absence = NoAnswer.UNREACHABLE if node.is_absent else ""
+
+    def _read_files(self, node: WatchedNode) -> None:
+        """Shows what a node has written since the last call."""
+        for line in node.files.take_log_lines():
+            node.state.ready = True  # a node opens its log.txt once everything is built
+            self._display.log(node.state.name, line)
+        rows = node.files.take_rows()
+        for row in rows:
+            node.joining = False
+            outdated = node.is_remote and row is not rows[-1]  # hours of rows may arrive at once
+            self._display.take_row(node.state.name, row, outdated=outdated)
+
+    def _read_stderr(self, key: selectors.SelectorKey) -> None:
+        """Shows the lines that a node has completed; a half line waits for its end."""
+        node: WatchedNode = key.data
+        try:
+            data = os.read(key.fd, PIPE_BYTES)
+        except BlockingIOError:
+            return
+        self._show_stderr(node, node.output.take(data, time.monotonic()))
+        if not data:
+            self._selector.unregister(key.fileobj)
+
+    def _show_stderr(self, node: WatchedNode, lines: Sequence[str]) -> None:
+        for line in lines:  # the output of environments is always shown
+            self._display.log(node.state.name, parse_log_line(line, logging.WARNING))
+
+    def _close_process(self, node: WatchedNode) -> None:
+        """Shows the last output of a node, and ends the programs that it has left."""
+        for key in list(self._selector.get_map().values()):
+            if key.data is node:
+                self._read_stderr(key)
+                if key.fd in self._selector.get_map():  # such a program may hold the pipe
+                    self._selector.unregister(key.fileobj)
+        self._show_stderr(node, node.output.take(b"", time.monotonic()))
+        self._read_files(node)
+        node.state.absence = ""
+        node.process.close()
+
+    # ---- the end of a node -----------------------------------------------------------------------
+
+    def _take_end(self, node: WatchedNode) -> None:
+        self._close_process(node)
+        exit_code = node.process.poll()
+        assert exit_code is not None  # noqa: S101  # it has ended
+        if exit_code in (KILLED, NOT_STARTED) and self._start_again(node, exit_code):
+            return
+        if (facts := node.files.facts()) is not None and exit_code != NOT_STARTED:
+            node.state.take_facts(facts)
+        if exit_code == NOT_STARTED:
+            node.state.absence = State.NOT_STARTED
+        if exit_code == NOT_STARTED or (node.dismissed and exit_code != ExitCode.FINISHED):
+            node.state.exit_code = ExitCode.STOPPED
+            return
+        exit_code = self._explain(node, exit_code)
+        node.state.exit_code = exit_code
+        self._finished = self._finished or State.after_exit(exit_code) is State.FINISHED
+        if exit_code != KILLED or not self._finished or node.killed:
+            self._status = self._status or exit_code
+        has_begun = node.joining or self._attached or any(other.state.rows for other in self._nodes)
+        if exit_code in SETUP_FAILURES and not has_begun and self._kill_at is None:
+            self._stop(signal.SIGTERM)
+
+    def _start_again(self, node: WatchedNode, exit_code: int) -> bool:
+        """Starts a node that was killed or left out, if the run goes on. Returns whether it did."""
+        now = time.monotonic()
+        node.restarts = [at for at in node.restarts if now - at < RESTARTS_S]
+        node.joining = True
+        if self._received or self._kill_at is not None or self._is_over():
+            return False
+        if len(node.restarts) >= RESTARTS_MAX:
+            text = f"not started again, after {RESTARTS_MAX} restarts within an hour"
+            self._display.note(node.state.name, text)
+            return False
+        node.restarts.append(now)
+        if exit_code == NOT_STARTED:
+            text = "its machine answers now: starting the node"
+        else:
+            count = f"{len(node.restarts)} of at most {RESTARTS_MAX} times within an hour"
+            text = f"the node was killed, or its machine went down: starting it again ({count})"
+        self._display.note(node.state.name, text)
+        node.process = node.start_again()
+        node.left_out = False
+        self._listen_to(node)
+        return True
+
+    def _explain(self, node: WatchedNode, exit_code: int) -> int:
+        """Shows why a node has ended, unless it has obeyed a signal. Returns its exit status."""
+        in_order = exit_code in _IN_ORDER and node.state.reason is not None
+        obeyed = bool(self._received) and exit_code == status_after(self._received[0])
+        if in_order or obeyed or node.killed:
+            return exit_code
+        self._show_stderr(node, node.output.last_hidden())
+        if exit_code == 0:
+            cause = "code of the environment or of a library called exit"
+            self._display.note(node.state.name, f"ended before the run was finished: {cause}")
+            return ExitCode.UNEXPECTED
+        text = f"ended with exit status {exit_code}: {describe_status(exit_code)}"
+        self._display.note(node.state.name, text)
+        return exit_code
+
+    def _dismiss_late_nodes(self) -> None:
+        for node in self._running():
+            if node.joining and not node.dismissed and self._is_over():
+                self._display.note(node.state.name, "the run is over, so this node can't join it")
+                node.dismissed = True
+                node.process.send_signal(signal.SIGTERM)
+
+    def _give_up_absent_nodes(self) -> None:
+        running = self._running()
+        if not all(node.is_absent for node in running):
+            self._heard_at = time.monotonic()
+            return
+        limit_s = ABSENT_AT_END_S if self._kill_at is not None or self._is_over() else ABSENT_S
+        if all(node.left_out or node.killed for node in running):
+            limit_s = 0.0
+        if time.monotonic() - self._heard_at < limit_s:
+            return
+        for node in running:
+            self._close_process(node)
+            if node.left_out:
+                node.state.absence = State.NOT_STARTED
+                node.state.exit_code = ExitCode.STOPPED
+                continue
+            node.state.absence = NoAnswer.UNREACHABLE
+            node.state.exit_code = ExitCode.NETWORK
+            self._status = self._status or ExitCode.NETWORK
+            self.complete = False
+
+    # ---- stopping all nodes ----------------------------------------------------------------------
+
+    def _forward_signals(self) -> None:
+        if self._forwarded == len(self._received) or self._is_leaving():
+            return
+        if self._forwarded and self._received[-1] == signal.SIGINT:
+            self._stop(signal.SIGKILL)  # a second Ctrl-C does not wait
+        elif self._received[0] == signal.SIGINT:
+            self._stop(signal.SIGINT)
+        else:
+            self._stop(signal.SIGTERM)
+        self._forwarded = len(self._received)
+
+    def _stop(self, number: int) -> None:
+        if self._kill_at is None:
+            self._kill_at = time.monotonic() + self._limit_s
+        for node in self._running():
+            if node.process.poll() is None:
+                node.process.send_signal(number)
+                node.killed = number == signal.SIGKILL
+
+    def _kill_slow_nodes(self) -> None:
+        if self._kill_at is None or time.monotonic() < self._kill_at:
+            return
+        self._kill_at = math.inf
+        for node in self._running():
+            if isinstance(node.process, RemoteProcess) and not node.process.running:
+                continue  # its files are being fetched
+            text = f"still running {self._limit_s:g} s after the signal: killed"
+            self._display.note(node.state.name, text)
+            node.process.send_signal(signal.SIGKILL)
+            node.killed = True
+
+    def _summarise(self) -> int:
+        status = self._status
+        stopped_by = None
+        if self._received and (status or not self._finished):
+            status = status_after(self._received[0])
+            stopped_by = signal_name(self._received[0])
+        elif {node.state.exit_code for node in self._nodes} - {KILLED} == {ExitCode.STOPPED}:
+            status = ExitCode.STOPPED
+            stopped_by = signal_name(signal.SIGTERM)
+        self._display.summarise(status, stopped_by=stopped_by)
+        return status
+
+
+@contextmanager
+def signals() -> Iterator[list[int]]:
+    """Yields the list of the signals that ask this process to end. Only the main thread gets any."""
+    received: list[int] = []
+    last = 0.0
+
+    def handle(number: int, frame: FrameType | None) -> None:
+        nonlocal last
+        now = time.monotonic()
+        if not received or now - last > SAME_SIGNAL_S:
+            received.append(number)
+            last = now
+
+    numbers = ending_signals() if threading.current_thread() is threading.main_thread() else ()
+    before = {number: signal.signal(number, handle) for number in numbers}
+    try:
+        yield received
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
