@@ -138,7 +138,7 @@ def test_without_a_terminal_every_state_is_printed_until_the_reader_ends(monkeyp
 
     reader = Reader()
     monkeypatch.setattr(sys, "stdout", reader)
-    monkeypatch.setattr(tool, "look", lambda peers, key: [NodeReport(Answer(HOST), None, State.FINISHED)])
+    monkeypatch.setattr(tool, "look", lambda peers, key, control: [NodeReport(Answer(HOST), None, State.FINISHED)])
     monkeypatch.setattr(tool, "WATCH_S", 0.0)
     tool.watch(Path("hosts.txt"), None, as_text)
     assert reader.getvalue().count("n0") == 2
