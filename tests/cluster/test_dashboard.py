@@ -115,7 +115,7 @@ def test_a_return_is_that_of_zpala_status(tmp_path: Path, monkeypatch: pytest.Mo
     returns = []
     for condition in (Condition(phase="running"), Condition(phase="running", return_mean=25.0, return_count=50)):
         answer = replace(RUNNING, status=Status(node="n0", rank=0, nonce=b"", agreement={}, condition=condition, peers=()))
-        monkeypatch.setattr(dashboard, "look", lambda *_, answer=answer: [NodeReport(answer, None, Phase.RUNNING)])
+        monkeypatch.setattr(dashboard, "look", lambda *_, answer=answer, control: [NodeReport(answer, None, Phase.RUNNING)])
         run._ask()
         returns += [node["return"] for node in cast(Any, run.state["nodes"])]
     assert returns == [20.0, 25.0]

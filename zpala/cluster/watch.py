@@ -347,7 +347,7 @@ class Watch:
 
 @contextmanager
 def signals() -> Iterator[list[int]]:
-    """Yields the list of the signals that ask this process to end. Only the main thread gets any."""
+    """Yields the signals that ask this process to end. Only the main thread gets any."""
     received: list[int] = []
     last = 0.0
 
