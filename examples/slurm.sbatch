@@ -15,13 +15,13 @@ run="runs/slurm-$SLURM_JOB_ID"
 
 # Every start of the job has fresh keys, which only you can read.
 rm -rf "$run/keys"
+trap 'rm -rf "$run/keys"' EXIT
 for ((rank = 0; rank < SLURM_NTASKS; rank++)); do
     zpala keys new --dir "$run/keys" --name "n$rank" >/dev/null 2>&1
 done
 
 srun --label zpala node --peers slurm: --key "$run/keys" --run-dir "$run" --resume auto "$@"
 status=$?
-rm -rf "$run/keys"
 if [ $status -eq 75 ]; then  # stopped before the end of the run
     scontrol requeue "$SLURM_JOB_ID"
 fi

@@ -15,7 +15,6 @@ from pathlib import Path
 
 import pytest
 
-import zpala
 from tests.end_to_end.processes import ZPALA, Process, Processes, column
 from tests.faults import machines
 from tests.faults.machines import PORT, Computer, Site, make_key, site, wait_until
@@ -287,7 +286,7 @@ def test_the_problems_of_all_machines_are_reported_together(
         for name, words in (
             ("m0", "ssh-copy-id"),
             ("m1", "host key has changed"),
-            ("m2", f"pip install zpala=={zpala.__version__}"),
+            ("m2", "pip install ./zpala"),
             ("m3", "it has zpala 0.0.1"),
             ("m4", "without a question"),
             ("m5", f"port {PORT} is in use"),

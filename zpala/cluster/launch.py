@@ -159,6 +159,7 @@ def _watch_machines(command: Command, run: Path, machines: Machines, display: Di
             remote.begin()
             with display:
                 if machines.detach and not remote.finished and not received:
+                    remote.start_idle_nodes()
                     for name, problem in remote.problems().items():
                         display.note(name, problem)
                     display.leave()

@@ -144,7 +144,8 @@ class Display:
     def note(self, name: str, text: str) -> None:
         """Prints lines about one node, soon; the same lines of several nodes are printed once."""
         for line in text.splitlines():
-            self._messages.add(name, line, time.monotonic())
+            shown = "".join(character for character in line.expandtabs() if character.isprintable())  # it may be another machine's
+            self._messages.add(name, shown, time.monotonic())
 
     def take_row(self, name: str, row: dict[str, Any], *, outdated: bool = False) -> None:
         """Takes a row of a node's metrics, and prints the result of every evaluation.
@@ -466,4 +467,4 @@ def _duration(seconds: float) -> str:
 
 def _value(row: dict[str, Any], key: str) -> float:
     value = row.get(key)
-    return float(value) if isinstance(value, int | float) else 0.0
+    return float(value) if isinstance(value, int | float) and abs(value) <= sys.float_info.max else 0.0

@@ -8,7 +8,6 @@ lines that are not in log.txt; it is shown up to a limit. Nodes get Ctrl-C only 
 from __future__ import annotations
 
 import logging
-import math
 import os
 import selectors
 import signal
@@ -323,10 +322,13 @@ class Watch:
     def _kill_slow_nodes(self) -> None:
         if self._kill_at is None or time.monotonic() < self._kill_at:
             return
-        self._kill_at = math.inf
         for node in self._running():
-            if isinstance(node.process, RemoteProcess) and not node.process.running:
-                continue  # its files are being fetched
+            if node.killed:
+                continue
+            process = node.process
+            # A signal may reach a machine late, and the files of an ended node need time, too.
+            if isinstance(process, RemoteProcess) and process.outlived_signal_s < self._limit_s:
+                continue
             text = f"still running {self._limit_s:g} s after the signal: killed"
             self._display.note(node.state.name, text)
             node.process.send_signal(signal.SIGKILL)

@@ -297,6 +297,14 @@ def fingerprint(path: Path) -> str:
     return " ".join(_digest_of(file) for file in portable_files(path) if file.name in (_STATE, EVALUATION))
 
 
+def newest_env_steps(folder: Path) -> int | None:
+    """The node's env_steps in the newest readable checkpoint of ``folder``; None if there is none."""
+    for path in reversed(checkpoint_paths(folder)):
+        with suppress(OSError, ValueError, KeyError, TypeError, OverflowError):
+            return int(json.loads((path / _STATE).read_bytes())["env_steps"])
+    return None
+
+
 def names_best(path: Path) -> bool:
     """Whether ``path`` is RUN/best, which is no folder but stands for the best model of RUN."""
     return path.name == BEST and not path.exists() and path.parent.is_dir()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -16,6 +17,7 @@ from tests.runs.test_checkpoints import content, folder
 from zpala.cluster.remote.connection import Unreachable
 from zpala.cluster.remote.node import RemoteNode
 from zpala.cluster.remote.plan import new_plan
+from zpala.cluster.remote.shipping import Parcel, send
 from zpala.errors import RunDirectoryError
 from zpala.gossip.hosts import parse_hosts
 from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint
@@ -46,6 +48,35 @@ def test_the_copy_follows_a_node_that_ends_and_resumes(node: RemoteNode, tmp_pat
     names = [path.name for path in checkpoint_paths(copy / "checkpoints")]
     assert names == [path.name for path in checkpoint_paths(original(node) / "checkpoints")]
     assert (copy / "log.txt").read_text() == "012345"
+
+
+def test_a_machine_with_an_older_state_does_not_replace_the_copy(
+    node: RemoteNode,
+    tmp_path: Path,
+) -> None:
+    folder(original(node)).write(content(1, env_steps=10), final=True)
+    snapshot = shutil.copytree(original(node), tmp_path / "snapshot")
+    folder(original(node)).write(content(6, env_steps=60), final=True)
+    node.fetch_all()
+    shutil.rmtree(original(node))
+    snapshot.rename(original(node))
+    node.fetch_all()
+    assert load_checkpoint(tmp_path / "run/nodes/n0").state["updates"] == 6
+    node.call(type(None), "set_aside")
+    assert not node.view().checkpoints, "so the next start ships the copy"
+    assert len(list(Path(node.folder).glob("outdated-*/run/nodes/n0/checkpoints/final"))) == 1
+
+
+def test_edited_and_removed_data_leaves_the_machine(node: RemoteNode, tmp_path: Path) -> None:
+    file = tmp_path / "map"
+    for modified_ns, names in ((1, ["a", "b"]), (2, ["a"])):
+        file.write_text(str(modified_ns))
+        os.utime(file, ns=(modified_ns, modified_ns))
+        send(node._open()[0], [Parcel(f"files/{name}", file) for name in names])
+        Path(node.folder, "files/output").write_text("of the simulator")
+        node.call(type(None), "keep_shipped", names=[f"files/{name}" for name in names])
+    files = {path.name: path.read_text() for path in Path(node.folder, "files").iterdir()}
+    assert files == {"a": "2", "output": "of the simulator"}
 
 
 @pytest.mark.parametrize("fault", ["cut short", "another path", "too large"])

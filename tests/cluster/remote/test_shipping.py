@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
 
-from zpala.cluster.remote.plan import new_plan
+from zpala.cluster.remote.plan import claim_plan, new_plan
 from zpala.cluster.remote.shipping import Shipment, data_files, with_own_paths
 from zpala.config.precedence import load_config
 from zpala.config.toml_files import toml_tables
-from zpala.errors import ConfigError
+from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.hosts import parse_hosts
 from zpala.runs.record import Record, SourceFile
 
@@ -20,8 +21,8 @@ def test_a_folder_is_shipped_without_runs_tools_and_loops(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    for name in ("maps/a.xml", "runs/old/log.txt", ".git/config", "venv/pyvenv.cfg"):
-        (tmp_path / name).parent.mkdir(parents=True)
+    for name in ("maps/a.xml", "runs/old/log.txt", ".git/config", "maps/.env", "venv/pyvenv.cfg"):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).touch()
     (tmp_path / "maps/up").symlink_to(tmp_path)
     assert data_files(tmp_path) == [tmp_path / "maps/a.xml"]
@@ -64,3 +65,17 @@ def test_the_settings_name_the_shipped_copies_of_the_recorded_code(tmp_path: Pat
     assert there["node"]["metrics_port"] == 9001
     back = toml_tables(with_own_paths(document, "/there").decode())
     assert back["run"]["callbacks"] == settings["run.callbacks"]
+
+
+def test_a_run_can_be_moved_but_its_copy_does_not_get_its_nodes(tmp_path: Path) -> None:
+    original = tmp_path / "a"
+    original.mkdir()
+    plan = new_plan(original)
+    plan.set_hosts(parse_hosts("a:1", ""))
+    plan.save()
+    (original / "hosts.txt").write_text(plan.hosts_text)
+    copy = shutil.copytree(original, tmp_path / "b")
+    with pytest.raises(RunDirectoryError, match="this is a copy of"):
+        claim_plan(copy)
+    shutil.rmtree(original)
+    assert claim_plan(copy).id == plan.id

@@ -40,6 +40,7 @@ _HELPER = ("-P", "-m", "zpala.cluster.remote.helper")
 _SSH_OPTIONS = (
     "BatchMode=yes",
     "ConnectTimeout=10",
+    "ControlMaster=no",  # the end of this connection must not end those of the user
     "ServerAliveInterval=5",
     "ServerAliveCountMax=3",
     "ClearAllForwardings=yes",
@@ -195,8 +196,11 @@ class Connection:
         )
 
     def _zpala_advice(self, python: str) -> str:
-        command = self.install_command(python, f"zpala=={__version__}")
-        return f"Name another Python with --python, or install this version: {command}"
+        command = self.install_command(python, "./zpala")
+        return (
+            f"Name another Python with --python, or clone version {__version__} of zpala into the "
+            f"folder zpala there, and install it: {command}"
+        )
 
 
 def printable(text: str) -> str:

@@ -7,6 +7,7 @@ goes down, the shell ends first, so a node without an exit status has not ended 
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import select
@@ -16,6 +17,7 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import threading
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -39,7 +41,7 @@ from zpala.gossip.hosts import Host, HostList, parse_hosts
 from zpala.network.binding import PortInUse, claim_line
 from zpala.network.keys import read_key
 from zpala.network.status_client import THREADS, ask
-from zpala.runs.checkpoints import BEST, checkpoint_paths, fingerprint, portable_files
+from zpala.runs.checkpoints import BEST, checkpoint_paths, fingerprint, newest_env_steps, portable_files
 from zpala.runs.directory import directory_name, is_locked, lock, node_path
 from zpala.system.line_buffer import PIPE_BYTES
 from zpala.system.stdio import STDERR, STDOUT
@@ -53,6 +55,7 @@ OUTPUT_BYTES = 1 << 14  # of a node's stderr in one answer
 
 _OUTPUT = "output.txt"
 _PID = "pid"
+_SHIPPED = "shipped.json"
 _STATUS = "exit-status-"  # and the generation; the file is empty from the release to the exit
 _SCRIPT = """\
 # Written by zpala launch. The inner shell becomes the node, so its process id is the node's.
@@ -96,6 +99,7 @@ class Helper:
             growing={name: stat.st_size for name, stat in growing.items()},
             replaced={name: _listed(stat) for name, stat in replaced.items()},
             checkpoints=self.checkpoints(),
+            env_steps=newest_env_steps(self._directory / "checkpoints"),
         )
 
     def checkpoints(self) -> dict[str, ListedCheckpoint]:
@@ -122,6 +126,20 @@ class Helper:
         """Returns the names of the ``files`` that aren't here with this size and time."""
         return [name for name, *facts in files if _size_and_time(self._folder / name) != facts]
 
+    def keep_shipped(self, names: Sequence[str]) -> None:
+        """Removes the files that were shipped earlier, but aren't among ``names`` any more."""
+        listing = self._folder / _SHIPPED
+        with suppress(FileNotFoundError, ValueError):
+            for name in set(json.loads(listing.read_text())) - set(names):
+                (self._folder / name).unlink(missing_ok=True)
+        listing.write_text(json.dumps(names))
+
+    def set_aside(self) -> None:
+        """Moves the node's run directory into a new folder beside it, unless the node runs."""
+        if not is_locked(self._folder):
+            folder = tempfile.mkdtemp(prefix="outdated-", dir=self._folder)
+            (self._folder / messages.RUN).rename(Path(folder, messages.RUN))
+
     def free_bytes(self) -> int:
         """Returns the free space on the disk of the node's folder."""
         nearest = next(path for path in (self._folder, *self._folder.parents) if path.exists())
@@ -132,7 +150,7 @@ class Helper:
         if not self._folder.exists():
             self._folder.mkdir(mode=0o700, parents=True)
             self._is_new = True
-        for name, offset, data, mode, modified_s in pieces:
+        for name, offset, data, mode, modified_ns in pieces:
             path = self._folder / name
             path.parent.mkdir(parents=True, exist_ok=True)
             if offset == 0:
@@ -140,8 +158,8 @@ class Helper:
             with open(os.open(path, os.O_WRONLY | os.O_CREAT, mode), "wb") as file:
                 file.seek(offset)
                 file.write(data)
-            if modified_s is not None:
-                os.utime(path, (modified_s, modified_s))
+            if modified_ns is not None:
+                os.utime(path, ns=(modified_ns, modified_ns))
 
     def listen(self, hosts_text: str, address: str | None) -> bool:
         """Listens on the node's port until ``release``. Returns False if the port is in use."""
@@ -304,7 +322,7 @@ def _size_and_time(path: Path) -> list[int]:
     if not path.is_file():
         return []
     stat = path.stat()
-    return [stat.st_size, int(stat.st_mtime)]
+    return [stat.st_size, stat.st_mtime_ns]
 
 
 def _tail(path: Path, offset: int) -> tuple[bytes, int]:

@@ -75,6 +75,7 @@ class NodeView(BaseModel, frozen=True):
         growing: The sizes of the files ``GROWING``, by their paths in the node's directory.
         replaced: The files ``REPLACED``.
         checkpoints: The checkpoints by the names of their folders; the newest is the last.
+        env_steps: The node's env_steps in its newest checkpoint, or None without one.
     """
 
     running: bool
@@ -86,6 +87,7 @@ class NodeView(BaseModel, frozen=True):
     growing: dict[_GrowingFile, NonNegativeInt] = Field(max_length=_FILES_MAX)
     replaced: dict[_ReplacedFile, ListedFile] = Field(max_length=_FILES_MAX)
     checkpoints: dict[_CheckpointName, ListedCheckpoint] = Field(max_length=_FILES_MAX)
+    env_steps: int | None = None
 
 
 class NodeAnswer(BaseModel, frozen=True):

@@ -22,6 +22,7 @@ from zpala.runs.checkpoints import (
     CheckpointFolder,
     checkpoint_paths,
     fingerprint,
+    newest_env_steps,
     portable_files,
 )
 from zpala.runs.directory import refuse_links, write_atomically
@@ -51,6 +52,8 @@ class Mirror:
             OSError: A file can't be written.
         """
         refuse_links(self._directory)
+        if self.is_ahead_of(view):
+            return True
         for name, size in view.growing.items():
             self._append(connection, name, self._directory / name, size)
         for name, file in view.replaced.items():
@@ -62,6 +65,12 @@ class Mirror:
                 return False
         self._remove_superseded(view)
         return True
+
+    def is_ahead_of(self, view: NodeView) -> bool:
+        """Returns whether the machine has an older state, as after a node has moved and is back."""
+        if view.running or view.env_steps is None:
+            return False
+        return (newest_env_steps(self._checkpoints) or 0) > view.env_steps
 
     def lost_files(self, view: NodeView) -> list[Parcel]:
         """Returns what the machine lacks, as after a power cut or when the node has moved.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import threading
+import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -16,13 +17,14 @@ from zpala.cluster.remote.messages import NodeView, Place
 from zpala.cluster.remote.mirror import Mirror
 from zpala.cluster.remote.plan import Plan
 from zpala.cluster.remote.shipping import Shipment, send
-from zpala.errors import Error, ExitCode
+from zpala.errors import Error, ExitCode, SecurityError
 from zpala.gossip.hosts import Host
 from zpala.node.console import FOLLOWED_VARIABLE
 from zpala.runs.directory import node_path
 
 VIEW_S = 0.5  # between two views of a node
 RETRY_S = 3.0  # between two attempts to connect
+REFUSED_RETRY_S = 180.0  # after a failed login; many machines ban a client that repeats those
 JOIN_S = 10.0
 KILLED = 128 + signal.SIGKILL  # also stands for a node whose machine went down
 NOT_STARTED = -1  # in place of an exit status
@@ -75,7 +77,12 @@ class RemoteNode:
     def start(self, view: NodeView) -> None:
         """Ships the run and starts the node, which checks itself and then waits for ``release``."""
         shipment = Shipment(self.plan, self.host, self.folder)
-        send(self._open()[0], [*shipment.parcels(), *self._mirror.lost_files(view)])
+        if self._mirror.is_ahead_of(view):
+            self.call(type(None), "set_aside")
+            view = self.view()
+        parcels = shipment.parcels()
+        send(self._open()[0], [*parcels, *self._mirror.lost_files(view)])
+        self.call(type(None), "keep_shipped", names=[parcel.name for parcel in parcels])
         self.call(
             type(None),
             "start",
@@ -136,12 +143,13 @@ class RemoteProcess:
     Attributes:
         stderr: A pipe with the node's stderr, and with messages about the connection.
         connected: Whether the last attempt to reach the machine has succeeded.
-        running: Whether the node's process lived at that time.
+        outlived_signal_s: The time for which the node is known to have run after its first signal.
     """
 
     def __init__(self, node: RemoteNode, *, start: bool) -> None:
         self.connected = True
-        self.running = True
+        self.outlived_signal_s = 0.0
+        self._signalled_at: float | None = None
         self._node = node
         self._must_start = start
         self._signal: int | None = None
@@ -178,7 +186,8 @@ class RemoteProcess:
                 except (Error, OSError) as error:
                     self._node.disconnect()
                     self._report(printable(str(error)))
-                    self._closed.wait(RETRY_S)
+                    is_refused = isinstance(error, SecurityError)
+                    self._closed.wait(REFUSED_RETRY_S if is_refused else RETRY_S)
         finally:
             self.connected = self._exit_code is not None  # a bug must not make the launcher wait
             os.close(self._writing)
@@ -186,10 +195,12 @@ class RemoteProcess:
     def _follow(self) -> None:
         """Looks at the node once, and does what is due."""
         view = self._node.view()
-        self.running = view.running
+        if view.running and self._signalled_at is not None:
+            self.outlived_signal_s = time.monotonic() - self._signalled_at
         number = self._signal
         if number != self._sent_signal and self._node.call(bool, "signal", number=number):
             self._sent_signal = number
+            self._signalled_at = self._signalled_at or time.monotonic()
         if not self._must_start:
             self._write(view.output)
         is_complete = self._node.fetch(view)

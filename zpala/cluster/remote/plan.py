@@ -30,6 +30,7 @@ class Plan(BaseModel):
     Attributes:
         id: A random number in hex digits.
         folder: The name of the run's folder on the machines.
+        run: The absolute path of the run directory.
         generation: The number of times that all nodes were started together.
         hosts_text: The run's hosts.txt, with the public keys.
         python: The option --python.
@@ -38,11 +39,12 @@ class Plan(BaseModel):
         config: The settings, in TOML.
         record: The ``Record``, in TOML.
         init_files: The files that ``run.init_from`` stands for.
-        left_out: The names of the nodes that have not been started in this generation.
+        left_out: The names of the nodes that were down at the start, and have no unfetched files.
     """
 
     id: str
     folder: str
+    run: Path = Path()
     generation: int = 0
     hosts_text: str = ""
     python: str | None = None
@@ -81,7 +83,8 @@ class Plan(BaseModel):
 def new_plan(run: Path) -> Plan:
     """Returns the plan of a new run, without nodes."""
     identifier = secrets.token_hex(8)
-    return Plan(id=identifier, folder=f"{directory_name(run.name)[:100]}-{identifier[:8]}")
+    folder = f"{directory_name(run.name)[:100]}-{identifier[:8]}"
+    return Plan(id=identifier, folder=folder, run=run.resolve())
 
 
 def is_on_machines(run: Path) -> bool:
@@ -98,6 +101,22 @@ def load_plan(run: Path) -> Plan:
             f"{run}: you don't have the keys of this run on this machine. Use the account that has "
             "launched it, or start a new run with --no-resume and --init-from."
         ) from None
+
+
+def claim_plan(run: Path) -> Plan:
+    """Returns the plan of a run that is about to be launched, also after it has been moved.
+
+    Raises:
+        RunDirectoryError: ``run`` is a copy, so two launchers would share its nodes.
+    """
+    plan = load_plan(run)
+    if plan.run != run.resolve() and _id_of(plan.run) == plan.id:
+        raise RunDirectoryError(
+            f"{run}: this is a copy of {plan.run}, and only that can be continued on its machines. "
+            "--init-from starts a new run with the weights of the copy."
+        )
+    plan.run = run.resolve()
+    return plan
 
 
 def _id_of(run: Path) -> str | None:

@@ -44,8 +44,8 @@ class Parcel:
         return self.content.stat().st_size
 
     @property
-    def modified_s(self) -> int | None:
-        return None if isinstance(self.content, bytes) else int(self.content.stat().st_mtime)
+    def modified_ns(self) -> int | None:
+        return None if isinstance(self.content, bytes) else self.content.stat().st_mtime_ns
 
     @property
     def mode(self) -> int:
@@ -158,7 +158,7 @@ def with_own_paths(document: bytes, folder: str) -> bytes:
 def data_files(path: Path) -> list[Path]:
     """Returns the file ``path``, or the files in the folder ``path``. Raises ConfigError.
 
-    Hidden folders, virtual environments, caches of Python and the folder of runs are left out.
+    Hidden entries, virtual environments, caches of Python and the folder of runs are left out.
     """
     if path.is_file():
         return [path]
@@ -167,7 +167,8 @@ def data_files(path: Path) -> list[Path]:
     files = []
     for folder, children, names in os.walk(path, followlinks=True):
         children[:] = [name for name in children if _is_data(Path(folder, name))]
-        files += [Path(folder, name) for name in names if Path(folder, name).is_file()]
+        visible = [Path(folder, name) for name in names if not name.startswith(".")]
+        files += [file for file in visible if file.is_file()]
     return files
 
 
@@ -194,7 +195,7 @@ def send(connection: Connection, parcels: Sequence[Parcel]) -> None:
 
 
 def _missing(connection: Connection, parcels: Sequence[Parcel]) -> list[Parcel]:
-    files = [(parcel.name, parcel.size, parcel.modified_s) for parcel in parcels]
+    files = [(parcel.name, parcel.size, parcel.modified_ns) for parcel in parcels]
     names: set[str] = set()
     for first in range(0, len(files), _FILES_PER_MESSAGE):
         some = files[first : first + _FILES_PER_MESSAGE]
@@ -208,7 +209,7 @@ def _batches(parcels: Iterable[Parcel]) -> Iterator[list[object]]:
     size = 0
     for parcel in parcels:
         for offset, data in _chunks(parcel):
-            pieces.append((parcel.name, offset, data, parcel.mode, parcel.modified_s))
+            pieces.append((parcel.name, offset, data, parcel.mode, parcel.modified_ns))
             size += len(data)
             if size >= messages.CHUNK_BYTES or len(pieces) >= _FILES_PER_MESSAGE:
                 yield pieces

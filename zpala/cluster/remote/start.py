@@ -21,7 +21,7 @@ from zpala.cluster.remote import messages
 from zpala.cluster.remote.connection import Unreachable, printable
 from zpala.cluster.remote.messages import NodeView
 from zpala.cluster.remote.node import RemoteNode, at_once, close_all
-from zpala.cluster.remote.plan import is_on_machines, load_plan, new_plan
+from zpala.cluster.remote.plan import claim_plan, is_on_machines, new_plan
 from zpala.cluster.remote.shipping import data_files, relocated
 from zpala.errors import ConfigError, Error, NetworkError, RunDirectoryError, describe_status
 from zpala.gossip.hosts import HostList
@@ -35,6 +35,7 @@ from zpala.runs.trust import note_as_trusted
 
 CHECK_S = 600.0  # importing PyTorch from a network drive takes minutes
 CHECK_VIEW_S = 0.2
+QUICK_DATA_BYTES = 50_000_000  # more is not shipped just to find further problems
 SHOWN_LINES = 12  # of the output of a node whose checks have failed
 _UNFETCHED_TEXT = "The machines may have newer files than this folder. zpala launch fetches them.\n"
 
@@ -72,7 +73,10 @@ class RemoteRun:
         self._is_new = not is_on_machines(run)
         self._problems: dict[RemoteNode, list[Error]] = {}
         self._views: dict[RemoteNode, NodeView] = {}  # of the machines that have answered
-        self.plan = new_plan(run) if self._is_new else load_plan(run)
+        self.plan = new_plan(run) if self._is_new else claim_plan(run)
+        self._unfetched: set[str] = set()  # names of the nodes whose machines may have newer files
+        if not self._is_new and (run / UNFETCHED).exists():
+            self._unfetched = {host.name for host in self.plan.hosts} - set(self.plan.left_out)
         self.plan.python = machines.python or self.plan.python
         if machines.data:
             self.plan.data = [Path(os.path.abspath(path)) for path in machines.data]
@@ -105,7 +109,8 @@ class RemoteRun:
         self._renew_plan()
         self._on_all(list(self._views), self._listen)
         listening = [node.host.name for node in self._views if node not in self._problems]
-        self._on_all(list(self._views), self._start)
+        if self._may_begin() or self._data_bytes() < QUICK_DATA_BYTES:
+            self._on_all(list(self._views), self._start)
         self._on_all(list(self._views), lambda node: self._reach(node, listening))
         self._raise_problems()
 
@@ -113,7 +118,8 @@ class RemoteRun:
         """Writes the run directory, and lets the prepared nodes train. Raises RunDirectoryError."""
         try:
             if not self.attached:
-                self.plan.left_out = [node.host.name for node in self._problems]
+                down = {node.host.name for node in self._problems}
+                self.plan.left_out = sorted(down - self._unfetched)
             self.plan.save()
             (self._run / UNFETCHED).write_text(_UNFETCHED_TEXT)
             if self.attached:
@@ -136,6 +142,17 @@ class RemoteRun:
         """Whether this command has found a run that goes on without ``node``."""
         view = self._views.get(node)
         return self.attached and not self.finished and view is not None and not view.running
+
+    def start_idle_nodes(self) -> None:
+        """Starts the nodes that a run goes on without. ``problems`` has the failures."""
+
+        def start(node: RemoteNode) -> None:
+            node.fetch_all()
+            node.start(node.view())
+            node.release()
+            self.note_start(node)
+
+        self._on_all([node for node in self.nodes if self.is_idle(node)], start)
 
     def note_start(self, node: RemoteNode) -> None:
         """Remembers that ``node`` is no longer left out, so its machine may have results."""
@@ -263,22 +280,31 @@ class RemoteRun:
                 "write addresses into hosts.txt that all machines can reach."
             )
 
-    def _raise_problems(self) -> None:
-        """Raises one error for all problems, unless they are only machines that may be left out."""
-        errors = [(node, error) for node in self.nodes for error in self._problems.get(node, ())]
-        if not errors:
-            return
-        ready = len(self.nodes) - len(self._problems)
-        only_down = all(isinstance(error, Unreachable) for _, error in errors)
+    def _data_bytes(self) -> int:
+        return sum(file.stat().st_size for path in self.plan.data for file in data_files(path))
+
+    def _are_only_down(self) -> bool:
+        errors = [error for errors in self._problems.values() for error in errors]
+        return all(isinstance(error, Unreachable) for error in errors)
+
+    def _may_begin(self) -> bool:
+        """Whether there are no problems so far, apart from machines that may be left out."""
         wait_for = self._command.config.gossip.wait_for
-        if only_down and wait_for != "all" and ready >= wait_for:
+        needed = len(self.nodes) if wait_for == "all" else min(wait_for, len(self.nodes))
+        return self._are_only_down() and len(self.nodes) - len(self._problems) >= needed
+
+    def _raise_problems(self) -> None:
+        """Raises one error for all problems, unless the run may begin."""
+        if self._may_begin():
             return
+        errors = [(node, error) for node in self.nodes for error in self._problems.get(node, ())]
+        ready = len(self.nodes) - len(self._problems)
         names: dict[str, list[str]] = {}  # by the problem that their machines have in common
         for node, error in errors:
             names.setdefault(str(error), []).append(node.host.label)
         lines = ["no node was started, because of these problems:"]
         lines += [f"* {', '.join(labels)}: {text}" for text, labels in names.items()]
-        if only_down and ready:
+        if self._are_only_down() and ready:
             lines.append(f"--wait-for {ready} starts without these machines. They can join later.")
         first = errors[0][1]
         kind = NetworkError if isinstance(first, Unreachable) else type(first)
