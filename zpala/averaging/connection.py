@@ -25,9 +25,10 @@ import torch
 from zpala.errors import Error, Interrupted, NetworkError
 from zpala.gossip import events
 from zpala.gossip.arguments import BUFFERS_MIN, Cluster, Goal, History, Identity, ModelMemory
-from zpala.gossip.gate import Gate
-from zpala.gossip.messages import UNDECIDED, Decision, MetricMean
+from zpala.gossip.gate import AUTO_UPDATES, Gate, affordable_staleness
+from zpala.gossip.messages import NO_ROUND, UNDECIDED, Decision, MetricMean
 from zpala.gossip.protocol import Protocol
+from zpala.gossip.rounds import Rounds
 from zpala.gossip.schema import Schema
 from zpala.network.binding import Claim
 from zpala.network.hosts_watcher import LOOK_S, HostsFile
@@ -38,6 +39,7 @@ from zpala.system.threads import Supervisor, Worker
 PUBLISH_SHARE = 0.05  # upper bound on the fraction of the learner's time that copying snapshots takes
 ALONE_S = 0.1  # between two snapshots of a node without live peers
 WAIT_SLICE_S = 0.1
+SLOW_STALENESS = 16  # optimiser steps between two exchanges of a round, above which nodes need clearly more env_steps
 JOIN_MARGIN_S = 600.0  # added to gossip.start_timeout_s: a running node sends its state after its update, which may take minutes
 
 _log = logging.getLogger(__name__)
@@ -115,6 +117,7 @@ class Connection:
         self.record: events.RunRecord | None = None  # the newest, for a checkpoint
         self.decision = UNDECIDED  # the newest one of the run
         self.gate = Gate(cluster.settings.max_staleness, cluster.settings.gate_limit_s)
+        self.rounds = Rounds()
         self.version = history.version
         self.optimizer_steps = history.optimizer_steps
         self.adoptions = 0  # number of times that the state of another node was copied
@@ -159,6 +162,10 @@ class Connection:
         self._published_at = float("-inf")
         self._published_through = 0
         self._copy_s = 0.0
+        self._automatic = cluster.settings.max_staleness == "auto"
+        self._position = 0  # what the gate counts: optimiser steps or updates of this process
+        self._update_began = 0  # the position at the end of the last update
+        self._slow_exchanges_logged = False
 
     def __enter__(self) -> Connection:
         self.proxy.start()
@@ -190,25 +197,24 @@ class Connection:
             if self._clock() > deadline:
                 raise NetworkError(f"the run did not start within {limit_s:g} s. The log lines above name the missing peers")
             self._receive(WAIT_SLICE_S)
-            self._apply_deltas(Progress())
+            self._apply_deltas()
             if self.view.unknown:
                 deadline = self._clock() + limit_s
 
     def boundary(self, progress: Progress) -> int:
         """Call between two updates: applies deltas from peers, publishes the parameters, and waits until the next update may start.
 
-        Returns: the number of updates since the last new parameters from a neighbour; 0 when there is no neighbour.
+        Returns: the staleness, see ``gossip.gate``; 0 when there is no neighbour.
         Raises: ``Interrupted``, ``Error``.
         """
         self.applied.clear()
         self._receive()
-        self._apply_deltas(progress)
+        self._apply_deltas()
         self._publish(progress, urgent=False)
-        while (until := self._ask(progress)) is not None and self.drained is None and not self.view.finish_reason:
-            self._publish(progress, urgent=True)
-            self._receive(min(max(until - self._clock(), 0.0), WAIT_SLICE_S))
-            self._apply_deltas(progress)
-        return self.gate.staleness(progress.updates) if self.view.eligible else 0
+        while (until := self._ask()) is not None and not self._is_over():
+            self._wait(progress, until)
+            self._apply_deltas()
+        return self.gate.staleness(self._position) if self.view.eligible else 0
 
     def add(self, delta: torch.Tensor) -> None:
         """Adds ``delta``, f32[numel], a difference from a peer, to the live parameters."""
@@ -216,14 +222,65 @@ class Connection:
             self._parameters[part].add_(delta[part])
 
     def average(self, progress: Progress) -> None:
-        """Call at any time within an update: applies deltas from peers and publishes the parameters, without waiting."""
+        """Call after an optimiser step within an update: applies deltas from peers and publishes the parameters.
+
+        In a round, or with a given ``max_staleness``, it also waits until the next step may start. Raises as ``boundary``.
+        """
+        self._changed = True
+        if self._automatic and not self.rounds.own.learning:
+            self.poll(progress)
+            return
+        self._count()
+        self.poll(progress)
+        forced = self.gate.forced
+        while (until := self._ask()) is not None and self._adoption is None and not self._is_over():
+            self._wait(progress, until)
+            self._add_deltas()
+        if self.gate.forced > forced and self.rounds.own.learning:  # the partners hang, and would cost the same at every step
+            self.rounds.end()
+            self._announce_round()
+
+    def poll(self, progress: Progress) -> None:
+        """Call at any time between two ``boundary``: applies deltas from peers and publishes the parameters, without waiting."""
         self.applied.clear()
         while not self.proxy.events.empty():
             self._take(self.proxy.events.get_nowait())
-        if self.view.live and self._adoption is None and self._state_wanted is None:
-            self._apply_deltas(progress)
-            self._changed = True
+        if self.view.live and self._adoption is None:
+            self._add_deltas()
             self._publish(progress, urgent=False)
+
+    def begin_round(self, progress: Progress, limit_s: float) -> None:
+        """Begins or joins a round, and waits at most ``limit_s`` seconds for the neighbours to join it. Raises as ``boundary``."""
+        self.poll(progress)
+        self.rounds.begin()
+        self._announce_round()
+        until = self._clock() + limit_s
+        while self.rounds.late() and self._clock() < until and not self._is_over():
+            self._wait(progress, until)
+            self._add_deltas()
+
+    def end_round(self, working_s: float) -> None:
+        """Call after the last optimiser step of a round. ``working_s`` is the duration of its rollout and update, without waits."""
+        self.rounds.end()
+        self._announce_round()
+        steps = self._position - self._update_began
+        if not (self._automatic and steps and self.view.exchanges):
+            return
+        exchange_s = self.view.exchange_min_s
+        self.gate.max_staleness = limit = affordable_staleness(steps, working_s, exchange_s)
+        if limit > SLOW_STALENESS and not self._slow_exchanges_logged:
+            self._slow_exchanges_logged = True
+            text = "averaging takes at least %.1f ms, so this node averages only every %d optimiser steps, and more nodes gain less"
+            _log.info(text, 1000 * exchange_s, limit)
+
+    def leave_rounds(self) -> None:
+        """Call before a rollout that isn't part of a round."""
+        if self.rounds.own == NO_ROUND:
+            return
+        self.rounds.leave()
+        self._announce_round()
+        if self._automatic:
+            self.gate.max_staleness = AUTO_UPDATES
 
     def decide(self, args: str) -> None:
         """Sends ``args`` of the environments, a JSON object, to all nodes."""
@@ -246,10 +303,12 @@ class Connection:
 
     def updated(self, optimizer_steps: int = 0) -> None:
         """Call after every update. ``optimizer_steps``: of the optimiser in all, if there is one."""
+        if self._position == self._update_began:
+            self._count()
+        self._update_began = self._position
         self._updates_since_leave += 1
         if self._updates_since_leave > 1:  # this node continues, so the return is that of the remaining nodes from now on
             self.view_before_leave = None
-        self.version += 1
         self.optimizer_steps = optimizer_steps
         self._changed = True
 
@@ -261,17 +320,36 @@ class Connection:
         """Publishes the last parameters and averages until the neighbours are close, for at most ``limit_s`` seconds."""
         deadline = self._clock() + limit_s
         while self.drained is None and self._clock() < deadline:
-            self._apply_deltas(progress)
+            self._apply_deltas()
             self._publish(progress, urgent=True)
             if not self._finished and not self._changed:
                 self._finished = True
                 self.proxy.call(self.protocol.on_finished, reason)
             self._receive(0.02)
-        self._apply_deltas(progress)
+        self._apply_deltas()
 
-    def _ask(self, progress: Progress) -> float | None:
+    def _count(self) -> None:
+        self._position += 1
+        self.version += 1
+
+    def _is_over(self) -> bool:
+        return self.drained is not None or bool(self.view.finish_reason)
+
+    def _announce_round(self) -> None:
+        self._update_eligible()
+        self.proxy.call(self.protocol.on_round, self.rounds.own)
+
+    def _update_eligible(self) -> None:
+        self.gate.view(self.view.eligible if self.rounds.own == NO_ROUND else self.rounds.partners())
+
+    def _wait(self, progress: Progress, until: float) -> None:
+        """Publishes the parameters, and waits for an event of the proxy, at most until the monotonic time ``until``."""
+        self._publish(progress, urgent=True)
+        self._receive(min(max(until - self._clock(), 0.0), WAIT_SLICE_S))
+
+    def _ask(self) -> float | None:
         """Asks the gate whether to wait (see ``Gate.ask``), and tells the proxy whether exchanges are urgent."""
-        until = self.gate.ask(progress.updates, self._clock())
+        until = self.gate.ask(self._position, self._clock())
         if (closed := until is not None) is not self._gate_closed:
             self._gate_closed = closed
             self.proxy.call(self.protocol.on_gate, closed)
@@ -302,7 +380,8 @@ class Connection:
                 self.view = event
                 self.decision = max(event.decision, self.decision)
                 self._informed = self._started
-                self.gate.view(event.eligible)
+                self.rounds.view(dict(event.rounds))
+                self._update_eligible()
             case events.RunRecord():
                 if self.record is not None and event.nonce != self.record.nonce:  # the node has given up its run for an older one
                     self.decision = event.decision
@@ -319,7 +398,7 @@ class Connection:
                 raise Error(event.text, event.exit_code)
 
     @torch.no_grad()
-    def _apply_deltas(self, progress: Progress) -> None:
+    def _apply_deltas(self) -> None:
         """Adopts the state of another node if requested, adds deltas from peers, and copies its own state for a new node."""
         if self._adoption is not None and not self._finished:
             adoption, self._adoption = self._adoption, None
@@ -333,19 +412,25 @@ class Connection:
             self._changed = True
             _log.info("received parameters of version %d from a peer", adoption.version)
             self.proxy.call(self.protocol.on_adopted)
-        for delta in self._deltas:
-            self.add(self._buffers[delta.buffer].to(self._parameters.device, non_blocking=True))
-            self._applied_through = delta.sequence
-            self.gate.mixed(delta.rank, delta.peer_version, progress.updates)
-            self.applied.append(delta)
-            self.deltas_applied += 1
-            self._changed = True
-        self._deltas.clear()
+        self._add_deltas()
         if self._state_wanted is not None:
             self.capture(self._state)
             captured = events.StateCaptured(state_id=self._state_wanted, version=self.version, optimizer_steps=self.optimizer_steps)
             self._state_wanted = None
             self.proxy.call(self.protocol.on_state_captured, captured)
+
+    @torch.no_grad()
+    def _add_deltas(self) -> None:
+        if self._adoption is not None and not self._finished:  # they belong to parameters that will be replaced
+            return
+        for delta in self._deltas:
+            self.add(self._buffers[delta.buffer].to(self._parameters.device, non_blocking=True))
+            self._applied_through = delta.sequence
+            self.gate.mixed(delta.rank, delta.peer_version, self._position)
+            self.applied.append(delta)
+            self.deltas_applied += 1
+            self._changed = True
+        self._deltas.clear()
 
     @torch.no_grad()
     def _publish(self, progress: Progress, *, urgent: bool) -> None:

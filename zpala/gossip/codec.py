@@ -20,7 +20,7 @@ from zpala.gossip import messages as m
 from zpala.gossip.messages import TEXT_MAX_BYTES
 
 MAGIC = b"ZPA1"
-VERSION = 8  # changes with every message that an older node would not understand
+VERSION = 9  # changes with every message that an older node would not understand
 HEADER_BYTES = len(MAGIC) + 2
 UP_MAX = 16_384  # bytes of an up frame; the ROUTER's maxmsgsize is this + 33, what CURVE adds
 DOWN_HEADER_MAX = 16_384  # bytes of a down header, without the payload frame

@@ -16,7 +16,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from zpala.gossip.messages import RETURNS, UNDECIDED, Decision, DownMessage, MetricMean, UpMessage
+from zpala.gossip.messages import RETURNS, UNDECIDED, Decision, DownMessage, MetricMean, Round, UpMessage
 
 # ---- to the learner -----------------------------------------------------------------------------------------------------------------
 
@@ -58,9 +58,10 @@ class DeltaQueued:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class View:
-    """State of the cluster for the learner; sent when ``eligible`` or ``finish_reason`` changes, and at every heartbeat."""
+    """State of the cluster for the learner; sent when ``eligible``, ``rounds`` or ``finish_reason`` changes, and at every heartbeat."""
 
     eligible: tuple[int, ...] = ()  # ranks that may hold the gate
+    rounds: tuple[tuple[int, Round], ...] = ()  # rank and round of every healthy neighbour that learns in rounds
     live: int = 0  # live nodes of this run beside this one
     first: bool = True  # of the live nodes that learn, this one has the lowest rank: it evaluates
     neighbours_live: int = 0  # those of them that are neighbours in the topology
@@ -73,6 +74,7 @@ class View:
     rejected: int = 0
     distance: float = 0.0  # relative distance at the last exchange
     exchange_p50_s: float = 0.0  # from freezing to queueing the delta, last 64 exchanges
+    exchange_min_s: float = 0.0  # the shortest of these, which depends on the network and not on the machine's load
     unknown: bool = False  # a peer's hosts.txt doesn't have this node's line yet, so this node waits
     return_mean: float = 0.0  # of about the last 100 episodes of all live nodes
     return_count: int = 0  # so many episodes

@@ -79,6 +79,7 @@ class Exchanges:
         self.ended: Callable[[Exchange, float], None] = lambda exchange, now: None
         self.last_distance = 0.0
         self.median_s = FIRST_DURATION_S  # from the beginning to queueing the delta
+        self.shortest_s = 0.0  # of the same durations
         self._node = node
         self._counters = node.counters
         self._nbytes = schema.nbytes
@@ -248,6 +249,7 @@ class Exchanges:
         self.last_distance = exchange.distance
         self._durations.append(now - exchange.started_at)
         self.median_s = sorted(self._durations)[len(self._durations) // 2]
+        self.shortest_s = min(self._durations)
         self._node.out.learner(
             DeltaQueued(
                 sequence=self._shadow.queue(exchange.delta),

@@ -1,5 +1,8 @@
 """The gate: how many updates a learner may make without new parameters from a neighbour. Runs in the learner thread.
 
+An update here is whatever raises the version: an optimiser step in a round or with a given ``gossip.max_staleness``, and otherwise all
+optimiser steps of one rollout. In a round, the eligible neighbours are those that learn in the same round.
+
 Update u+1 may start if u - u_fresh < max_staleness, if there is no eligible neighbour, or if the wait has lasted ``gate_limit_s``.
 u_fresh becomes u when a delta is applied whose peer version is newer than the last one applied from that peer.
 
@@ -26,14 +29,31 @@ once more. Each return of a peer thus allows at most ``max_staleness`` extra upd
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
+from typing import Literal
+
+AUTO_UPDATES = 16  # the limit of "auto" outside of rounds
+ROUND_STEPS_MIN = 2  # averaging after every optimiser step gains nothing
+EXCHANGE_SHARE = 0.1  # of a round's time, for exchanges of the shortest duration; a usual wait takes two or three times as long
+
+
+def affordable_staleness(steps: int, working_s: float, exchange_s: float) -> int:
+    """Returns the smallest limit, in optimiser steps, at which exchanges take at most ``EXCHANGE_SHARE`` of a round.
+
+    Args:
+        steps: The number of optimiser steps in a round.
+        working_s: The duration of its rollout and its update, without waits.
+        exchange_s: The shortest duration of an exchange.
+    """
+    return max(ROUND_STEPS_MIN, math.ceil(steps * exchange_s / (EXCHANGE_SHARE * working_s)))
 
 
 class Gate:
-    """``max_staleness`` in updates (>= 1), ``gate_limit_s`` in seconds (> 0)."""
+    """``max_staleness`` in updates (>= 1), ``gate_limit_s`` in seconds (> 0). The limit of "auto" may be changed at any time."""
 
-    def __init__(self, max_staleness: int, gate_limit_s: float) -> None:
-        self.max_staleness = max_staleness
+    def __init__(self, max_staleness: int | Literal["auto"], gate_limit_s: float) -> None:
+        self.max_staleness = AUTO_UPDATES if max_staleness == "auto" else max_staleness
         self.gate_limit_s = gate_limit_s
         self.waited_s = 0.0  # all waits together, up to the last ``ask``
         self.waits = 0

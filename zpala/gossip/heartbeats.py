@@ -23,7 +23,17 @@ from dataclasses import dataclass
 from zpala.gossip.events import RunRecord, View
 from zpala.gossip.exchange import Exchanges
 from zpala.gossip.membership import ACTIVE, Member, NodeState, Phase
-from zpala.gossip.messages import AGE_UNKNOWN, ENTRIES_SENT_MAX, NO_EPISODES, UNDECIDED, Decision, EpisodeMeans, Heartbeat, ProcessEntry
+from zpala.gossip.messages import (
+    AGE_UNKNOWN,
+    ENTRIES_SENT_MAX,
+    NO_EPISODES,
+    UNDECIDED,
+    Decision,
+    EpisodeMeans,
+    Heartbeat,
+    ProcessEntry,
+    Round,
+)
 from zpala.gossip.returns import ClusterEpisodes
 
 FRESH_S = 30.0
@@ -230,6 +240,7 @@ class Heartbeats:
     def __init__(self, node: NodeState, known: KnownProcesses, exchanges: Exchanges, now: float) -> None:
         self.due_at = now
         self.eligible: tuple[int, ...] = ()  # as in the last ``View``
+        self.rounds: tuple[tuple[int, Round], ...] = ()  # the same
         self._node = node
         self._known = known
         self._exchanges = exchanges
@@ -254,11 +265,13 @@ class Heartbeats:
         """Sends a ``View`` to the learner."""
         node, known, counters = self._node, self._known, self._node.counters
         self.eligible = node.eligible(now)
+        self.rounds = node.peer_rounds(now)
         near = node.live()
         live = [*(member.rank for member in near), *(rank for rank, process in known.others(now) if process.phase in ACTIVE)]
         episodes = known.episodes(now)
         view = View(
             eligible=self.eligible,
+            rounds=self.rounds,
             live=len(live),
             first=all(rank > node.rank for rank in live),
             neighbours_live=len(near),
@@ -271,6 +284,7 @@ class Heartbeats:
             rejected=sum(count for name, count in counters.items() if name.startswith("rejected_")),
             distance=self._exchanges.last_distance,
             exchange_p50_s=self._exchanges.median_s,
+            exchange_min_s=self._exchanges.shortest_s,
             unknown=now < node.unknown_until,
             return_mean=episodes.return_mean(),
             return_count=episodes.count,

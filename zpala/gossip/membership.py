@@ -15,7 +15,7 @@ from enum import StrEnum
 
 from zpala.gossip.events import Fatal, Outbox, Payload, Published, SendDown, SendUp
 from zpala.gossip.hosts import HostList
-from zpala.gossip.messages import Condition, DownMessage, Leave, UpMessage
+from zpala.gossip.messages import NO_ROUND, Condition, DownMessage, Leave, Round, UpMessage
 from zpala.gossip.settings import GossipSettings
 
 WARM_UPDATES = 10  # the first updates may take long (compilation): until then a learner neither stalls nor is waited for
@@ -223,12 +223,15 @@ class Membership:
         return self._reachable(member, now) and member.condition.phase in ACTIVE and now >= member.avoid_until
 
     def holds_gate(self, member: Member, now: float) -> bool:
-        """Whether this node's learner may wait for it. The caller checks the run."""
+        """Whether this node's learner may wait for it outside of rounds. The caller checks the run."""
+        return member.condition.updates >= WARM_UPDATES and self.is_healthy(member, now)
+
+    def is_healthy(self, member: Member, now: float) -> bool:
+        """Whether it trains, and answers offers. The caller checks the run."""
         return (
             self._reachable(member, now)
             and member.condition.phase == Phase.RUNNING
             and not member.condition.finish_reason
-            and member.condition.updates >= WARM_UPDATES
             and member.unanswered < UNANSWERED_MAX
             and not self.stalled(member, now)
         )
@@ -255,6 +258,7 @@ class NodeState:
     published: Published | None = None
     finish_reason: str = ""
     gate_closed: bool = False  # the learner waits for new parameters
+    round: Round = NO_ROUND  # the learner's newest
     unknown_until: float = float("-inf")  # a peer's hosts.txt lacks this node: no run is started before
     rejoining: bool = False  # JOINING again, to replace diverged parameters, while the learner continues
     announce: bool = False  # send the state to peers and learner at once, not at the next heartbeat
@@ -317,6 +321,7 @@ class NodeState:
             metrics=published.metrics,
             crashes=published.crashes,
             finish_reason=self.finish_reason,
+            round=self.round,
         )
 
     def live(self) -> list[Member]:
@@ -330,3 +335,10 @@ class NodeState:
             return ()
         nonce, holds_gate = self.nonce, self.members.holds_gate
         return tuple([member.rank for member in self.members if member.nonce == nonce and holds_gate(member, now)])
+
+    def peer_rounds(self, now: float) -> tuple[tuple[int, Round], ...]:
+        """Returns the rank and the round of every healthy peer of this run that learns in rounds."""
+        if self.phase is not Phase.RUNNING:
+            return ()
+        in_rounds = [member for member in self.members if member.condition.round != NO_ROUND and member.nonce == self.nonce]
+        return tuple([(member.rank, member.condition.round) for member in in_rounds if self.members.is_healthy(member, now)])

@@ -153,6 +153,16 @@ class Decision(NamedTuple):
 UNDECIDED = Decision()
 
 
+class Round(NamedTuple):
+    """The newest round that a node has begun, and whether it still makes that round's optimiser steps. See ``rounds``."""
+
+    number: Count = 0
+    learning: bool = False
+
+
+NO_ROUND = Round()  # of a node that doesn't learn in rounds
+
+
 ProcessEntries = Annotated[tuple[ProcessEntry, ...], Field(max_length=ENTRIES_SENT_MAX)]
 
 
@@ -175,6 +185,7 @@ class Condition:
     metrics: Annotated[tuple[MetricMean, ...], Field(max_length=METRICS_MAX)] = ()
     crashes: Annotated[int, Field(ge=0, le=RETURNS)] = 0
     finish_reason: Annotated[Word, AfterValidator(_finish_reason)] = ""
+    round: Round = NO_ROUND
 
     @property
     def episodes(self) -> EpisodeMeans:

@@ -171,9 +171,11 @@ class Partners:
         if draining:
             far = self.drain.far({member.rank for member in possible})
             return [member for member in possible if member.rank in far and member.condition.phase in ENDED]
-        if self._node.gate_closed:
-            return [member for member in possible if member.condition.version > member.mixed_version] or possible
-        return []
+        if not self._node.gate_closed:
+            return []
+        if self._node.round.learning:
+            return [member for member in possible if member.condition.round == self._node.round]
+        return [member for member in possible if member.condition.version > member.mixed_version] or possible
 
     # ---- after an exchange ------------------------------------------------------------------------------------------------------------
 

@@ -192,7 +192,7 @@ class Protocol:
                 self._beat(now)
             elif node.changed:
                 node.changed = False
-                if node.eligible(now) != self._heartbeats.eligible:
+                if node.eligible(now) != self._heartbeats.eligible or node.peer_rounds(now) != self._heartbeats.rounds:
                     self._heartbeats.send_view(now)
         return node.out.take()
 
@@ -393,7 +393,8 @@ class Protocol:
 
     def on_cost(self, seconds: float, now: float) -> list[Action]:
         """The proxy spent ``seconds`` of CPU time on gossip since the last call; own offers pause above ``max_share``."""
-        self._partners.pacing.cost(seconds, now)
+        if not self._node.round.learning:  # the limit of staleness has its own bound on the cost of a round
+            self._partners.pacing.cost(seconds, now)
         return []
 
     def on_denied(self, now: float) -> list[Action]:
@@ -485,6 +486,13 @@ class Protocol:
     def on_gate(self, closed: bool, now: float) -> list[Action]:
         """The learner waits for new parameters (True), or no longer (False). While it waits, offers are urgent."""
         self._node.gate_closed = closed
+        self._begin(now)
+        return self._settle(now)
+
+    def on_round(self, own: m.Round, now: float) -> list[Action]:
+        """The learner has begun or ended a round. The neighbours get a heartbeat at once."""
+        self._node.round = own
+        self._node.announce = True
         self._begin(now)
         return self._settle(now)
 

@@ -17,7 +17,11 @@ class GossipSettings(BaseModel):
 
     enabled: bool = Field(True, description="Average parameters with peers. Without it the nodes still share one budget.")
     topology: str = Field("full", min_length=1, description="Name of a topology, or path to a .py file or an edge list.")
-    max_staleness: int = Field(16, ge=1, description="Updates that a node may make without new parameters from a peer; then it waits.")
+    max_staleness: Annotated[int, Field(ge=1)] | Literal["auto"] = Field(
+        "auto",
+        description="Optimiser steps that a node may make without new parameters from a peer; then it waits. "
+        "auto: 16 updates, or in rounds as few steps as the network allows.",
+    )
     wait_for: Annotated[int, Field(ge=1)] | Literal["all"] = Field("all", description="Number of nodes to wait for before training starts.")
     start_timeout_s: float = Field(60.0, ge=0, description="Longest wait at the start; then the connected nodes begin.")
     exchange_timeout_s: float = Field(

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 import torch
+from torch import Tensor
 
 from zpala.node.actor import Actor, ready_actors
 from zpala.node.episode_order import EpisodeOrder
@@ -21,15 +22,18 @@ from zpala.rl.step_queue import StepQueue
 from zpala.system.threads import LOOK_S
 
 TOLERATED_DELAY = 0.05  # share of its mean step for which an environment may have to wait for an optional optimiser step
+CALL_LOOK_S = 0.01  # between two looks whether peers have begun a round, while all workers step
 
 # Is called before every wait, with the env_steps of the rollout so far and a function that returns the seconds until the wait would end.
 Meanwhile = Callable[[int, Callable[[], float]], None]
+Called = Callable[[], bool]
 
 
 class Collector(ABC):
     """Fills ``rollout`` with the steps of the actors' environments, and reports their episodes. Only the learner's thread uses it.
 
     Attributes:
+        rollout: The rollout that the algorithm learns from. ``shorten`` replaces it.
         buffer: The rollout that the actors write into. Its row 0 gets their first observations.
     """
 
@@ -37,16 +41,30 @@ class Collector(ABC):
         self.algorithm = algorithm
         self.rollout = rollout
         self.buffer = rollout
+        self._whole = rollout
         self._report = report
         self._order = EpisodeOrder(rollout.num_envs // rollout.spec.agents)
         self._valid_share = 1.0  # the share of the last rollout's cells that were env_steps
 
-    def collect(self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile) -> None:
-        """Fills the rollout. ``progress`` is the used share of the run's budget, in [0, 1]. Raises the errors of ``Actor.wait``."""
+    def shorten(self, num_steps: int) -> None:
+        """Makes the next rollouts ``num_steps`` long, which is at most the length of the first one."""
+        if num_steps != self.rollout.num_steps:
+            self.rollout = self._whole.head(num_steps)
+
+    def collect(self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile, called: Called | None = None) -> None:
+        """Fills the rollout. Raises the errors of ``Actor.wait``.
+
+        Args:
+            progress: The used share of the run's budget, in [0, 1].
+            called: Is polled between steps. True ends the rollout early, and the remaining cells are invalid.
+        """
         rollout = self.rollout
-        self._fill(actors, progress, lambda cells, time_left: meanwhile(round(cells * self._valid_share), time_left))
+        self._fill(actors, progress, lambda cells, time_left: meanwhile(round(cells * self._valid_share), time_left), called)
         rollout.truncate_before_gaps()
         self._valid_share = rollout.valid_steps() / rollout.valid.numel()
+
+    def carry(self) -> None:  # noqa: B027 - optional
+        """Call after the update. Prepares ``buffer`` for the next rollout."""
 
     def restarted(self) -> None:
         """Call after new actors have replaced all old ones, while no step was under way."""
@@ -55,15 +73,25 @@ class Collector(ABC):
         self.algorithm.restarted()
 
     @abstractmethod
-    def _fill(self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile) -> None:
+    def _fill(self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile, called: Called | None) -> None:
         """Fills the rollout. ``meanwhile`` takes the number of filled cells."""
 
 
 class LockStep(Collector):
     """Fills one row after the other. While the environments of one actor step, the learner acts for those of the next."""
 
-    def _fill(self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile) -> None:
-        algorithm, rollout, report = self.algorithm, self.rollout, self._report
+    def __init__(self, algorithm: Algorithm, rollout: Rollout, report: Report) -> None:
+        super().__init__(algorithm, rollout, report)
+        self._last_step: list[tuple[Tensor, Tensor]] = []  # after a shorter rollout: the buffer's last row, and its values for ``carry``
+
+    def carry(self) -> None:
+        for last_row, values in self._last_step:
+            last_row.copy_(values)
+        self._last_step = []
+        self.buffer.carry()
+
+    def _fill(self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile, called: Called | None) -> None:
+        algorithm, rollout, report = self.algorithm, self.buffer, self._report
 
         def wait(actor: Actor, rows: int) -> None:
             meanwhile(rows * rollout.num_envs, actor.time_left)
@@ -72,17 +100,34 @@ class LockStep(Collector):
 
         with report.timed("inference"):
             algorithm.begin(rollout, progress)
-        for t in range(rollout.num_steps):
+        filled = self.rollout.num_steps
+        for t in range(filled):
+            if t > 0:
+                wait(actors[0], t)
+                if called is not None and called():
+                    filled = t
+                    break
             for actor in actors:
                 start, stop = actor.columns.start, actor.columns.stop
-                if t > 0:
+                if t > 0 and actor.busy:
                     wait(actor, t)
                 with report.timed("inference"):
                     rollout.set_actions(t, start, stop, algorithm.act(rollout, t, start, stop))
                 with report.timed("env_step"):
                     actor.send_actions(t)
         for actor in actors:
-            wait(actor, rollout.num_steps)
+            if actor.busy:
+                wait(actor, filled)
+        if filled < rollout.num_steps:
+            self._end_at(filled)
+
+    def _end_at(self, filled: int) -> None:
+        """Ends the rollout after ``filled`` steps. ``carry`` moves the last one to the buffer's last row, from which acting continues."""
+        buffer = self.buffer
+        per_step = [buffer.terminated, buffer.truncated, buffer.valid, *buffer.extra.values()]
+        self._last_step = [(tensor[-1], tensor[filled - 1].clone()) for tensor in per_step]
+        self._last_step.append((buffer.observations[-1], buffer.observations[filled]))
+        self.rollout.end_at(filled)
 
 
 class FirstReady(Collector):
@@ -95,10 +140,14 @@ class FirstReady(Collector):
         algorithm.reuse_activations = False  # some are those of older parameters
         algorithm.executor.acting_batches_vary = True
 
-    def _fill(self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile) -> None:
+    def _fill(self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile, called: Called | None) -> None:
         queue, report = self._queue, self._report
+        queue.resize(self.rollout, ends_early=called is not None)
+        look_s = LOOK_S if called is None else CALL_LOOK_S
         finished_cells = 0
         while not queue.is_full():
+            if called is not None and called() and not queue.is_empty():
+                break
             if idle := [actor for actor in actors if not actor.busy]:
                 with report.timed("inference"):
                     self._act(idle, progress)
@@ -107,7 +156,7 @@ class FirstReady(Collector):
                         actor.send_actions(0)
             meanwhile(min(finished_cells, self.rollout.valid.numel()), partial(_time_left, actors))
             with report.timed("env_step"):
-                for actor in ready_actors(actors, LOOK_S):
+                for actor in ready_actors(actors, look_s):
                     if queue.is_full():
                         break
                     report.episodes(self._order.step(actor.wait()))

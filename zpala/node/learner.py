@@ -16,8 +16,10 @@ from zpala.averaging.connection import Connection, Progress
 from zpala.config.sections import Config
 from zpala.errors import ConfigError, Error, ExitCode
 from zpala.gossip.messages import EndReason
+from zpala.gossip.rounds import joining_limit_s
 from zpala.gossip.step_factor import StepFactor
 from zpala.node.actor import Actor
+from zpala.node.batch_share import BatchShare
 from zpala.node.collectors import Collector
 from zpala.node.metrics import Report, Row
 from zpala.rl.learning.algorithm import Algorithm, learn_from
@@ -53,9 +55,10 @@ def train(
         Interrupted: a signal, or the memory limit, ended training.
         Error: the loss or its gradient is not finite, the peers have rejected this node, or another thread of the node failed.
     """
-    algorithm, rollout = collector.algorithm, collector.rollout
+    algorithm = collector.algorithm
     total_env_steps = config.run.total_env_steps
     scaling = StepScaling(config, algorithm)
+    share = BatchShare(config, algorithm)
     env_steps = updates = adoptions = 0
     stopped: EndReason | None = None
 
@@ -63,6 +66,12 @@ def train(
         scaling.end()
         connection.average(progress)
         scaling.begin(connection)
+
+    def called() -> bool:
+        """Averages while the environments step, and returns whether peers have begun a round."""
+        connection.poll(progress)
+        scaling.begin(connection)
+        return connection.rounds.is_called()
 
     def meanwhile(rollout_env_steps: int, time_left: Callable[[], float]) -> None:
         """Learns while the environments step, if the algorithm can."""
@@ -73,7 +82,7 @@ def train(
 
     def check(finite: bool) -> None:
         if not finite:
-            raise Error(_save_batch(algorithm.last_batch(rollout), faults, updates), ExitCode.NUMERICAL)
+            raise Error(_save_batch(algorithm.last_batch(collector.rollout), faults, updates), ExitCode.NUMERICAL)
 
     algorithm.average = average
     learns_meanwhile = algorithm.LEARNS_MEANWHILE and not config.run.deterministic
@@ -100,12 +109,28 @@ def train(
         run_progress = min(cluster_env_steps / total_env_steps, 1.0)
         step_factor = scaling.begin(connection)
         learning_rate = step_factor * value_at(config.algorithm.lr, run_progress)
-        collector.collect(actors, run_progress, meanwhile)
+        share.plan(connection.view.live + 1)
+        if not share.in_round:
+            connection.leave_rounds()
+        collector.shorten(share.num_steps)
+        rollout = collector.rollout
+        began = time.monotonic()
+        collector.collect(actors, run_progress, meanwhile, called if share.in_round else None)
+        simulating_s = time.monotonic() - began
+        if share.in_round:
+            with report.timed("gossip"):
+                connection.begin_round(progress, joining_limit_s(simulating_s, rollout.num_steps))
+                scaling.begin(connection)
 
         # Learn: one synchronous update from the whole rollout.
+        began = time.monotonic() - connection.gate.waited_s
         with report.timed("learn"):
             statistics = learn_from(algorithm, rollout, learning_rate, run_progress)
             scaling.end()
+        learning_s = time.monotonic() - connection.gate.waited_s - began
+        share.measured(rollout.valid_steps() / rollout.valid.numel(), simulating_s, learning_s)
+        if share.in_round:
+            connection.end_round(simulating_s + learning_s)
         check(statistics.finite)
         if rollout.has_illegal_actions():
             raise ConfigError(
@@ -114,7 +139,7 @@ def train(
             )
         env_steps += rollout.valid_steps()
         updates += 1
-        rollout.carry()
+        collector.carry()
         connection.updated(algorithm.optimizer.steps)
 
         report.updated(statistics, learning_rate, staleness, step_factor)

@@ -20,6 +20,7 @@ A step is truncated by a time limit, by a crash in the step after it, or because
 from __future__ import annotations
 
 from collections.abc import Mapping
+from copy import copy
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -87,6 +88,20 @@ class Rollout:
         self.split = np.zeros(cells, np.bool_)
         self.restarted()
 
+    def head(self, num_steps: int) -> Rollout:
+        """Returns a view of the first ``num_steps`` steps, in [1, T]."""
+        if num_steps == self.num_steps:
+            return self
+        head = copy(self)
+        head.num_steps = num_steps
+        for name, tensor in self.tensors().items():
+            setattr(head, name, tensor[: len(tensor) - self.num_steps + num_steps])  # there is one more observation than steps
+        head._arrays = {name: tensor.numpy() for name, tensor in head.tensors().items()}  # noqa: SLF001 - of the same class
+        head.extra = {name: tensor[:num_steps] for name, tensor in self.extra.items()}
+        head.predecessors = self.predecessors[:num_steps]
+        head.split = self.split[:num_steps]
+        return head
+
     def tensors(self) -> dict[str, Tensor]:
         """Every tensor that the actors and the learner share, by name."""
         names = ("observations", "actions", "rewards", "terminated", "truncated", "valid", "final_observations")
@@ -150,6 +165,11 @@ class Rollout:
         before_gap = valid[:-1] & ~valid[1:] & ~arrays["terminated"][:-1] & ~truncated[:-1]
         truncated[:-1] |= before_gap
         arrays["final_observations"][:-1][before_gap] = arrays["observations"][1:-1][before_gap]
+
+    def end_at(self, t: int) -> None:
+        """Marks step ``t`` and all later ones as invalid."""
+        for tensor in (self.valid, self.terminated, self.truncated, self.rewards):
+            tensor[t:] = 0
 
     def restarted(self) -> None:
         """All environments have restarted: their first observations are in row 0, and all earlier episodes have ended."""

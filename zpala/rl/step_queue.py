@@ -18,6 +18,7 @@ may have begun before the last update.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 
 import numpy as np
@@ -28,6 +29,7 @@ from torch import Tensor
 from zpala.rl.rollout import NO_STEP, PerStep, Rollout
 
 SEGMENT_STEPS = 64  # or T if that is less; several times the horizon of usual advantages, 1 / (1 - gamma lambda) = 17
+ROUND_SEGMENTS = 4  # per rollout, if a peer may end it early; a node then brings at least about three quarters of its steps
 
 
 class StepQueue:
@@ -55,6 +57,23 @@ class StepQueue:
         self._admitted = np.zeros(columns, np.int64)
         self._last_cells = np.full(columns, NO_STEP)  # the cell of each column's last step, counted from the next rollout's first cell
 
+    def resize(self, rollout: Rollout, ends_early: bool) -> None:
+        """Fills ``rollout`` from now on, which is at most as long as the first one. ``ends_early``: It may be taken before it is full."""
+        segment_steps = math.ceil(rollout.num_steps / ROUND_SEGMENTS) if ends_early else rollout.num_steps
+        segment_steps = min(SEGMENT_STEPS, segment_steps)
+        if rollout is self._rollout and segment_steps == self._segment_steps:
+            return
+        self._rollout = rollout
+        self._cells = rollout.num_steps * rollout.num_envs
+        self._segment_steps = segment_steps
+        self._waiting += self._admitted
+        self._admitted[:] = 0
+        self._admit(segment_steps)
+
+    def is_empty(self) -> bool:
+        """Returns whether no segment is complete."""
+        return not self._admitted.any()
+
     def is_full(self) -> bool:
         """Returns whether the complete segments fill a rollout."""
         return bool(self._admitted.sum() == self._cells)
@@ -72,8 +91,7 @@ class StepQueue:
         self._admit(self._segment_steps)
 
     def fill_rollout(self) -> None:
-        """Moves steps into the rollout. If the queue isn't full, it also takes incomplete segments, and the other cells become invalid."""
-        self._admit(1)
+        """Moves the complete segments into the rollout. If the queue isn't full, the other cells become invalid."""
         origins = self._origins[: self._size]
         by_origin = np.argsort(origins, kind="stable")
         ranks = np.arange(self._size) - np.searchsorted(origins[by_origin], origins[by_origin])

@@ -7,11 +7,14 @@ Huang et al. 2022, "The 37 implementation details of proximal policy optimizatio
   found that it hurts.
 * Truncated episodes bootstrap from their final observation. Reset steps are in no minibatch.
 * ``target_kl`` stops an update above 1.5 times its value, as stable-baselines3 does.
+* Nodes divide the batch. A node's share of a minibatch is too small for statistics, so it normalises advantages over its rollout.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator
+from statistics import fmean
 from typing import Any, NamedTuple
 
 import torch
@@ -38,7 +41,8 @@ from zpala.rl.rollout import PerStep, Rollout
 
 KL_TOLERANCE = 1.5  # stable-baselines3, ppo.py: an update stops when the approximate KL exceeds this multiple of target_kl
 OBSERVATIONS, ACTIONS, RETURNS = "observations", "actions", "returns"
-LEARNT = ACTIONS, LOG_PROBABILITIES, VALUES, RETURNS  # tensors of the rollout in the loss
+ADVANTAGES = "advantages"  # in ``fixed``, if they are normalised over the rollout
+LEARNT = ACTIONS, LOG_PROBABILITIES, VALUES, RETURNS, ADVANTAGES  # tensors of the rollout in the loss
 NUMBERS = ("policy_loss", "value_loss", "entropy", "approx_kl", "clip_fraction", "grad_norm")  # of a minibatch: see ``PPOLoss``
 KL = NUMBERS.index("approx_kl")
 
@@ -83,6 +87,7 @@ def ppo_loss(
     entropy_coefficient: float | Tensor,
     value_coefficient: float,
     normalize_advantage: bool = False,
+    advantages: Tensor | None = None,
 ) -> PPOLoss:
     """total = -mean(min(ratio A, clip(ratio) A)) + value_coefficient mean((R - V)^2) - entropy_coefficient mean(H(pi(.|s))), valid steps.
 
@@ -94,14 +99,15 @@ def ppo_loss(
         evaluated: log pi(a|s) and H(pi(.|s)), f32[B] each, B at least 1.
         values, old_log_probabilities, old_values, returns: f32[B]; all but ``values`` without a graph.
         valid: bool[B]; where it is False, the others have any finite values.
+        advantages: f32[B], which replace A as they are.
     """
     log_probabilities, entropies = evaluated
-    weight = valid.to(torch.float32)
-    weight = weight / weight.sum().clamp_(min=1.0)
+    weight = _weights(valid)
     advantage = returns - old_values
-    if normalize_advantage and len(advantage) > 1:  # a single one would become 0
-        advantage = advantage - torch.dot(advantage, weight)
-        advantage = advantage / (torch.dot(advantage.square(), weight).sqrt() + 1e-8)
+    if advantages is not None:
+        advantage = advantages
+    elif normalize_advantage:
+        advantage = _normalized(advantage, weight)
     log_ratio = log_probabilities - old_log_probabilities
     ratio = log_ratio.exp()
     low: Any = 1.0 - clip_range
@@ -120,6 +126,19 @@ def ppo_loss(
     return PPOLoss(total, policy, value, entropy, approx_kl, clip_fraction)
 
 
+def _weights(valid: Tensor) -> Tensor:
+    """Returns the weights f32[B] of a mean over the steps that are ``valid`` bool[B]."""
+    weight = valid.to(torch.float32)
+    return weight / weight.sum().clamp_(min=1.0)
+
+
+def _normalized(advantage: Tensor, weight: Tensor) -> Tensor:
+    if len(advantage) == 1:  # a single one would become 0
+        return advantage
+    advantage = advantage - torch.dot(advantage, weight)
+    return advantage / (torch.dot(advantage.square(), weight).sqrt() + 1e-8)
+
+
 class Minibatch(NamedTuple):
     """Steps to learn from. Their number B depends only on the rollout's size, so that few CUDA graphs are recorded."""
 
@@ -134,6 +153,7 @@ class PPO(PolicyGradient):
     The rollout has the log-probability of every action and the value of every observation, as computed in ``act``.
     """
 
+    DIVIDES_BATCH = True
     Settings = PPOSettings
     settings: PPOSettings
 
@@ -152,13 +172,18 @@ class PPO(PolicyGradient):
         returns, variance = self.executor.run(self._look_back, batch, fixed)
         explained = float(variance)
         fixed = {**fixed, RETURNS: self.executor.hold(RETURNS, returns), ACTIONS: self.executor.hold(ACTIONS, batch.actions)}
+        if self.share < 1.0 and settings.normalize_advantage:
+            advantages = _normalized((returns - fixed[VALUES]).flatten(), _weights(self._move(batch.valid).flatten()))
+            fixed[ADVANTAGES] = self.executor.hold(ADVANTAGES, advantages.view_as(returns))
         clip_range = None
         if not isinstance(settings.clip_range, int | float):
             clip_range = torch.tensor(value_at(settings.clip_range, progress), dtype=torch.float32)
         sums, used, finite = [0.0] * len(NUMBERS), 0, True
+        divergences: deque[float] = deque(maxlen=round(1.0 / self.share))  # together they have the steps of a whole minibatch
         for found in self._gradients(rollout, clip_range, fixed):
             _, grad_norm, *numbers = found
-            if settings.target_kl is not None and numbers[KL] > KL_TOLERANCE * settings.target_kl:
+            divergences.append(numbers[KL])
+            if settings.target_kl is not None and fmean(divergences) > KL_TOLERANCE * settings.target_kl:
                 break
             finite = apply_step(found, self.flat, self.optimizer, learning_rate)
             sums, used = [a + b for a, b in zip(sums, (*numbers, grad_norm), strict=True)], used + 1
@@ -208,18 +233,18 @@ class PPO(PolicyGradient):
             yield columns, valid[:, columns].flatten()
 
     def _parts(self, cells: int) -> int:
-        return max(1, round(cells / self.settings.minibatch_size))
+        return max(1, round(cells / (self.share * self.settings.minibatch_size)))
 
     def _learn(self, minibatch: Minibatch, fixed: Fixed) -> Tensor:
-        cells = {name: fixed[name].flatten(0, 1) for name in (OBSERVATIONS, *LEARNT)}
         # Whole rows: indexing would copy byte by byte.
-        output = self.network(cells[OBSERVATIONS].index_select(0, minibatch.chosen))
-        return self._descent(output, {name: cells[name][minibatch.chosen] for name in LEARNT}, minibatch)
+        output = self.network(fixed[OBSERVATIONS].flatten(0, 1).index_select(0, minibatch.chosen))
+        steps = {name: fixed[name].flatten(0, 1)[minibatch.chosen] for name in LEARNT if name in fixed}
+        return self._descent(output, steps, minibatch)
 
     def _learn_sequences(self, minibatch: Minibatch, fixed: Fixed) -> Tensor:
         columns = minibatch.chosen
         output = self.network.unroll(fixed[OBSERVATIONS][:, columns], fixed[BEGINS][:, columns], fixed[STATES_BEFORE][:, columns])
-        return self._descent(output, {name: fixed[name][:, columns].flatten(0, 1) for name in LEARNT}, minibatch)
+        return self._descent(output, {name: fixed[name][:, columns].flatten(0, 1) for name in LEARNT if name in fixed}, minibatch)
 
     def _descent(self, output: Output, steps: Fixed, minibatch: Minibatch) -> Tensor:
         """The gradient, and the result of ``backward_and_clip`` with the statistics, from the network's output for ``steps`` [B, ...]."""
@@ -236,5 +261,6 @@ class PPO(PolicyGradient):
             entropy_coefficient=self._entropy_coefficient,
             value_coefficient=settings.value_coefficient,
             normalize_advantage=settings.normalize_advantage,
+            advantages=steps.get(ADVANTAGES),
         )
         return backward_and_clip(self.flat, loss.total, settings.max_grad_norm, loss[1:])  # the same with more nodes
