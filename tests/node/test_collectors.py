@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -108,17 +109,49 @@ def running(collector: Collector) -> Iterator[tuple[list[Numbered], list[Actor]]
         assert stop_actors(actors)
 
 
-def rollouts(collector: Collector, actors: list[Actor], count: int) -> Iterator[Rollout]:
+def rollouts(collector: Collector, actors: list[Actor], count: int, in_rounds: bool = False) -> Iterator[Rollout]:
+    """With ``in_rounds``, the rollouts have random lengths, and peers end some of them early."""
+    rng = random.Random(0)
     for _ in range(count):
-        collector.collect(actors, 0.0, lambda env_steps, time_left: None)
+        called = None
+        if in_rounds:
+            collector.shorten(rng.randint(2, NUM_STEPS))
+            called = lambda: rng.random() < 0.35  # noqa: E731
+        collector.collect(actors, 0.0, lambda env_steps, time_left: None, called)
         yield collector.rollout
+        collector.carry()
 
 
 def steps_of(rollout: Rollout) -> Iterator[tuple[tuple[int, int], int, int]]:
-    """Yields each cell with the number of its environment and of its step."""
-    for t, n in np.ndindex(rollout.num_steps, rollout.num_envs):
+    """Yields each valid cell with the number of its environment and of its step."""
+    for t, n in rollout.valid.nonzero().tolist():
         number, step, _ = rollout.observations[t, n].int().tolist()
         yield (t, n), number, step
+
+
+def check_step(rollout: Rollout, t: int, n: int, env: Numbered, step: int) -> None:
+    assert rollout.actions[t, n] == env.actions[step]
+    assert rollout.rewards[t, n] == step
+    assert rollout.terminated[t, n] == terminates(step)
+    following = rollout.final_observations[t, n] if rollout.truncated[t, n] else rollout.observations[t + 1, n]
+    assert terminates(step) or following.tolist() == observation_after(env.number, step).tolist()
+
+
+@pytest.mark.parametrize("workers", [0, 4])
+def test_rollouts_that_get_shorter_or_end_early_lose_no_step(workers: int) -> None:
+    collector = collector_for("ppo", environment__workers=workers)
+    seen: list[list[int]] = [[] for _ in STEP_S]
+    ended_early = 0
+    with running(collector) as (envs, actors):
+        for rollout in rollouts(collector, actors, 12, in_rounds=True):
+            ended_early += not rollout.valid.all()
+            for (t, n), number, step in steps_of(rollout):
+                seen[number].append(step)
+                check_step(rollout, t, n, envs[number], step)
+    assert ended_early > 1
+    for env, steps in zip(envs, seen, strict=True):
+        assert sorted(steps) == list(range(len(steps)))
+        assert len(env.actions) - len(steps) <= 3, "an incomplete segment, and the step that is under way"
 
 
 @pytest.mark.parametrize("segment_steps", [4, NUM_STEPS])
@@ -133,11 +166,7 @@ def test_every_step_is_in_one_rollout_with_its_action_and_results(monkeypatch: p
             splits += rollout.split.sum()
             for (t, n), number, step in steps_of(rollout):
                 seen[number].append(step)
-                assert rollout.actions[t, n] == envs[number].actions[step]
-                assert rollout.rewards[t, n] == step
-                assert rollout.terminated[t, n] == terminates(step)
-                following = rollout.final_observations[t, n] if rollout.truncated[t, n] else rollout.observations[t + 1, n]
-                assert terminates(step) or following.tolist() == observation_after(number, step).tolist()
+                check_step(rollout, t, n, envs[number], step)
     for env, steps in zip(envs, seen, strict=True):
         assert sorted(steps) == list(range(len(steps)))
         assert len(env.actions) - len(steps) <= NUM_STEPS + 1, "the others wait for the next rollout"
@@ -172,8 +201,9 @@ def test_a_simulator_that_hangs_gets_the_last_of_thousands_of_new_arguments() ->
         assert any(envs[0].level == 3000 for _ in rollouts(collector, actors, 200))
 
 
-def test_an_lstm_remembers_exactly_the_episode_of_each_step() -> None:
-    collector = collector_for("ppo", network__lstm_size=8)
+@pytest.mark.parametrize(("workers", "in_rounds"), [(4, False), (4, True), (0, True)])
+def test_an_lstm_remembers_exactly_the_episode_of_each_step(workers: int, in_rounds: bool) -> None:
+    collector = collector_for("ppo", network__lstm_size=8, environment__workers=workers)
     agent = collector.algorithm
     assert isinstance(agent, PPO)
 
@@ -189,9 +219,9 @@ def test_an_lstm_remembers_exactly_the_episode_of_each_step() -> None:
 
     splits = 0
     with running(collector) as (_, actors):
-        for rollout in rollouts(collector, actors, 6):
+        for rollout in rollouts(collector, actors, 6, in_rounds):
             splits += rollout.split.sum()
-            learned_values = agent._forward(agent._fixed(rollout)).values.detach().view(NUM_STEPS, -1)
+            learned_values = agent._forward(agent._fixed(rollout)).values.detach().view(rollout.num_steps, -1)
             batch = agent._batch(rollout)
             for (t, n), number, step in steps_of(rollout):
                 expected = pytest.approx(value_of(number, step), abs=1e-5)
@@ -201,9 +231,9 @@ def test_an_lstm_remembers_exactly_the_episode_of_each_step() -> None:
                 if rollout.truncated[t, n]:
                     assert batch.final_values is not None
                     assert batch.final_values[t, n] == expected_next
-                elif t == NUM_STEPS - 1 and not terminates(step):
+                elif t == rollout.num_steps - 1 and not terminates(step):
                     assert batch.bootstrap_values[n] == expected_next
-    assert splits > 0
+    assert splits > 0 or in_rounds
 
 
 def test_n_step_targets_follow_an_environment_through_columns_and_rollouts() -> None:
@@ -228,19 +258,19 @@ def test_n_step_targets_follow_an_environment_through_columns_and_rollouts() -> 
     assert shortened < 0.03 * len(batch.rewards), "only in the oldest rollout, of which the buffer has dropped a part"
 
 
-def test_a_rollout_can_end_at_any_moment() -> None:
+def test_a_rollout_that_ends_early_has_only_complete_segments() -> None:
     rollout = Rollout(environment_spec(f"{__name__}:Numbered"), 4, 2)
     queue = step_queue.StepQueue(rollout, {}, torch.device("cpu"))
     queue.current.valid.fill_(True)
     queue.current.terminated.fill_(False)
-    for step, column in enumerate([0, 0, 1, 0, 0, 0], start=1):
+    for step, column in enumerate([0, 0, 1, 0, 0, 0, 1], start=1):
         queue.current.rewards[0, column] = step
         queue.current.observations[1, column] = step
         queue.add(range(column, column + 1))
     queue.fill_rollout()
-    assert rollout.rewards.where(rollout.valid, 0).tolist() == [[1, 3], [2, 6], [4, 0], [5, 0]]
-    assert rollout.truncated.nonzero().tolist() == [[0, 1], [1, 1]]
-    assert rollout.final_observations[:2, 1, 0].tolist() == [3, 6]
+    assert rollout.rewards.where(rollout.valid, 0).tolist() == [[1, 3], [2, 7], [4, 0], [5, 0]]
+    assert rollout.truncated.nonzero().tolist() == [[1, 1]]
+    assert rollout.final_observations[1, 1, 0] == 7
     assert rollout.observations[4, 0, 0] == 5
 
 

@@ -50,6 +50,7 @@ class VirtualCluster:
     protocol_class: the tested class.
     start_times: when each process starts, seconds; None: within the first 0.2 s.
     longest_pause_s: of a process; exchanges may stay one-sided that much longer.
+    rounds: whether the nodes learn in rounds.
     """
 
     def __init__(
@@ -75,7 +76,9 @@ class VirtualCluster:
         protocol_class: type[Protocol] = Protocol,
         start_times: Iterable[float] | None = None,
         longest_pause_s: float = 20.0,
+        rounds: bool = False,
     ) -> None:
+        self.rounds = rounds
         self.size = size
         self.seed = seed
         self.rng = random.Random(f"cluster {seed}")

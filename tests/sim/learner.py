@@ -37,6 +37,7 @@ class Learner:
         self.deltas: list[DeltaQueued] = []
         self.applied_through = 0  # number of the last delta that was applied or dropped
         self.updates = 0
+        self.position = 0  # what the gate counts
         self.version = 0
         self.state = "waiting"  # waiting, learning, gate, finished, drained, hung
         self.view: View | None = None
@@ -82,11 +83,14 @@ class Learner:
             self.look_soon()
         elif isinstance(event, View):
             self.view = event
-            self.gate.view(event.eligible)
+            self.take_view(event)
             self.look_soon()
         elif isinstance(event, Drained | Fatal):
             self.state = "drained"
             node.ended(event)
+
+    def take_view(self, view: View) -> None:
+        self.gate.view(view.eligible)
 
     def adopt(self, event: AdoptState) -> None:
         """Copies another node's state, before its first update or after it has diverged."""
@@ -111,24 +115,34 @@ class Learner:
 
     # ---- the loop ---------------------------------------------------------------------------------------------------------------------
 
+    @property
+    def step_s(self) -> float:
+        """The mean time between two calls of ``update``."""
+        return self.period_s
+
     def next_update(self) -> None:
         cluster = self.node.cluster
-        self.due_at = cluster.now + self.period_s * cluster.rng.uniform(0.7, 1.3)
+        self.due_at = cluster.now + self.step_s * cluster.rng.uniform(0.7, 1.3)
         cluster.at(self.due_at, self.update, self.node)
 
     def update(self) -> None:
         """The end of a gradient step."""
         if self.state != "learning":
             return
+        self.move()
+        self.updates += 1
+        self.apply_and_publish(waiting=False)
+        self.proceed()
+
+    def move(self) -> None:
+        """Makes an optimiser step."""
         cluster = self.node.cluster
         noise = cluster.noise(self.drift)
         self.vector += noise
         cluster.ledger.moved(noise)
-        self.updates += 1
+        self.position += 1
         self.version += 1
-        self.staleness_max = max(self.staleness_max, self.gate.staleness(self.updates))
-        self.apply_and_publish(waiting=False)
-        self.proceed()
+        self.staleness_max = max(self.staleness_max, self.gate.staleness(self.position))
 
     def take_deltas(self) -> list[DeltaQueued]:
         taken, self.deltas = self.deltas, []
@@ -139,7 +153,7 @@ class Learner:
     def apply_and_publish(self, waiting: bool) -> None:
         for delta in self.take_deltas():
             self.vector += self.node.protocol.buffers[delta.buffer]
-            self.gate.mixed(delta.rank, delta.peer_version, self.updates)
+            self.gate.mixed(delta.rank, delta.peer_version, self.position)
             self.applied.append(delta)
         self.publish(waiting)
 
@@ -184,12 +198,11 @@ class Learner:
             self.finish(reason)
             return
         forced = self.gate.forced
-        until = self.gate.ask(self.updates, now)
+        until = self.gate.ask(self.position, now)
         if until is not None:
             self.check_patience(forced=False)
-            if self.state != "gate":
-                self.state, self._wait_began, self.due_at = "gate", now, now + self.gate.gate_limit_s
-                node.cluster.at(until, self.when_idle, node)
+            if self.state != "gate" or self.due_at < until:
+                self.enter_gate(until)
             self.want_news(True)
             return
         if self.gate.forced > forced:
@@ -198,6 +211,12 @@ class Learner:
         self.leave_gate()
         self.state = "learning"
         self.next_update()
+
+    def enter_gate(self, until: float) -> None:
+        self.state = "gate"
+        self._wait_began = self.node.cluster.now
+        self.due_at = until
+        self.node.cluster.at(until, self.when_idle, self.node)
 
     def check_patience(self, *, forced: bool) -> None:
         node = self.node

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from tests.sim.learner import Learner
+from tests.sim.round_learner import RoundLearner
 from zpala.gossip.arguments import Cluster, Goal, History, Identity, ModelMemory
 from zpala.gossip.events import Action, Dial, Drained, Fatal, Hangup, Log, Payload, Published, SendDown, SendUp, ToLearner
 from zpala.gossip.exchange import Exchange
@@ -49,7 +50,8 @@ class SimulatedNode:
         self.phases: dict[str, float] = {}  # when it first entered each phase
         self.buffers = [np.full(cluster.numel, np.nan, np.float32) for _ in range(cluster.buffers)]
         self.parts = {name: np.full(cluster.numel, np.nan, np.float32) for name in ("parameters", "slot")}
-        self.learner = Learner(self, start, cluster.periods[rank], cluster.drift)
+        learner_class = RoundLearner if cluster.rounds else Learner
+        self.learner = learner_class(self, start, cluster.periods[rank], cluster.drift)
         nonce = bytes([0, 0, 0, 0, rank % 256, incarnation % 256]) + cluster.rng.randbytes(6)[:2]
         self.protocol = cluster.protocol_class(
             identity=Identity(rank, incarnation, nonce),

@@ -30,6 +30,7 @@ HEALED_S = 10.0  # until all nodes are connected again
 JOINED_S = 15.0  # until a restarted node learns; if a neighbour hangs, it asks the next one after 10 s
 FAULT_EVERY_S = 4.0  # on average
 QUICK_SHARE = 0.125
+ROUNDS_EVERY = 4  # seeds, of which one has nodes that learn in rounds
 QUICKER = 4.0  # factor
 LONGEST_UPDATE = 20  # periods: the slowest learner, ten times slower
 WATCH_EVERY_S = 0.5
@@ -115,6 +116,7 @@ class Simulation:
             protocol_class=protocol_class,
             start_times=[rng.uniform(0.0, BOOT_S if late else 0.5) for _ in range(size)],
             longest_pause_s=LONGEST_PAUSE_S,
+            rounds=scenario.seed % ROUNDS_EVERY == ROUNDS_EVERY - 1,
         )
         self.faults[SKEWED_BOOT] += late
         if traced:

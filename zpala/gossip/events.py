@@ -63,6 +63,7 @@ class View:
     eligible: tuple[int, ...] = ()  # ranks that may hold the gate
     rounds: tuple[tuple[int, Round], ...] = ()  # rank and round of every healthy neighbour that learns in rounds
     live: int = 0  # live nodes of this run beside this one
+    joining: int = 0  # live neighbours that don't learn yet
     first: bool = True  # of the live nodes that learn, this one has the lowest rank: it evaluates
     neighbours_live: int = 0  # those of them that are neighbours in the topology
     averaged: int = 0  # those of them whose delta was queued within the last 30 s

@@ -46,6 +46,7 @@ END_IS_NEAR_S = 2.0  # of work left at the cluster's rate: heartbeats come every
 NEAR_END_S = 0.1
 PHASES = frozenset(Phase)
 OF_NO_RUN = frozenset({Phase.WAITING, Phase.LEAVING})
+STARTING = frozenset({Phase.WAITING, Phase.JOINING})
 _TENTHS = 10  # of a second
 
 
@@ -273,6 +274,7 @@ class Heartbeats:
             eligible=self.eligible,
             rounds=self.rounds,
             live=len(live),
+            joining=len([member for member in node.members if member.live and member.condition.phase in STARTING]),
             first=all(rank > node.rank for rank in live),
             neighbours_live=len(near),
             averaged=sum(member.averaged(now) for member in near),

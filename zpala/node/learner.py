@@ -109,7 +109,7 @@ def train(
         run_progress = min(cluster_env_steps / total_env_steps, 1.0)
         step_factor = scaling.begin(connection)
         learning_rate = step_factor * value_at(config.algorithm.lr, run_progress)
-        share.plan(connection.view.live + 1)
+        share.plan(1 + connection.view.live + connection.view.joining)
         if not share.in_round:
             connection.leave_rounds()
         collector.shorten(share.num_steps)
