@@ -21,6 +21,7 @@ from torch import Tensor
 
 from examples.benchmarks.learner import Learner
 from zpala.config.precedence import load_config
+from zpala.gossip.gate import AUTO_UPDATES
 from zpala.rl.learning import optimizers
 
 TIMEOUT_S = 180.0
@@ -97,7 +98,8 @@ def main() -> None:
     learner = Learner(config, rank, learners)
     store, timeout = f"file://{folder / 'group'}", timedelta(seconds=TIMEOUT_S)
     dist.init_process_group("gloo", init_method=store, rank=rank, world_size=learners, timeout=timeout)
-    ring = Ring(folder, rank, learners, learner.parts.flat.parameters, config.gossip.max_staleness) if kind == "shm" else None
+    max_staleness = AUTO_UPDATES if config.gossip.max_staleness == "auto" else config.gossip.max_staleness
+    ring = Ring(folder, rank, learners, learner.parts.flat.parameters, max_staleness) if kind == "shm" else None
     communication = ring or Synchronous(learner)
     dist.barrier()
     learner.report.start(time.monotonic())
