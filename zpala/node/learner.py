@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -63,6 +64,9 @@ def train(
     stopped: EndReason | None = None
 
     def average() -> None:
+        if share.in_round:
+            connection.average(progress)
+            return
         scaling.end()
         connection.average(progress)
         scaling.begin(connection)
@@ -70,7 +74,6 @@ def train(
     def called() -> bool:
         """Averages while the environments step, and returns whether peers have begun a round."""
         connection.poll(progress)
-        scaling.begin(connection)
         return connection.rounds.is_called()
 
     def meanwhile(rollout_env_steps: int, time_left: Callable[[], float]) -> None:
@@ -107,11 +110,14 @@ def train(
 
         # Act: fill the rollout.
         run_progress = min(cluster_env_steps / total_env_steps, 1.0)
-        step_factor = scaling.begin(connection)
-        learning_rate = step_factor * value_at(config.algorithm.lr, run_progress)
-        share.plan(1 + connection.view.live + connection.view.joining)
-        if not share.in_round:
+        nodes = 1 + connection.view.live + connection.view.joining
+        share.plan(nodes)
+        if share.in_round:
+            step_factor = math.sqrt(nodes)  # the gradients of small minibatches are nearly independent; see ``gossip.step_factor``
+        else:
             connection.leave_rounds()
+            step_factor = scaling.begin(connection)
+        learning_rate = step_factor * value_at(config.algorithm.lr, run_progress)
         collector.shorten(share.num_steps)
         rollout = collector.rollout
         began = time.monotonic()
@@ -120,17 +126,17 @@ def train(
         if share.in_round:
             with report.timed("gossip"):
                 connection.begin_round(progress, joining_limit_s(simulating_s, rollout.num_steps))
-                scaling.begin(connection)
 
         # Learn: one synchronous update from the whole rollout.
         began = time.monotonic() - connection.gate.waited_s
         with report.timed("learn"):
             statistics = learn_from(algorithm, rollout, learning_rate, run_progress)
-            scaling.end()
         learning_s = time.monotonic() - connection.gate.waited_s - began
         share.measured(rollout.valid_steps() / rollout.valid.numel(), simulating_s, learning_s)
         if share.in_round:
             connection.end_round(simulating_s + learning_s)
+        else:
+            scaling.end()
         check(statistics.finite)
         if rollout.has_illegal_actions():
             raise ConfigError(
