@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from tests.sim.node import SimulatedNode
 
 ROLLOUT_STEPS = 12
-OPTIMIZER_STEPS = 6  # after a full rollout
+OPTIMIZER_STEPS = 6  # of a round, but at most one per step of the rollout
 
 
 class RoundLearner(Learner):
@@ -72,7 +72,7 @@ class RoundLearner(Learner):
         self._rollout_steps += 1
         if self._rollout_steps < ROLLOUT_STEPS and not self.rounds.is_called():
             return
-        self._steps_left = max(1, self._rollout_steps * OPTIMIZER_STEPS // ROLLOUT_STEPS)
+        self._steps_left = min(OPTIMIZER_STEPS, self._rollout_steps)
         self._joining_until = self.node.cluster.now + joining_limit_s(self._rollout_steps * self.step_s, ROLLOUT_STEPS)
         self._rollout_steps = 0
         self.rounds.begin()

@@ -12,6 +12,7 @@ Huang et al. 2022, "The 37 implementation details of proximal policy optimizatio
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Iterator
 from statistics import fmean
@@ -175,6 +176,8 @@ class PPO(PolicyGradient):
         if self.share < 1.0 and settings.normalize_advantage:
             advantages = _normalized((returns - fixed[VALUES]).flatten(), _weights(self._move(batch.valid).flatten()))
             fixed[ADVANTAGES] = self.executor.hold(ADVANTAGES, advantages.view_as(returns))
+        if self.share < 1.0:
+            learning_rate *= math.sqrt(self._filled_share(rollout))
         clip_range = None
         if not isinstance(settings.clip_range, int | float):
             clip_range = torch.tensor(value_at(settings.clip_range, progress), dtype=torch.float32)
@@ -218,7 +221,10 @@ class PPO(PolicyGradient):
         order = valid[torch.randperm(len(valid), generator=self._generator, device=self.device)]
         places = torch.arange(size, device=self.device)
         everywhere = places < size
-        for part in order.tensor_split(-(-len(valid) // size)):
+        parts = math.ceil(len(valid) / size)
+        if self.share < 1.0:  # nodes that make equally many steps end their updates together, and so begin their rollouts together
+            parts = min(self._parts(cells), len(valid))
+        for part in order.tensor_split(parts):
             length = part.numel()
             if length == size:
                 yield part, everywhere
@@ -234,6 +240,11 @@ class PPO(PolicyGradient):
 
     def _parts(self, cells: int) -> int:
         return max(1, round(cells / (self.share * self.settings.minibatch_size)))
+
+    def _filled_share(self, rollout: Rollout) -> float:
+        """Returns the share of a divided minibatch that has valid steps. The signal in a normalised gradient grows with its root."""
+        cells = rollout.valid.numel()
+        return min(1.0, max(rollout.valid_steps(), self._parts(cells)) / cells)
 
     def _learn(self, minibatch: Minibatch, fixed: Fixed) -> Tensor:
         # Whole rows: indexing would copy byte by byte.
