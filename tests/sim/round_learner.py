@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING
 
 from tests.sim.learner import Learner
 from zpala.gossip.events import View
-from zpala.gossip.rounds import Rounds, joining_limit_s
+from zpala.gossip.rounds import FILL_MIN, Rounds, joining_limit_s
 from zpala.gossip.snapshots import Vector
 
 if TYPE_CHECKING:
     from tests.sim.node import SimulatedNode
 
 ROLLOUT_STEPS = 12
-OPTIMIZER_STEPS = 6  # of a round, but at most one per step of the rollout
+OPTIMIZER_STEPS = 6  # of a round
 
 
 class RoundLearner(Learner):
@@ -70,9 +70,10 @@ class RoundLearner(Learner):
     def _simulate(self) -> None:
         self.collected += 1
         self._rollout_steps += 1
-        if self._rollout_steps < ROLLOUT_STEPS and not self.rounds.is_called():
+        needed = FILL_MIN * ROLLOUT_STEPS if self.rounds.is_called() else ROLLOUT_STEPS
+        if self._rollout_steps < needed:
             return
-        self._steps_left = min(OPTIMIZER_STEPS, self._rollout_steps)
+        self._steps_left = OPTIMIZER_STEPS
         self._joining_until = self.node.cluster.now + joining_limit_s(self._rollout_steps * self.step_s, ROLLOUT_STEPS)
         self._rollout_steps = 0
         self.rounds.begin()

@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from zpala.gossip.messages import NO_ROUND, Round
 
 LATE_SHARE = 0.05  # of a rollout's time, for which a node waits until its neighbours have joined its round
+FILL_MIN = 0.25  # of a rollout that joins a round. With a few steps, a node would finish learning early, and be out of step afterwards.
 
 
 def joining_limit_s(rollout_s: float, num_steps: int) -> float:

@@ -13,6 +13,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from zpala.gossip.rounds import FILL_MIN
 from zpala.node.actor import Actor, ready_actors
 from zpala.node.episode_order import EpisodeOrder
 from zpala.node.metrics import Report
@@ -56,7 +57,7 @@ class Collector(ABC):
 
         Args:
             progress: The used share of the run's budget, in [0, 1].
-            called: Is polled between steps. True ends the rollout early, and the remaining cells are invalid.
+            called: Is polled between steps. True ends the rollout early if ``FILL_MIN`` of it is filled. The remaining cells are invalid.
         """
         rollout = self.rollout
         self._fill(actors, progress, lambda cells, time_left: meanwhile(round(cells * self._valid_share), time_left), called)
@@ -104,7 +105,7 @@ class LockStep(Collector):
         for t in range(filled):
             if t > 0:
                 wait(actors[0], t)
-                if called is not None and called():
+                if called is not None and called() and t >= FILL_MIN * filled:
                     filled = t
                     break
             for actor in actors:
@@ -146,7 +147,7 @@ class FirstReady(Collector):
         look_s = LOOK_S if called is None else CALL_LOOK_S
         finished_cells = 0
         while not queue.is_full():
-            if called is not None and called() and not queue.is_empty():
+            if called is not None and called() and queue.filled_share() >= FILL_MIN:
                 break
             if idle := [actor for actor in actors if not actor.busy]:
                 with report.timed("inference"):

@@ -70,9 +70,9 @@ class StepQueue:
         self._admitted[:] = 0
         self._admit(segment_steps)
 
-    def is_empty(self) -> bool:
-        """Returns whether no segment is complete."""
-        return not self._admitted.any()
+    def filled_share(self) -> float:
+        """Returns the share of a rollout that the complete segments fill."""
+        return int(self._admitted.sum()) / self._cells
 
     def is_full(self) -> bool:
         """Returns whether the complete segments fill a rollout."""
