@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from tests.sim.learner import Learner
 from zpala.gossip.events import View
-from zpala.gossip.rounds import FILL_MIN, Rounds, joining_limit_s
+from zpala.gossip.rounds import AHEAD_SHARE, FILL_MIN, Rounds, joining_limit_s
 from zpala.gossip.snapshots import Vector
 
 if TYPE_CHECKING:
@@ -31,7 +31,8 @@ class RoundLearner(Learner):
         self.shared_steps = 0
         self._rollout_steps = 0
         self._steps_left = 0  # optimiser steps of the current round
-        self._joining_until = 0.0
+        self._waits_until = 0.0  # for peers, at the beginning or the end of a round
+        self._round_began = 0.0
 
     @property
     def step_s(self) -> float:
@@ -54,11 +55,12 @@ class RoundLearner(Learner):
 
     def proceed(self) -> None:
         cluster = self.node.cluster
-        if cluster.now < self._joining_until and self.rounds.late():
+        waits = self.rounds.late() if self._steps_left else self.rounds.is_ahead()
+        if waits and cluster.now < self._waits_until:
             if self.state != "gate":
-                self.enter_gate(self._joining_until)
+                self.enter_gate(self._waits_until)
             return
-        self._joining_until = 0.0
+        self._waits_until = 0.0
         super().proceed()
 
     def check_patience(self, *, forced: bool) -> None:
@@ -74,8 +76,9 @@ class RoundLearner(Learner):
         if self._rollout_steps < needed:
             return
         self._steps_left = OPTIMIZER_STEPS
-        self._joining_until = self.node.cluster.now + joining_limit_s(self._rollout_steps * self.step_s, ROLLOUT_STEPS)
+        self._waits_until = self.node.cluster.now + joining_limit_s(self._rollout_steps * self.step_s, ROLLOUT_STEPS)
         self._rollout_steps = 0
+        self._round_began = self.node.cluster.now
         self.rounds.begin()
         self._announce()
 
@@ -85,6 +88,8 @@ class RoundLearner(Learner):
         self._steps_left -= 1
         if not self._steps_left:
             self.updates += 1
+            now = self.node.cluster.now
+            self._waits_until = now + AHEAD_SHARE * (now - self._round_began)
             self.rounds.end()
             self._announce()
 

@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from zpala.gossip.messages import NO_ROUND, Round
 
 LATE_SHARE = 0.05  # of a rollout's time, for which a node waits until its neighbours have joined its round
+AHEAD_SHARE = 0.5  # of its time in a round, for which a node that has ended the round waits for most others to end it
 FILL_MIN = 0.25  # of a rollout that joins a round. With a few steps, a node would finish learning early, and be out of step afterwards.
 
 
@@ -61,6 +62,15 @@ class Rounds:
     def partners(self) -> list[int]:
         """Returns the ranks of the neighbours that learn in the same round as this node."""
         return [rank for rank, known in self._peers.items() if known.learning and known == self.own]
+
+    def is_ahead(self) -> bool:
+        """Returns whether this node has ended its round, and most nodes of that round still learn.
+
+        If it began its rollout now, it would call them when theirs are still short, and the batch would be too small.
+        """
+        others = [known for known in self._peers.values() if known.number == self.own.number]
+        learning = [known for known in others if known.learning]
+        return not self.own.learning and 2 * len(learning) > len(others) + 1
 
     def _calls(self) -> list[int]:
         return [known.number for known in self._peers.values() if known.learning and known.number > self.own.number]

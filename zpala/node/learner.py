@@ -133,11 +133,12 @@ def train(
             statistics = learn_from(algorithm, rollout, learning_rate, run_progress)
         learning_s = time.monotonic() - connection.gate.waited_s - began
         share.measured(rollout.valid_steps() / rollout.valid.numel(), simulating_s, learning_s)
+        check(statistics.finite)
         if share.in_round:
-            connection.end_round(simulating_s + learning_s)
+            with report.timed("gossip"):
+                connection.end_round(progress, simulating_s + learning_s)
         else:
             scaling.end()
-        check(statistics.finite)
         if rollout.has_illegal_actions():
             raise ConfigError(
                 f"algorithm.name: {config.algorithm.label} has chosen an action that the environment's action mask forbids. Choose only "
