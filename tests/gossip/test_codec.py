@@ -88,7 +88,7 @@ def test_every_message_has_a_sample() -> None:
 
 
 def test_hand_worked_frame() -> None:
-    frame = b"ZPA1" + bytes([8, 4, 0x83, 0xA7]) + b"session" + bytes([5, 0xA8]) + b"state_id" + bytes([0, 0xA4]) + b"part" + bytes([1])
+    frame = b"ZPA1" + bytes([9, 4, 0x83, 0xA7]) + b"session" + bytes([5, 0xA8]) + b"state_id" + bytes([0, 0xA4]) + b"part" + bytes([1])
     assert encode(m.StateRequest(session=5, part=1)) == frame
     assert decode_up(frame) == m.StateRequest(session=5, part=1)
 
@@ -101,7 +101,7 @@ def test_numpy_numbers_become_plain_ones() -> None:
 
 @pytest.mark.parametrize(
     ("start", "code"),
-    [(b"ZPA2\x01\x07", "magic"), (b"GET / ", "magic"), (b"ZPA1\x01\x07", "version"), (b"ZPA1\x08\x3f", "type"), (b"ZPA1\x08", "limit")],
+    [(b"ZPA2\x01\x07", "magic"), (b"GET / ", "magic"), (b"ZPA1\x01\x07", "version"), (b"ZPA1\x09\x3f", "type"), (b"ZPA1\x09", "limit")],
 )
 def test_frames_of_others(start: bytes, code: str) -> None:
     assert refusal(start + b"\x80" * (code != "limit")) == code
