@@ -4,8 +4,8 @@
     python -m examples.benchmarks.lockstep 4 --shared            # each node learns from the transitions of all
     python -m examples.benchmarks.lockstep 1                     # one machine
 
-Every node has one environment and makes ``--ratio`` optimiser steps per env_step. Every ``--average-every`` env_steps the nodes average in
-random pairs, and the learning rate grows with the number of nodes, as in ``zpala node``; ``--factor 2`` fixes that growth.
+Every node has one environment. The nodes divide the run as in ``zpala node``: each of N makes ``--ratio`` optimiser steps per env_step of
+all nodes, with 1/N of the batch. They average in random pairs, and the learning rate grows with N; ``--factor 2`` fixes that growth.
 All nodes compute in one batch of matrices, so that eight of them cost less than eight processes.
 Time doesn't count here: with a slow simulator, it is the number of env_steps of one machine. Prints one JSON row per evaluation: env_steps
 per node, and the mean return of the nodes' mean policy. ``--picture curves.png rows.jsonl`` draws them.
@@ -16,6 +16,7 @@ from __future__ import annotations
 import argparse
 import itertools
 import json
+import math
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -34,7 +35,7 @@ from zpala.system.tuning import prepare_process
 EPISODES = 5
 GAMMA = 0.99
 COLOURS = ("#0072B2", "#D55E00", "#009E73")
-FIRST_RANDOM = 250  # env_steps of each node with random actions
+FIRST_RANDOM = 1_000  # env_steps of all nodes with random actions
 
 Layers = list[tuple[Tensor, Tensor]]
 
@@ -187,8 +188,8 @@ def main() -> None:
     parser.add_argument("nodes", help="their number; with --picture the file with rows")
     parser.add_argument("--picture", type=Path, help="draw and end")
     parser.add_argument("--shared", action="store_true", help="learn from the transitions of all nodes, which zpala doesn't do")
-    parser.add_argument("--ratio", type=int, default=4, help="optimiser steps per env_step of a node")
-    parser.add_argument("--average-every", type=int, default=1, help="env_steps")
+    parser.add_argument("--ratio", type=int, default=1, help="optimiser steps per env_step of all nodes")
+    parser.add_argument("--average-every", type=int, default=16, help="optimiser steps")
     parser.add_argument("--env", default="HalfCheetah-v5")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--steps", type=int, default=20_000, help="env_steps per node")
@@ -197,7 +198,7 @@ def main() -> None:
     parser.add_argument("--hidden", type=int, default=128)
     parser.add_argument("--lr", type=float, default=3e-4, help="of one node alone")
     parser.add_argument("--tau", type=float, default=0.005, help="soft-update factor of the target critics")
-    parser.add_argument("--batch", type=int, default=128)
+    parser.add_argument("--batch", type=int, default=128, help="of all nodes together")
     parser.add_argument("--factor", type=float, help="of the learning rate; by default what zpala chooses")
     options = parser.parse_args()
     if options.picture is not None:
@@ -212,6 +213,8 @@ def main() -> None:
     width, action, scale = environments[0].observation_space.shape[0], space.shape[0], float(space.high[0])  # type: ignore[index]
     nodes = Nodes(count, width, action, options.hidden, options.lr, options.seed)
     factor, square_moved = StepFactor(momentum=0.9), 0.0
+    batch = math.ceil(options.batch / count)
+    optimiser_steps = 0
     memory = np.zeros(
         (count, options.steps, 2 * width + action + 2), np.float32
     )  # observation, action, reward, terminated, next observation
@@ -219,24 +222,26 @@ def main() -> None:
     observations = np.stack([each.reset(seed=1_000 * options.seed + number)[0] for number, each in enumerate(environments)])
     began, test = time.monotonic(), make(options.env)
     for step in range(options.steps):
-        learns = step >= FIRST_RANDOM
+        learns = step * count >= FIRST_RANDOM
         actions = nodes.act(observations) if learns else rng.uniform(-1, 1, (count, action)).astype(np.float32)
         for number, each in enumerate(environments):
             following, reward, terminated, truncated, _ = each.step(actions[number] * scale)
             memory[number, step] = np.concatenate([observations[number], actions[number], [reward, terminated], following])
             observations[number] = each.reset()[0] if terminated or truncated else following
-        before = nodes.vector() if learns and count > 1 else None
-        nodes.optimizer.param_groups[0]["lr"] = options.lr * (options.factor or factor.value)
-        for _ in range(options.ratio * learns):
-            drawn = torch.from_numpy(rng.integers(0, step + 1, (count, options.batch)))
-            every = rng.integers(0, count, (count, options.batch))
+        for _ in range(options.ratio * count if learns else 0):
+            drawn = torch.from_numpy(rng.integers(0, step + 1, (count, batch)))
+            every = rng.integers(0, count, (count, batch))
             source = torch.from_numpy(every) if options.shared else torch.arange(count).unsqueeze(1)
+            before = nodes.vector()
+            nodes.optimizer.param_groups[0]["lr"] = options.lr * (options.factor or factor.value)
             nodes.learn(stored[source, drawn], width, options.tau)
-        if before is not None:
+            optimiser_steps += 1
+            if count == 1:
+                continue
             now = nodes.vector()
             square_moved += mean_square(now - before)
             factor.updated(count)
-            if step % options.average_every == 0:
+            if optimiser_steps % options.average_every == 0:
                 partner, length = nodes.average(rng), mean_square(now)
                 paired = partner != torch.arange(count)
                 factor.exchanged(count, mean_square((now - now[partner])[paired]) / length, square_moved / length)
