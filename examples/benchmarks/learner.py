@@ -7,7 +7,7 @@ from pathlib import Path
 
 from examples.benchmarks.speeds import append_row
 from zpala.config.sections import Config
-from zpala.node.build import build_parts, choose_device, with_own_environments
+from zpala.node.build import build_parts, choose_device
 from zpala.node.metrics import Report
 from zpala.node.probe import specification
 from zpala.rl.environments.make import make_environments
@@ -25,7 +25,6 @@ class Learner:
     """
 
     def __init__(self, config: Config, rank: int = 0, learners: int = 1) -> None:
-        config = with_own_environments(config, rank, learners)
         e = config.environment
         device = choose_device(config.node, rank)
         spec = specification(e)

@@ -32,7 +32,6 @@ def test_three_nodes_make_the_updates_of_one_together(tmp_path: Path, workers: i
     )
     for rank in range(NODES):
         last = {name: column[-1] for name, column in run.metrics(f"n{rank}").items()}
-        assert UPDATES - 2 <= last["updates"] < 2 * UPDATES, "with whole batches, each node would make a third of the updates"
-        assert last["env_steps"] / last["updates"] <= BATCH / NODES
+        assert UPDATES - 3 <= last["updates"] <= UPDATES + 3, "with whole batches, each node would make a third of the updates"
         assert last["gossip/exchanges"] / last["updates"] > OPTIMISER_STEPS / 8
         assert last["gossip/gate_forced"] == 0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.sim.cluster import VirtualCluster, ring
-from tests.sim.round_learner import RoundLearner
+from tests.sim.round_learner import ROLLOUT_STEPS, RoundLearner
 from zpala.gossip.gate import affordable_staleness
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.topology import Topology
@@ -52,15 +52,24 @@ def test_a_slow_node_brings_fewer_steps_instead_of_holding_the_others() -> None:
     assert 0 < slow < 0.2 * min(fast)
 
 
+@pytest.mark.parametrize("slowdowns", [[1, 1, 1, 1], [1, 1, 1, 10], [1, 2, 2, 2]])
+def test_a_round_begins_when_the_cluster_has_its_batch(slowdowns: list[int]) -> None:
+    cluster = running([PERIOD_S * slowdown for slowdown in slowdowns])
+    first = learners(cluster)[0].rounds.own.number
+    collected = sum(collected_within(cluster, 40.0))
+    rounds = learners(cluster)[0].rounds.own.number - first
+    assert collected / rounds == pytest.approx(4 * ROLLOUT_STEPS, rel=0.2)
+
+
 def test_a_partner_that_hangs_within_a_round_costs_one_wait() -> None:
     cluster = running([PERIOD_S] * 2)
     healthy, hanging = learners(cluster)
     assert cluster.run(5.0, lambda: hanging.rounds.own.learning and hanging.rounds.own == healthy.rounds.own)
     hanging.hang()
-    updates = healthy.updates
+    before = healthy.collected
     cluster.run(20.0)
     assert len(cluster.forced) == 1
-    assert healthy.updates - updates > 0.8 * (20.0 - cluster.settings.gate_limit_s) / PERIOD_S
+    assert healthy.collected - before > 0.8 * ROLLOUT_STEPS * (20.0 - cluster.settings.gate_limit_s) / PERIOD_S
 
 
 def test_slow_exchanges_are_made_less_often() -> None:

@@ -8,9 +8,10 @@ import pytest
 import torch
 
 from zpala.config.precedence import load_config
-from zpala.node.batch_share import BatchShare
+from zpala.node.batch_share import BatchShare, own_environments
 from zpala.node.build import build_parts
 from zpala.rl.environments.make import environment_spec
+from zpala.rl.rollout import Rollout
 
 
 def share_for(settings: dict[str, object]) -> BatchShare:
@@ -29,7 +30,7 @@ def test_the_share_follows_nodes_that_join_and_die_until_rollouts_cannot_get_sho
     assert "batch grows" not in caplog.text
     share.plan(20)
     assert share.num_steps == 32
-    assert "with more than 8 node(s) the batch grows" in caplog.text
+    assert "with more than 8 nodes the batch grows" in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -44,8 +45,47 @@ def test_the_batch_stays_whole(settings: dict[str, object]) -> None:
 
 def test_the_batch_is_divided_only_while_the_simulator_takes_much_of_the_time() -> None:
     share = share_for({})
-    for whole_rollout_s, divided in ((0.1, False), (0.5, False), (2.0, True), (0.5, True)):
+    for whole_rollout_s, divided in ((0.1, False), (1.2, False), (2.0, True), (1.2, True)):
         for _ in range(30):
             share.plan(4)
-            share.measured(1.0, whole_rollout_s * share.num_steps / 256, learning_s=1.0)
+            share.measured(share.num_steps, whole_rollout_s * share.num_steps / 256, learning_s=1.0)
         assert share.in_round == divided
+
+
+def test_a_node_that_is_faster_than_the_others_gets_room_for_their_steps() -> None:
+    share = share_for({})
+    for steps_until_due, room in ((32, 48), (150, 192), (1000, 256), (32, 48)):
+        for _ in range(5):
+            share.plan(8)
+            share.measured(min(steps_until_due, share.room), simulating_s=10.0, learning_s=1.0)
+        assert share.room == room
+
+
+def test_every_env_step_has_the_weight_that_it_has_on_one_node() -> None:
+    """Adam divides by the gradient's noise, so an env_step in a batch of n moves a node by lr / sqrt(n), and the average by 1/N of that."""
+    share = share_for({})
+    share.plan(4)
+    rollout = Rollout(environment_spec("CartPole-v1"), share.room, 2)
+    for steps in (16, 64, 90):
+        rollout.valid.fill_(True)
+        rollout.end_at(steps)
+        assert share.step_factor(rollout) / (2 * steps) ** 0.5 / 4 == pytest.approx(1 / (2 * 256) ** 0.5)
+
+
+@pytest.mark.parametrize(
+    ("env", "settings", "cores", "expected"),
+    [
+        ("ALE/Pong-v5", {}, 2, 4),
+        ("ALE/Pong-v5", {"algorithm.name": "nstep_q"}, 2, 4),
+        ("ALE/Pong-v5", {}, 8, 8),
+        ("ALE/Pong-v5", {}, 64, 16),
+        ("ALE/Pong-v5", {"algorithm.name": "dqn"}, 2, 16),
+        ("ALE/Pong-v5", {"preset": "gala"}, 2, 16),
+        ("CartPole-v1", {}, 2, 16),
+        ("CartPole-v1", {"environment.workers": 2}, 2, 4),
+        ("CartPole-v1", {"environment.workers": 16}, 2, 16),
+    ],
+)
+def test_four_nodes_divide_only_environments_that_take_turns(env: str, settings: dict[str, object], cores: int, expected: int) -> None:
+    config = load_config(None, {"environment.num_envs": 16, "environment.workers": 0, **settings}, {})
+    assert own_environments(config, environment_spec(env), 4, cores) == expected

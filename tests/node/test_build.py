@@ -28,7 +28,6 @@ from zpala.node.build import (
     check_evaluation,
     check_parts,
     choose_device,
-    with_own_environments,
 )
 from zpala.node.metrics import Report
 from zpala.node.probe import specification
@@ -70,7 +69,7 @@ def test_another_algorithm_is_another_agreement(name: str) -> None:
     assert found["algorithm"] == name
     others = {"algorithm"} if ALGORITHMS[name].HEADS == ALGORITHMS["a2c"].HEADS else {"algorithm", "network", "layout"}
     changed = {field for field, value in agreed("a2c", environment=environment).items() if found[field] != value}
-    defaults = {"optimizer", "scale_with_nodes"}  # each algorithm has its own
+    defaults = {"optimizer"}  # each algorithm has its own
     assert changed - defaults == (others if name != "a2c" else set())
 
 
@@ -179,13 +178,6 @@ def test_graphs_are_for_algorithms_that_are_known_to_be_fit(settings: dict[str, 
     config = load_config(None, settings, {})
     parts = build_parts(config, specification(config.environment), 0, torch.device("cuda"))
     assert isinstance(parts.algorithm.executor, Graphs) is replays
-
-
-def test_the_environments_of_the_cluster_are_shared_among_the_lines() -> None:
-    config = load_config(None, {"environment.cluster_envs": 10}, {})
-    assert [with_own_environments(config, rank, 4).environment.num_envs for rank in range(4)] == [2, 3, 2, 3]
-    with pytest.raises(ConfigError, match=r"environment\.cluster_envs"):
-        with_own_environments(config, 0, 11)
 
 
 def test_global_generators_differ_between_nodes_and_repeat_with_the_seed() -> None:

@@ -113,11 +113,11 @@ def rollouts(collector: Collector, actors: list[Actor], count: int, in_rounds: b
     """With ``in_rounds``, the rollouts have random lengths, and peers end some of them early."""
     rng = random.Random(0)
     for _ in range(count):
-        called = None
+        is_due = None
         if in_rounds:
             collector.shorten(rng.randint(2, NUM_STEPS))
-            called = lambda: rng.random() < 0.35  # noqa: E731
-        collector.collect(actors, 0.0, lambda env_steps, time_left: None, called)
+            is_due = lambda steps: steps > 0 and rng.random() < 0.35  # noqa: E731
+        collector.collect(actors, 0.0, lambda env_steps, time_left: None, is_due)
         yield collector.rollout
         collector.carry()
 

@@ -38,7 +38,6 @@ def warned_of(settings: dict[str, object], folder: Path, caplog: pytest.LogCaptu
         ("algorithm.min_train_frequency", 2.0, {"algorithm.name": "dqn", "run.deterministic": True}, {"algorithm.name": "dqn"}),
         ("algorithm.final_epsilons", [0.3], {"algorithm.name": "nstep_q", "algorithm.epsilon": 0.1}, {"algorithm.name": "nstep_q"}),
         ("algorithm.epsilon", [1.0, 0.2], {"preset": "nstep_q-atari"}, {"algorithm.name": "nstep_q"}),
-        ("environment.num_envs", 3, {"environment.cluster_envs": 8}, {"environment.cluster_envs": 3}),
         ("gossip.max_staleness", 3, {"gossip.enabled": False}, {}),
         ("run.checkpoint_updates", 3, {}, {"run.deterministic": True}),
         ("run.eval_episodes", 3, {}, {"run.eval_every": 100}),

@@ -6,13 +6,14 @@ from typing import TYPE_CHECKING
 
 from tests.sim.learner import Learner
 from zpala.gossip.events import View
-from zpala.gossip.rounds import AHEAD_SHARE, FILL_MIN, Rounds, joining_limit_s
+from zpala.gossip.rounds import Rounds, joining_limit_s
 from zpala.gossip.snapshots import Vector
 
 if TYPE_CHECKING:
     from tests.sim.node import SimulatedNode
 
-ROLLOUT_STEPS = 12
+ROLLOUT_STEPS = 12  # a node's share of the batch
+ROOM = 3 * ROLLOUT_STEPS
 OPTIMIZER_STEPS = 6  # of a round
 
 
@@ -31,8 +32,7 @@ class RoundLearner(Learner):
         self.shared_steps = 0
         self._rollout_steps = 0
         self._steps_left = 0  # optimiser steps of the current round
-        self._waits_until = 0.0  # for peers, at the beginning or the end of a round
-        self._round_began = 0.0
+        self._waits_until = 0.0  # for peers, at the beginning of a round
 
     @property
     def step_s(self) -> float:
@@ -55,8 +55,7 @@ class RoundLearner(Learner):
 
     def proceed(self) -> None:
         cluster = self.node.cluster
-        waits = self.rounds.late() if self._steps_left else self.rounds.is_ahead()
-        if waits and cluster.now < self._waits_until:
+        if self.rounds.late() and cluster.now < self._waits_until:
             if self.state != "gate":
                 self.enter_gate(self._waits_until)
             return
@@ -72,13 +71,15 @@ class RoundLearner(Learner):
     def _simulate(self) -> None:
         self.collected += 1
         self._rollout_steps += 1
-        needed = FILL_MIN * ROLLOUT_STEPS if self.rounds.is_called() else ROLLOUT_STEPS
-        if self._rollout_steps < needed:
+        before = self.rounds.own
+        self.rounds.collected(self._rollout_steps / ROLLOUT_STEPS)
+        if self.rounds.own != before:
+            self._announce()
+        if self._rollout_steps < ROOM and not self.rounds.is_due():
             return
         self._steps_left = OPTIMIZER_STEPS
         self._waits_until = self.node.cluster.now + joining_limit_s(self._rollout_steps * self.step_s, ROLLOUT_STEPS)
         self._rollout_steps = 0
-        self._round_began = self.node.cluster.now
         self.rounds.begin()
         self._announce()
 
@@ -88,8 +89,6 @@ class RoundLearner(Learner):
         self._steps_left -= 1
         if not self._steps_left:
             self.updates += 1
-            now = self.node.cluster.now
-            self._waits_until = now + AHEAD_SHARE * (now - self._round_began)
             self.rounds.end()
             self._announce()
 

@@ -28,7 +28,7 @@ from zpala.gossip.arguments import BUFFERS_MIN, Cluster, Goal, History, Identity
 from zpala.gossip.gate import AUTO_UPDATES, Gate, affordable_staleness
 from zpala.gossip.messages import NO_ROUND, UNDECIDED, Decision, MetricMean
 from zpala.gossip.protocol import Protocol
-from zpala.gossip.rounds import AHEAD_SHARE, Rounds
+from zpala.gossip.rounds import Rounds
 from zpala.gossip.schema import Schema
 from zpala.network.binding import Claim
 from zpala.network.hosts_watcher import LOOK_S, HostsFile
@@ -165,7 +165,6 @@ class Connection:
         self._automatic = cluster.settings.max_staleness == "auto"
         self._position = 0  # what the gate counts: optimiser steps or updates of this process
         self._update_began = 0  # the position at the end of the last update
-        self._round_began = 0.0
         self._slow_exchanges_logged = False
 
     def __enter__(self) -> Connection:
@@ -250,23 +249,32 @@ class Connection:
             self._add_deltas()
             self._publish(progress, urgent=False)
 
+    def collected(self, progress: Progress, shares: float) -> bool:
+        """Call between the steps of a rollout for a round, which has ``shares`` times this node's share of the batch so far.
+
+        Averages as ``poll`` does, and returns whether the round is due.
+        """
+        self.poll(progress)
+        before = self.rounds.own
+        self.rounds.collected(shares)
+        if self.rounds.own != before:
+            self._announce_round()
+        return self.rounds.is_due()
+
     def begin_round(self, progress: Progress, limit_s: float) -> None:
         """Begins or joins a round, and waits at most ``limit_s`` seconds for the neighbours to join it. Raises as ``boundary``."""
         self.poll(progress)
         self.rounds.begin()
         self._announce_round()
-        self._wait_while(lambda: bool(self.rounds.late()), progress, limit_s)
-        self._round_began = self._clock()
+        until = self._clock() + limit_s
+        while self.rounds.late() and self._clock() < until and not self._is_over():
+            self._wait(progress, until)
+            self._add_deltas()
 
-    def end_round(self, progress: Progress, working_s: float) -> None:
-        """Call after the last optimiser step of a round. Waits briefly while most of its nodes still learn. Raises as ``boundary``.
-
-        Args:
-            working_s: The duration of the round's rollout and update, without waits.
-        """
+    def end_round(self, working_s: float) -> None:
+        """Call after the last optimiser step of a round, whose rollout and update took ``working_s`` seconds without waits."""
         self.rounds.end()
         self._announce_round()
-        self._wait_while(self.rounds.is_ahead, progress, AHEAD_SHARE * (self._clock() - self._round_began))
         steps = self._position - self._update_began
         if not (self._automatic and steps and self.view.exchanges):
             return
@@ -345,12 +353,6 @@ class Connection:
 
     def _update_eligible(self) -> None:
         self.gate.view(self.view.eligible if self.rounds.own == NO_ROUND else self.rounds.partners())
-
-    def _wait_while(self, condition: Callable[[], bool], progress: Progress, limit_s: float) -> None:
-        until = self._clock() + limit_s
-        while condition() and self._clock() < until and not self._is_over():
-            self._wait(progress, until)
-            self._add_deltas()
 
     def _wait(self, progress: Progress, until: float) -> None:
         """Publishes the parameters, and waits for an event of the proxy, at most until the monotonic time ``until``."""

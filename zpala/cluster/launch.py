@@ -250,13 +250,13 @@ def _write_run(command: Command, run: Path, resume: bool) -> None:
 
 def _check_parts(config: Config, nodes: int, resume: bool, *, local: bool) -> tuple[Probe, Record]:
     """Reports wrong settings once, where every node would report them. Returns the probe of the environment, and the record."""
-    from zpala.node.build import check_environment, check_memory, check_parts, with_own_environments
+    from zpala.node.build import check_environment, check_memory, check_parts
     from zpala.node.callbacks import find_callback
     from zpala.node.init_from import weights
     from zpala.node.save_and_restore import check_resumable
     from zpala.system.memory import free_bytes
 
-    probe = check_environment(with_own_environments(config, nodes - 1, nodes), 0)  # the last node has the most environments
+    probe = check_environment(config, 0)
     spec = probe.spec
     with torch_threads(1):  # a forked worker of a pool waits forever for the OpenMP threads of its parent
         network = check_parts(config, spec)
@@ -271,8 +271,7 @@ def _check_parts(config: Config, nodes: int, resume: bool, *, local: bool) -> tu
             check_resumable(load_checkpoint(saved[0]), record, network)
     note_as_trusted(record)
     if local:  # other machines have their own memory
-        for line in range(nodes):
-            check_memory(with_own_environments(config, line, nodes), spec, nodes, free_bytes())
+        check_memory(config, spec, nodes, free_bytes())
     return probe, record
 
 

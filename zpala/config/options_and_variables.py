@@ -33,7 +33,6 @@ OPTION_FIELDS: Mapping[str, str] = {
     "best_by": "run.best_by",
     "eval_patience": "run.eval_patience",
     "num_envs": "environment.num_envs",
-    "cluster_envs": "environment.cluster_envs",
     "network": "network.name",
     "freeze": "network.freeze",
     "workers": "environment.workers",

@@ -186,9 +186,8 @@ class EnvironmentConfig(Section):
         "path/to/file.py:Class, each with arguments if needed: FrameStackObservation(stack_size=4). Reported returns stay those of the "
         "environment without them.",
     )
-    num_envs: int = Field(16, ge=1, le=65_536, description="Number of environments per node.")
-    cluster_envs: int | None = Field(
-        None, ge=1, description="Number of environments of all nodes together, divided among the lines of hosts.txt. Replaces num_envs."
+    num_envs: int = Field(
+        16, ge=1, le=65_536, description="Number of environments per node. With a2c and nstep_q, nodes divide those that would take turns."
     )
     workers: Annotated[int, Field(ge=0, le=1024)] | Literal["auto"] = Field(
         "auto",
@@ -408,6 +407,10 @@ class Config(Section):
     def with_workers(self, workers: int) -> Config:
         """These settings with a number of workers, such as the decision of "auto"."""
         return self.model_copy(update={"environment": self.environment.model_copy(update={"workers": workers})})
+
+    def with_num_envs(self, num_envs: int) -> Config:
+        """These settings with another number of environments, such as one node's share."""
+        return self.model_copy(update={"environment": self.environment.model_copy(update={"num_envs": num_envs})})
 
     def own_names(self) -> list[str]:
         """The settings that may name functions or classes of the user."""

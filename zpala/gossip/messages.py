@@ -154,10 +154,17 @@ UNDECIDED = Decision()
 
 
 class Round(NamedTuple):
-    """The newest round that a node has begun, and whether it still makes that round's optimiser steps. See ``rounds``."""
+    """A node's state in the rounds of learning; see ``rounds``.
+
+    Attributes:
+        number: The newest round that the node has joined or skipped.
+        learning: Whether it still makes the optimiser steps of that round.
+        collected: Its steps for the next round, in ``rounds.SHARE_PARTS`` per share of the batch.
+    """
 
     number: Count = 0
     learning: bool = False
+    collected: Count = 0
 
 
 NO_ROUND = Round()  # of a node that doesn't learn in rounds

@@ -490,7 +490,7 @@ class Protocol:
         return self._settle(now)
 
     def on_round(self, own: m.Round, now: float) -> list[Action]:
-        """The learner has begun or ended a round. The neighbours get a heartbeat at once."""
+        """The learner's round has changed. The neighbours get a heartbeat at once."""
         self._node.round = own
         self._node.announce = True
         self._begin(now)

@@ -1,21 +1,23 @@
 """Rounds let nodes learn at the same time, so that they can average between their optimiser steps. Runs in the learner thread.
 
-A node that spends most of its time simulating would otherwise learn alone, at its own moment. The first node whose rollout is full begins
-the next round, and its heartbeat tells its neighbours. They end their rollouts early and join the round, which tells their neighbours in
-turn. So a slow node brings fewer steps instead of holding the others (as in DD-PPO, Wijmans et al. 2020, arXiv 1911.00357).
+A node that spends most of its time simulating would otherwise learn alone, at its own moment. Instead, nodes tell their neighbours how
+many steps they have collected. The first node that sees a whole batch begins the next round. Its neighbours end their rollouts and join
+the round, which tells their neighbours in turn. So a slow node brings fewer steps instead of holding the others, and a fast node brings
+more (compare DD-PPO, Wijmans et al. 2020, arXiv 1911.00357).
 
 No node coordinates, and no node needs another one: a node that misses a round keeps its steps for the next.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 
 from zpala.gossip.messages import NO_ROUND, Round
 
+SHARE_PARTS = 8  # a node tells its neighbours whenever it has collected another such part of its share
+JOINING_PARTS = 2  # that a node needs to join a round; shorter rollouts have poor advantages
 LATE_SHARE = 0.05  # of a rollout's time, for which a node waits until its neighbours have joined its round
-AHEAD_SHARE = 0.5  # of its time in a round, for which a node that has ended the round waits for most others to end it
-FILL_MIN = 0.25  # of a rollout that joins a round. With a few steps, a node would finish learning early, and be out of step afterwards.
 
 
 def joining_limit_s(rollout_s: float, num_steps: int) -> float:
@@ -38,9 +40,23 @@ class Rounds:
         """Takes the rounds of the healthy neighbours, by rank, from ``View``."""
         self._peers = peers
 
-    def is_called(self) -> bool:
-        """Returns whether a neighbour learns in a round that this node hasn't joined."""
-        return bool(self._calls())
+    def collected(self, shares: float) -> None:
+        """This node has collected ``shares`` times its share of the batch. If that is too little for a round that has begun, it skips it.
+
+        Joining that round later would end it later, and the node would stay out of step with the others.
+        """
+        parts = math.floor(shares * SHARE_PARTS)
+        number = self.own.number
+        if parts < JOINING_PARTS:
+            number = max(self._calls(), default=number)
+        self.own = Round(number, learning=False, collected=parts)
+
+    def is_due(self) -> bool:
+        """Returns whether this node should end its rollout: a neighbour has begun a round, or they have their batch together."""
+        if self.own.collected < JOINING_PARTS:
+            return False
+        parts = [known.collected for known in (self.own, *self._peers.values())]
+        return bool(self._calls()) or sum(parts) >= SHARE_PARTS * len(parts)
 
     def begin(self) -> None:
         """Joins the round that neighbours have begun, or begins the next one."""
@@ -56,21 +72,13 @@ class Rounds:
         self.own = NO_ROUND
 
     def late(self) -> list[int]:
-        """Returns the ranks of the neighbours that haven't joined this node's round yet."""
-        return [rank for rank, known in self._peers.items() if known.number < self.own.number]
+        """Returns the ranks of the neighbours that will join this node's round, but haven't yet."""
+        behind = {rank: known for rank, known in self._peers.items() if known.number < self.own.number}
+        return [rank for rank, known in behind.items() if known.collected >= JOINING_PARTS]
 
     def partners(self) -> list[int]:
         """Returns the ranks of the neighbours that learn in the same round as this node."""
         return [rank for rank, known in self._peers.items() if known.learning and known == self.own]
-
-    def is_ahead(self) -> bool:
-        """Returns whether this node has ended its round, and most nodes of that round still learn.
-
-        If it began its rollout now, it would call them when theirs are still short, and the batch would be too small.
-        """
-        others = [known for known in self._peers.values() if known.number == self.own.number]
-        learning = [known for known in others if known.learning]
-        return not self.own.learning and 2 * len(learning) > len(others) + 1
 
     def _calls(self) -> list[int]:
         return [known.number for known in self._peers.values() if known.learning and known.number > self.own.number]

@@ -1,7 +1,10 @@
-"""Divides the run's batch among the live nodes, so that the settings of one machine mean the same run on several.
+"""Divides the run's batch among the nodes, so that the settings of one machine mean the same run on several.
 
-With 1/N of every rollout and minibatch, the average of N nodes makes the steps of one node with the whole batch. That needs averaging
-every few optimiser steps, so these nodes learn in rounds (``gossip/rounds.py``).
+With 1/N of every batch and sqrt(N) times the learning rate, the average of N nodes makes the steps of one node with the whole batch.
+
+* PPO makes shorter rollouts (``BatchShare``). Its nodes learn in rounds, to average every few optimiser steps (``gossip/rounds.py``).
+* A2C and n-step Q-learning have short rollouts already, so they step fewer environments (``own_environments``).
+* DQN and SAC make more optimiser steps with smaller batches (``rl/learning/off_policy.py``).
 """
 
 from __future__ import annotations
@@ -10,69 +13,118 @@ import logging
 import math
 
 from zpala.config.sections import Config
+from zpala.rl.environments.stepping import EnvironmentSpec
 from zpala.rl.learning.algorithm import Algorithm
+from zpala.rl.registry import find_algorithm
+from zpala.rl.rollout import Rollout
 
 STEPS_MIN = 32  # of a divided rollout; about twice the horizon of usual advantages, 1 / (1 - gamma lambda) = 17
+ROOM_MIN = 1.5  # shares for which a rollout has room, so that a fast node can make up for slow ones
 SMOOTHING = 0.2  # weight of the newest update in the mean durations
-# Every node makes all optimiser steps of a divided batch, so only the simulation gets faster. Below a ratio of about 1/2 between the times
-# of simulating and learning, a whole batch on every node is sooner. Two limits keep noise from switching back and forth.
-DIVIDE_ABOVE = 0.6
-WHOLE_BELOW = 0.4
+# Every node makes all optimiser steps of a divided batch, so only the simulation gets faster. If that takes less time than learning, a
+# whole batch on every node is sooner. Two limits of this ratio keep noise from switching back and forth.
+DIVIDE_ABOVE = 1.5
+WHOLE_BELOW = 1.0
 
 _log = logging.getLogger(__name__)
 
 
+def scales_with_nodes(config: Config) -> bool:
+    """Returns whether batch and learning rate follow the number of nodes. An algorithm of the user may lack the setting."""
+    return config.gossip.enabled and getattr(config.algorithm, "scale_with_nodes", False)
+
+
+def own_environments(config: Config, spec: EnvironmentSpec, nodes: int, cores: int) -> int:
+    """Returns the number of environments that one of ``nodes`` nodes steps. Those that could step in parallel always stay.
+
+    Args:
+        config: The run's settings, with the number of workers decided.
+        cores: The number of this node's cores.
+    """
+    num_envs, workers = config.environment.num_envs, config.environment.worker_count
+    if spec.own_size or not (scales_with_nodes(config) and find_algorithm(config.algorithm.name).ONE_STEP):
+        return num_envs
+    if not (workers or spec.images):  # fast environments and a small network: an update takes about as long with fewer of them
+        return num_envs
+    parallel = min(workers or cores, num_envs)
+    return max(math.ceil(num_envs / nodes), parallel)
+
+
 class BatchShare:
-    """Chooses the length of each rollout, and sets ``algorithm.share``.
+    """Chooses the length of each rollout, and sets ``algorithm.nodes`` and ``algorithm.share``.
 
     Attributes:
-        num_steps: The length of the next rollout.
-        in_round: Whether the node learns from the next rollout in a round with its peers.
+        num_steps: This node's share of the run's ``num_steps``, if all nodes are equally fast.
+        room: The length of the next rollout's memory, at least ``num_steps``.
     """
 
     def __init__(self, config: Config, algorithm: Algorithm) -> None:
-        self._whole_steps = self.num_steps = config.algorithm.num_steps
-        self.in_round = False
+        self._whole_steps = config.algorithm.num_steps
+        self.num_steps = self._whole_steps
+        self.room = self._whole_steps
         self._algorithm = algorithm
-        scales = getattr(config.algorithm, "scale_with_nodes", False) and config.gossip.enabled
-        self._possible = scales and algorithm.DIVIDES_BATCH and algorithm.SUPPORTS_UNEVEN_STEPS
+        self._scales = scales_with_nodes(config)
+        self._shortens = self._scales and algorithm.SHORTENS_ROLLOUTS and algorithm.SUPPORTS_UNEVEN_STEPS
+        self._room_shares = ROOM_MIN
         self._worthwhile = True
         self._simulating_s = 0.0  # for a whole batch
         self._learning_s = 0.0
         self._logged: set[tuple[int, bool]] = set()
 
+    @property
+    def in_round(self) -> bool:
+        """Whether the node learns from the next rollout in a round with its peers."""
+        return self.num_steps < self._whole_steps
+
     def plan(self, nodes: int) -> None:
         """Call before every rollout, with the number of live nodes, this one included."""
-        if not self._possible:
+        if self._scales:
+            self._algorithm.nodes = nodes
+        if not self._shortens:
             return
-        self.in_round = nodes > 1 and self._worthwhile
         self.num_steps = self._whole_steps
-        if self.in_round:
+        if self._worthwhile:
             self.num_steps = max(math.ceil(self._whole_steps / nodes), min(STEPS_MIN, self._whole_steps))
+        self.room = min(math.ceil(self._room_shares * self.num_steps), self._whole_steps)
         self._algorithm.share = self.num_steps / self._whole_steps
         if nodes > 1 and (nodes, self.in_round) not in self._logged:
             self._logged.add((nodes, self.in_round))
             _log.info("with %d nodes, %s", nodes, self._description(nodes))
 
-    def measured(self, filled: float, simulating_s: float, learning_s: float) -> None:
+    def step_factor(self, rollout: Rollout) -> float:
+        """Returns the factor of the learning rate in a round. It gives every env_step of every node the same weight in the average.
+
+        The gradients of small minibatches are mostly noise, by which Adam divides. So a step's signal grows with the root of its size.
+        """
+        shares = rollout.valid_steps() / (self.num_steps * rollout.num_envs)
+        return math.sqrt(self._algorithm.nodes * shares)
+
+    def measured(self, steps: float, simulating_s: float, learning_s: float) -> None:
         """Call after every update.
 
         Args:
-            filled: The share of the rollout's cells that have a step, in [0, 1].
+            steps: The mean number of steps in a column of the rollout.
             simulating_s, learning_s: The durations of rollout and update, without the waits for peers.
         """
-        if not self._possible or filled == 0.0:
+        if not self._shortens or not steps:
             return
-        self._simulating_s += SMOOTHING * (simulating_s / (filled * self._algorithm.share) - self._simulating_s)
-        self._learning_s += SMOOTHING * (learning_s / filled - self._learning_s)
+        self._simulating_s += SMOOTHING * (simulating_s * self._whole_steps / steps - self._simulating_s)
+        self._learning_s += SMOOTHING * (learning_s - self._learning_s)
         limit = WHOLE_BELOW if self._worthwhile else DIVIDE_ABOVE
         self._worthwhile = self._simulating_s > limit * self._learning_s
+        # The room changes in large steps, because every size of a rollout is compiled anew.
+        if self.room <= steps < self._whole_steps:
+            self._room_shares *= 2.0
+        elif steps < 0.4 * self.room:
+            self._room_shares = max(self._room_shares / 2.0, ROOM_MIN)
 
     def _description(self, nodes: int) -> str:
+        if not self._worthwhile:
+            return "each learns from a whole batch, because learning takes longer than simulating. More nodes gain little"
         if not self.in_round:
-            return "each learns from a whole batch, because learning takes much longer than simulating. More nodes gain little"
+            return f"each learns from a whole batch, because rollouts of {self._whole_steps} steps can't get shorter"
         text = f"each makes {self.num_steps} of the {self._whole_steps} steps of a rollout, and takes the same share of every minibatch"
-        useful_nodes = max(1, self._whole_steps // STEPS_MIN)
         if self.num_steps > math.ceil(self._whole_steps / nodes):
-            return f"{text}. Rollouts can't get shorter, so with more than {useful_nodes} node(s) the batch grows, and nodes gain less"
+            useful_nodes = math.ceil(self._whole_steps / STEPS_MIN)
+            return f"{text}. Rollouts can't get shorter, so with more than {useful_nodes} nodes the batch grows, and nodes gain less"
         return text

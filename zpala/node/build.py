@@ -60,8 +60,6 @@ _log = logging.getLogger(__name__)
 def check_environment(config: Config, rank: int) -> Probe:
     """Probes the environment of the node ``rank``, and that of its evaluations. Raises ConfigError."""
     probe = _probe_for_resuming(config, rank) or probe_environment(config, BLOCK * rank)
-    if probe.spec.own_size and config.environment.cluster_envs is not None:
-        raise ConfigError("environment.cluster_envs: the vector environment decides its own size, so it can't be divided. Use num_envs.")
     check_evaluation(config.with_workers(1) if probe.needs_workers else config, probe.spec, rank)
     return probe
 
@@ -217,17 +215,6 @@ def _network(config: Config, spec: EnvironmentSpec, device: torch.device) -> Net
     except ValueError as error:
         raise ConfigError(f"network.freeze: {error}") from error
     return network
-
-
-def with_own_environments(config: Config, rank: int, nodes: int) -> Config:
-    """``config`` with this node's share of ``environment.cluster_envs`` as its ``num_envs``, if that is set. Raises ConfigError."""
-    wanted = config.environment.cluster_envs
-    if wanted is None:
-        return config
-    if wanted < nodes:
-        raise ConfigError(f"environment.cluster_envs = {wanted} is not enough for {nodes} nodes. Use at least {nodes}.")
-    share = wanted * (rank + 1) // nodes - wanted * rank // nodes
-    return config.model_copy(update={"environment": config.environment.model_copy(update={"num_envs": share})})
 
 
 def check_memory(config: Config, spec: EnvironmentSpec, nodes_here: int, available: int) -> None:

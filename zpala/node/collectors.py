@@ -13,7 +13,6 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from zpala.gossip.rounds import FILL_MIN
 from zpala.node.actor import Actor, ready_actors
 from zpala.node.episode_order import EpisodeOrder
 from zpala.node.metrics import Report
@@ -23,11 +22,12 @@ from zpala.rl.step_queue import StepQueue
 from zpala.system.threads import LOOK_S
 
 TOLERATED_DELAY = 0.05  # share of its mean step for which an environment may have to wait for an optional optimiser step
-CALL_LOOK_S = 0.01  # between two looks whether peers have begun a round, while all workers step
+ROUND_LOOK_S = 0.01  # between two looks whether a round is due, while all workers step
 
 # Is called before every wait, with the env_steps of the rollout so far and a function that returns the seconds until the wait would end.
 Meanwhile = Callable[[int, Callable[[], float]], None]
-Called = Callable[[], bool]
+# Is called between steps, with the mean number of steps in a column so far. True ends the rollout.
+IsDue = Callable[[float], bool]
 
 
 class Collector(ABC):
@@ -36,12 +36,14 @@ class Collector(ABC):
     Attributes:
         rollout: The rollout that the algorithm learns from. ``shorten`` replaces it.
         buffer: The rollout that the actors write into. Its row 0 gets their first observations.
+        steps: The mean number of steps, valid or not, in a column of the last rollout.
     """
 
     def __init__(self, algorithm: Algorithm, rollout: Rollout, report: Report) -> None:
         self.algorithm = algorithm
         self.rollout = rollout
         self.buffer = rollout
+        self.steps = 0.0
         self._whole = rollout
         self._report = report
         self._order = EpisodeOrder(rollout.num_envs // rollout.spec.agents)
@@ -52,17 +54,17 @@ class Collector(ABC):
         if num_steps != self.rollout.num_steps:
             self.rollout = self._whole.head(num_steps)
 
-    def collect(self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile, called: Called | None = None) -> None:
+    def collect(self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile, is_due: IsDue | None = None) -> None:
         """Fills the rollout. Raises the errors of ``Actor.wait``.
 
         Args:
             progress: The used share of the run's budget, in [0, 1].
-            called: Is polled between steps. True ends the rollout early if ``FILL_MIN`` of it is filled. The remaining cells are invalid.
+            is_due: Ends the rollout early. The remaining cells are then invalid.
         """
         rollout = self.rollout
-        self._fill(actors, progress, lambda cells, time_left: meanwhile(round(cells * self._valid_share), time_left), called)
+        self.steps = self._fill(actors, progress, lambda cells, time_left: meanwhile(round(cells * self._valid_share), time_left), is_due)
         rollout.truncate_before_gaps()
-        self._valid_share = rollout.valid_steps() / rollout.valid.numel()
+        self._valid_share = rollout.valid_steps() / (self.steps * rollout.num_envs)
 
     def carry(self) -> None:  # noqa: B027 - optional
         """Call after the update. Prepares ``buffer`` for the next rollout."""
@@ -74,8 +76,8 @@ class Collector(ABC):
         self.algorithm.restarted()
 
     @abstractmethod
-    def _fill(self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile, called: Called | None) -> None:
-        """Fills the rollout. ``meanwhile`` takes the number of filled cells."""
+    def _fill(self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile, is_due: IsDue | None) -> float:
+        """Fills the rollout, and returns the value of ``steps``. ``meanwhile`` takes the number of filled cells."""
 
 
 class LockStep(Collector):
@@ -91,7 +93,7 @@ class LockStep(Collector):
         self._last_step = []
         self.buffer.carry()
 
-    def _fill(self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile, called: Called | None) -> None:
+    def _fill(self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile, is_due: IsDue | None) -> float:
         algorithm, rollout, report = self.algorithm, self.buffer, self._report
 
         def wait(actor: Actor, rows: int) -> None:
@@ -105,7 +107,7 @@ class LockStep(Collector):
         for t in range(filled):
             if t > 0:
                 wait(actors[0], t)
-                if called is not None and called() and t >= FILL_MIN * filled:
+                if is_due is not None and is_due(t):
                     filled = t
                     break
             for actor in actors:
@@ -121,6 +123,7 @@ class LockStep(Collector):
                 wait(actor, filled)
         if filled < rollout.num_steps:
             self._end_at(filled)
+        return filled
 
     def _end_at(self, filled: int) -> None:
         """Ends the rollout after ``filled`` steps. ``carry`` moves the last one to the buffer's last row, from which acting continues."""
@@ -141,13 +144,13 @@ class FirstReady(Collector):
         algorithm.reuse_activations = False  # some are those of older parameters
         algorithm.executor.acting_batches_vary = True
 
-    def _fill(self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile, called: Called | None) -> None:
+    def _fill(self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile, is_due: IsDue | None) -> float:
         queue, report = self._queue, self._report
-        queue.resize(self.rollout, ends_early=called is not None)
-        look_s = LOOK_S if called is None else CALL_LOOK_S
+        queue.resize(self.rollout, ends_early=is_due is not None)
+        look_s = LOOK_S if is_due is None else ROUND_LOOK_S
         finished_cells = 0
         while not queue.is_full():
-            if called is not None and called() and queue.filled_share() >= FILL_MIN:
+            if is_due is not None and is_due(queue.filled_steps()):
                 break
             if idle := [actor for actor in actors if not actor.busy]:
                 with report.timed("inference"):
@@ -163,8 +166,10 @@ class FirstReady(Collector):
                     report.episodes(self._order.step(actor.wait()))
                     queue.add(actor.columns)
                     finished_cells += len(actor.columns)
+        steps = queue.filled_steps()
         with report.timed("env_step"):
             queue.fill_rollout()
+        return steps
 
     def _act(self, idle: Sequence[Actor], progress: float) -> None:
         """Writes the actions of the ``idle`` actors. The batch spans their columns; results for busy ones between them are dropped."""

@@ -26,7 +26,7 @@ _log = logging.getLogger(__name__)
 
 
 def warn_of_ignored_settings(config: Config, spec: EnvironmentSpec, network: Network, hosts: HostList) -> None:
-    """Logs one warning for each such value. ``config`` is as the user gave it, before ``cluster_envs`` is divided."""
+    """Logs one warning for each such value. ``config`` is as the user gave it."""
     for name, reason in _without_effect(config, spec, network, hosts):
         value = attrgetter(name)(config)
         if value not in _values_of_zpala(config, name):
@@ -47,8 +47,6 @@ def _without_effect(config: Config, spec: EnvironmentSpec, network: Network, hos
 
     if not spec.atari:
         yield "environment.sticky_action_probability", f"with {environment.label}: it is for the names of Atari games"
-    if environment.cluster_envs is not None and abs(environment.num_envs - environment.cluster_envs / len(hosts)) >= 1:
-        yield "environment.num_envs", "with environment.cluster_envs, which replaces it"
 
     if not any(isinstance(module, MLP | TwinMLP) for module in network.modules()):
         for name in ("network.hidden_sizes", "network.activation"):

@@ -20,7 +20,7 @@ from zpala.gossip.messages import EndReason
 from zpala.gossip.rounds import joining_limit_s
 from zpala.gossip.step_factor import StepFactor
 from zpala.node.actor import Actor
-from zpala.node.batch_share import BatchShare
+from zpala.node.batch_share import BatchShare, scales_with_nodes
 from zpala.node.collectors import Collector
 from zpala.node.metrics import Report, Row
 from zpala.rl.learning.algorithm import Algorithm, learn_from
@@ -39,6 +39,7 @@ def train(
     *,
     log: Callable[[Row], None],
     faults: Path,
+    environment_share: float = 1.0,
     updated: Callable[[Progress], EndReason | None] = lambda progress: None,
 ) -> tuple[EndReason, Progress]:
     """Trains until the cluster has used its budget or reached its target. One pass of the loop is one update.
@@ -48,6 +49,7 @@ def train(
     Args:
         log: called with a row of metrics when one is due.
         faults: folder for the batch of a loss that is not finite.
+        environment_share: This node's share of the run's ``num_envs``.
         updated: called after every update, before the next rollout; may restart the environments. Returns why training ends now; None:
             it continues.
     Returns: why training ended (one of ``FINISH_REASONS``), and the progress.
@@ -58,9 +60,10 @@ def train(
     """
     algorithm = collector.algorithm
     total_env_steps = config.run.total_env_steps
-    scaling = StepScaling(config, algorithm)
+    scaling = StepScaling(config, algorithm, environment_share)
     share = BatchShare(config, algorithm)
     env_steps = updates = adoptions = 0
+    step_factor = 1.0
     stopped: EndReason | None = None
 
     def average() -> None:
@@ -71,16 +74,14 @@ def train(
         connection.average(progress)
         scaling.begin(connection)
 
-    def called() -> bool:
-        """Averages while the environments step, and returns whether peers have begun a round."""
-        connection.poll(progress)
-        return connection.rounds.is_called()
+    def is_due(steps: float) -> bool:
+        return connection.collected(progress, steps / share.num_steps)
 
     def meanwhile(rollout_env_steps: int, time_left: Callable[[], float]) -> None:
         """Learns while the environments step, if the algorithm can."""
         if learns_meanwhile:
             with report.timed("learn"):
-                finite = algorithm.learn_meanwhile(rollout_env_steps, learning_rate, run_progress, time_left)
+                finite = algorithm.learn_meanwhile(rollout_env_steps, step_factor * lr, run_progress, time_left)
             check(finite)
 
     def check(finite: bool) -> None:
@@ -110,33 +111,32 @@ def train(
 
         # Act: fill the rollout.
         run_progress = min(cluster_env_steps / total_env_steps, 1.0)
-        nodes = 1 + connection.view.live + connection.view.joining
-        share.plan(nodes)
+        lr = value_at(config.algorithm.lr, run_progress)
+        share.plan(1 + connection.view.live + connection.view.joining)
+        collector.shorten(share.room)
+        rollout = collector.rollout
+        began = time.monotonic()
         if share.in_round:
-            step_factor = math.sqrt(nodes)  # the gradients of small minibatches are nearly independent; see ``gossip.step_factor``
+            collector.collect(actors, run_progress, meanwhile, is_due)
+            simulating_s = time.monotonic() - began
+            with report.timed("gossip"):
+                connection.begin_round(progress, joining_limit_s(simulating_s, share.num_steps))
+            step_factor = share.step_factor(rollout)
         else:
             connection.leave_rounds()
             step_factor = scaling.begin(connection)
-        learning_rate = step_factor * value_at(config.algorithm.lr, run_progress)
-        collector.shorten(share.num_steps)
-        rollout = collector.rollout
-        began = time.monotonic()
-        collector.collect(actors, run_progress, meanwhile, called if share.in_round else None)
-        simulating_s = time.monotonic() - began
-        if share.in_round:
-            with report.timed("gossip"):
-                connection.begin_round(progress, joining_limit_s(simulating_s, rollout.num_steps))
+            collector.collect(actors, run_progress, meanwhile)
+            simulating_s = time.monotonic() - began
 
         # Learn: one synchronous update from the whole rollout.
         began = time.monotonic() - connection.gate.waited_s
         with report.timed("learn"):
-            statistics = learn_from(algorithm, rollout, learning_rate, run_progress)
+            statistics = learn_from(algorithm, rollout, step_factor * lr, run_progress)
         learning_s = time.monotonic() - connection.gate.waited_s - began
-        share.measured(rollout.valid_steps() / rollout.valid.numel(), simulating_s, learning_s)
+        share.measured(collector.steps, simulating_s, learning_s)
         check(statistics.finite)
         if share.in_round:
-            with report.timed("gossip"):
-                connection.end_round(progress, simulating_s + learning_s)
+            connection.end_round(simulating_s + learning_s)
         else:
             scaling.end()
         if rollout.has_illegal_actions():
@@ -149,19 +149,24 @@ def train(
         collector.carry()
         connection.updated(algorithm.optimizer.steps)
 
-        report.updated(statistics, learning_rate, staleness, step_factor)
+        report.updated(statistics, step_factor * lr, staleness, step_factor)
         if report.due(now := time.monotonic()):
             log(report.row(now, env_steps=env_steps, updates=updates))
         stopped = updated(Progress(updates, env_steps))
 
 
 class StepScaling:
-    """Scales learning rate and gradient clipping with the number of live nodes, as ``gossip.step_factor`` computes it."""
+    """Scales learning rate and gradient clipping with the number of live nodes, as ``gossip.step_factor`` computes it.
 
-    def __init__(self, config: Config, algorithm: Algorithm) -> None:
-        scales = getattr(config.algorithm, "scale_with_nodes", False) and config.gossip.enabled
+    Args:
+        environment_share: This node's share of the run's ``num_envs``. While nodes are missing, the batch is smaller than the run's,
+            and the learning rate falls with its root.
+    """
+
+    def __init__(self, config: Config, algorithm: Algorithm, environment_share: float = 1.0) -> None:
+        self._environment_share = environment_share
         momentum = optimizer_settings(config.algorithm).momentum
-        self._factor = StepFactor(momentum) if scales else None
+        self._factor = StepFactor(momentum) if scales_with_nodes(config) else None
         self._algorithm = algorithm
         learnt = algorithm.flat.parameters[algorithm.flat.learnt_from :]
         self._sample = learnt[:: -(-len(learnt) // SAMPLE) | 1]  # an odd stride: matrices have even rows
@@ -190,7 +195,7 @@ class StepScaling:
         self._live = connection.view.live + 1
         self._before = self._sample.clone() if max(self._live, factor.nodes) > 1.0 else None
         self._steps = self._algorithm.optimizer.steps
-        return factor.value
+        return factor.value * math.sqrt(min(1.0, self._live * self._environment_share))
 
     def end(self) -> None:
         """Call before it may average again: measures how far learning has moved the parameters, unless the node is alone."""

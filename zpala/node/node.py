@@ -31,6 +31,7 @@ from zpala.network.binding import Claim, Machine, claim_line
 from zpala.network.keys import secret_keys
 from zpala.network.topology_files import load_topology
 from zpala.node.actor import STOP_LIMIT_S, Actor, learned_by, start_actors, stop_actors
+from zpala.node.batch_share import own_environments
 from zpala.node.build import (
     Parts,
     agreement,
@@ -43,7 +44,6 @@ from zpala.node.build import (
     choose_device,
     choose_workers,
     evaluation_instances,
-    with_own_environments,
 )
 from zpala.node.callbacks import Callbacks
 from zpala.node.compiler import build_compiler
@@ -122,6 +122,9 @@ def run_node(
             _log.info("%s: up to %d agents in each environment share the policy", host.name, built.spec.agents)
         if built.spec.own_size not in (0, config.environment.num_envs):
             _log.info("%s: the vector environment has %d environments, whatever num_envs says", host.name, built.spec.own_size)
+        if built.environment_share < 1.0:
+            text = "%s: with %d nodes, each steps %d of the %d environments, which would otherwise take turns"
+            _log.info(text, host.name, len(hosts), config.environment.num_envs, requested.environment.num_envs)
         kind = "images" if built.spec.images else "vectors"
         _log.info("%s: observations: %s, %s; network: %s", host.name, kind, built.spec.observation(), built.parts.network)
         if requested.environment.workers == "auto":
@@ -140,10 +143,11 @@ class _Built:
     """What a node needs for training, before anything is written or started.
 
     ``resumes``: ``run`` may have a directory of this node. ``starts_anew``: see ``History``. ``initial``: parameters that a new run starts
-    from. ``config`` has the number of workers, while ``config_toml`` keeps "auto".
+    from. ``config`` has the numbers of this node's workers and environments, while ``config_toml`` has those of the run.
     """
 
     config: Config
+    environment_share: float
     config_toml: str
     workers_reason: str
     record: Record
@@ -181,7 +185,6 @@ def _build(
     claim = _claim(config, hosts, hosts_source, name, machine, known_nodes(config, hosts))
     stack.callback(claim.close)
     monitor = Monitor(config.node.metrics_port, claim.listener.getsockname()[0])
-    config = with_own_environments(config, claim.rank, len(hosts))
     probe = inherited_probe() or check_environment(config, claim.rank)
     resolve(config.environment.id)  # imports its module, also after the launcher's probe: some expect the main thread
     spec = probe.spec
@@ -216,8 +219,10 @@ def _build(
     workers, reason = choose_workers(config, probe, record, record_of(earlier) if earlier else None, free_bytes() // nodes_here)
     if not workers:
         stop_fork_server()  # only the probe has needed it
+    num_envs = own_environments(config.with_workers(workers), spec, len(hosts), share_of_cores(nodes_here))
     return _Built(
-        config=config.with_workers(workers),
+        config=config.with_workers(workers).with_num_envs(num_envs),
+        environment_share=num_envs / config.environment.num_envs,
         config_toml=config.to_toml(),
         workers_reason=reason,
         record=record.model_copy(update={"workers": workers}),
@@ -376,6 +381,7 @@ class _Node:
                     self._report,
                     log=self._log_row,
                     faults=self._directory.faults_path,
+                    environment_share=built.environment_share,
                     updated=self._updated,
                 )
                 connection.drain(reason, last, DRAIN_S + 5.0)

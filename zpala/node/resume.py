@@ -237,10 +237,7 @@ def _differences(command: Command, node: Path) -> Differences | None:
         return None
     if record is None:
         return None
-    differences = record.differences(command.record)
-    if command.config.environment.cluster_envs is not None:
-        differences.pop("environment.num_envs", None)  # it follows the number of lines
-    return differences
+    return record.differences(command.record)
 
 
 def _has_same_nodes(command: Command, run: Path) -> bool:

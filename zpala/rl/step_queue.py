@@ -29,7 +29,7 @@ from torch import Tensor
 from zpala.rl.rollout import NO_STEP, PerStep, Rollout
 
 SEGMENT_STEPS = 64  # or T if that is less; several times the horizon of usual advantages, 1 / (1 - gamma lambda) = 17
-ROUND_SEGMENTS = 4  # per rollout, if a peer may end it early; a node then brings at least about three quarters of its steps
+ROUND_SEGMENTS = 6  # of a rollout that may end early, so that few steps have to wait for the next one
 
 
 class StepQueue:
@@ -70,9 +70,9 @@ class StepQueue:
         self._admitted[:] = 0
         self._admit(segment_steps)
 
-    def filled_share(self) -> float:
-        """Returns the share of a rollout that the complete segments fill."""
-        return int(self._admitted.sum()) / self._cells
+    def filled_steps(self) -> float:
+        """Returns the mean number of steps that the complete segments give to a column."""
+        return float(self._admitted.mean())
 
     def is_full(self) -> bool:
         """Returns whether the complete segments fill a rollout."""

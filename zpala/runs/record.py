@@ -45,7 +45,7 @@ _LOCAL_SETTINGS = (
     "gossip.start_timeout_s",
 )
 # These settings of the environment don't affect the return of a policy.
-_STEPPING_SETTINGS = ("environment.num_envs", "environment.cluster_envs", "environment.workers", "environment.timeout_s")
+_STEPPING_SETTINGS = ("environment.num_envs", "environment.workers", "environment.timeout_s")
 
 _log = logging.getLogger(__name__)
 

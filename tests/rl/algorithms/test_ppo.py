@@ -146,7 +146,7 @@ def test_every_valid_step_is_used_once_per_epoch(size: int, minibatches: int, pa
 def test_a_share_of_the_batch_has_as_many_minibatches_and_the_advantages_of_its_rollout() -> None:
     """With the learning rate 0, the mean gradient of the small minibatches must be that of one minibatch with the whole rollout."""
     whole = agent_of(PPO, PPOSettings(epochs=1, minibatch_size=32, max_grad_norm=1e6))
-    divided = agent_of(PPO, PPOSettings(epochs=1, minibatch_size=16, max_grad_norm=1e6))
+    divided = agent_of(PPO, PPOSettings(epochs=1, num_steps=32, minibatch_size=16, max_grad_norm=1e6))
     divided.share = 0.25
     gradients: list[torch.Tensor] = []
     divided.average = lambda: gradients.append(divided.flat.gradients.clone())
@@ -156,18 +156,6 @@ def test_a_share_of_the_batch_has_as_many_minibatches_and_the_advantages_of_its_
         agent.update(rollout, 0.0, 0.0)
     assert len(gradients) == (4 * 32) // 16
     torch.testing.assert_close(torch.stack(gradients).mean(0), whole.flat.gradients, rtol=1e-4, atol=1e-6)
-
-
-def test_a_quarter_of_a_share_makes_all_optimiser_steps_with_half_the_learning_rate(monkeypatch: pytest.MonkeyPatch) -> None:
-    agent = agent_of(PPO, PPOSettings(epochs=1, minibatch_size=16))
-    agent.share = 0.5
-    rates: list[float] = []
-    monkeypatch.setattr(agent.optimizer, "step", lambda parameters, gradients, lr: rates.append(lr))
-    rollout = noisy_rollout(agent, 8, 4)
-    rollout.valid.fill_(True)
-    rollout.end_at(2)
-    agent.update(rollout, 1e-3, 0.0)
-    assert rates == [5e-4] * 4
 
 
 def test_nothing_valid_changes_nothing() -> None:

@@ -102,8 +102,8 @@ def test_the_gradient_is_that_of_a_slow_reference(name: str, variant: str) -> No
     stream.set_state(agent.local_state()["draws"])
     batch = agent.replay.sample(40, stream)
     noise = torch.empty(2, 40, 2).normal_(generator=stream)
-    masks = DropoutMasks(0.2, (2, 40, 28), agent.device)
-    target_masks, critic_masks, actor_masks = ([None] * 40 if variant == "sac" else masks.draw(stream).unbind(1) for _ in range(3))
+    masks = DropoutMasks(0.2, 40, 28, agent.device)
+    target_masks, critic_masks, actor_masks = ([None] * 40 if variant == "sac" else masks.draw(40, stream).unbind(1) for _ in range(3))
     critics, actor, heat = (copy.deepcopy(agent.network) for _ in range(3))
     temperature = agent.network.log_temperature.detach().exp()
     middle, half = (torch.tensor(HIGH) + torch.tensor(LOW)) / 2, (torch.tensor(HIGH) - torch.tensor(LOW)) / 2
@@ -194,8 +194,8 @@ def test_a_trained_network_keeps_its_temperature() -> None:
 
 
 def test_dropout_hits_every_unit_at_its_rate_and_independently() -> None:
-    masks, stream = DropoutMasks(0.1, (2, 3, 4), torch.device("cpu")), torch.Generator().manual_seed(1)
-    drawn = torch.stack([masks.draw(stream).flatten() for _ in range(4000)])
+    masks, stream = DropoutMasks(0.1, 5, 4, torch.device("cpu")), torch.Generator().manual_seed(1)
+    drawn = torch.stack([masks.draw(3, stream).flatten() for _ in range(4000)])
     assert np.unique(drawn).tolist() == pytest.approx([0.0, 1 / 0.9])
     assert (drawn.mean(0) - 1.0).abs().max() < 0.025
     with_next_mask = torch.cat([drawn[:-1], drawn[1:]], dim=1)

@@ -39,9 +39,7 @@ class PolicyGradientSettings(AlgorithmSettings):
     entropy_coefficient: Weight = Field(0.01, description="Weight of the mean entropy in the loss; can change as lr.")
     value_coefficient: float = Field(0.5, ge=0, description="Weight of the mean squared error of the values in the loss.")
     normalize_advantage: bool = Field(False, description="Normalise advantages: a2c per rollout, ppo per minibatch.")
-    scale_with_nodes: bool = Field(
-        True, description="Follow the number of live nodes: increase lr, in a2c also max_grad_norm, and divide the batch of ppo."
-    )
+    scale_with_nodes: bool = Field(True, description="Divide the run among the live nodes, and increase lr with their number.")
 
 
 class ActInputs(NamedTuple):

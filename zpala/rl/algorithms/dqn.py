@@ -53,7 +53,7 @@ class DQN(OffPolicy, QLearning):
         settings = self.settings
         beta = PRIORITY_BETA + (1.0 - PRIORITY_BETA) * min(progress, 1.0)
         batch = self._drawn(replay, beta=beta, n_steps=settings.n_steps)
-        weighted = batch._replace(weights=batch.weights / settings.batch_size)
+        weighted = batch._replace(weights=batch.weights / len(batch.weights))
         found, errors = self.executor.learn(self._descent, weighted, {})
         numbers: list[float] = found.tolist()
         finite = self._step(numbers, learning_rate)

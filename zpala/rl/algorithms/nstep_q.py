@@ -34,6 +34,7 @@ class NStepQSettings(QLearningSettings):
         description="Final values of epsilon, each for an equal share of the environments; []: all have that of epsilon, "
         "which is the default if you set epsilon.",
     )
+    scale_with_nodes: bool = Field(True, description="Divide the run among the live nodes, and increase lr with their number.")
 
     @model_validator(mode="before")
     @classmethod

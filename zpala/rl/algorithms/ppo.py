@@ -154,7 +154,7 @@ class PPO(PolicyGradient):
     The rollout has the log-probability of every action and the value of every observation, as computed in ``act``.
     """
 
-    DIVIDES_BATCH = True
+    SHORTENS_ROLLOUTS = True
     Settings = PPOSettings
     settings: PPOSettings
 
@@ -176,8 +176,6 @@ class PPO(PolicyGradient):
         if self.share < 1.0 and settings.normalize_advantage:
             advantages = _normalized((returns - fixed[VALUES]).flatten(), _weights(self._move(batch.valid).flatten()))
             fixed[ADVANTAGES] = self.executor.hold(ADVANTAGES, advantages.view_as(returns))
-        if self.share < 1.0:
-            learning_rate *= math.sqrt(self._filled_share(rollout))
         clip_range = None
         if not isinstance(settings.clip_range, int | float):
             clip_range = torch.tensor(value_at(settings.clip_range, progress), dtype=torch.float32)
@@ -212,18 +210,18 @@ class PPO(PolicyGradient):
         valid = rollout.valid if recurrent else rollout.valid.flatten().nonzero().squeeze(-1)  # on the host, which needs their number
         valid = self._move(valid)
         for _ in range(self.settings.epochs):
-            for chosen, learnt in split(valid, rollout.valid.numel()):
+            for chosen, learnt in split(valid, rollout):
                 yield self.executor.learn(learn, Minibatch(chosen, learnt, clip_range), fixed).tolist()
 
-    def _steps(self, valid: Tensor, cells: int) -> Iterator[tuple[Tensor, Tensor]]:
+    def _steps(self, valid: Tensor, rollout: Rollout) -> Iterator[tuple[Tensor, Tensor]]:
         """One epoch: the cells ``valid`` i64[V] in nearly equal parts, padded to the size that they have in a rollout without resets."""
-        size = -(-cells // self._parts(cells))
+        size = math.ceil(rollout.valid.numel() / self._parts(rollout))
         order = valid[torch.randperm(len(valid), generator=self._generator, device=self.device)]
         places = torch.arange(size, device=self.device)
         everywhere = places < size
         parts = math.ceil(len(valid) / size)
         if self.share < 1.0:  # nodes that make equally many steps end their updates together, and so begin their rollouts together
-            parts = min(self._parts(cells), len(valid))
+            parts = min(self._parts(rollout), len(valid))
         for part in order.tensor_split(parts):
             length = part.numel()
             if length == size:
@@ -231,20 +229,17 @@ class PPO(PolicyGradient):
             else:
                 yield functional.pad(part, (0, size - length)), places < length
 
-    def _environments(self, valid: Tensor, cells: int) -> Iterator[tuple[Tensor, Tensor]]:
+    def _environments(self, valid: Tensor, rollout: Rollout) -> Iterator[tuple[Tensor, Tensor]]:
         """One epoch of a recurrent network: a minibatch is the whole rollout of some environments, at least of one."""
         envs = valid.shape[1]
         order = torch.randperm(envs, generator=self._generator, device=self.device)
-        for columns in order.tensor_split(min(self._parts(cells), envs)):
+        for columns in order.tensor_split(min(self._parts(rollout), envs)):
             yield columns, valid[:, columns].flatten()
 
-    def _parts(self, cells: int) -> int:
-        return max(1, round(cells / (self.share * self.settings.minibatch_size)))
-
-    def _filled_share(self, rollout: Rollout) -> float:
-        """Returns the share of a divided minibatch that has valid steps. The signal in a normalised gradient grows with its root."""
-        cells = rollout.valid.numel()
-        return min(1.0, max(rollout.valid_steps(), self._parts(cells)) / cells)
+    def _parts(self, rollout: Rollout) -> int:
+        """Returns the number of minibatches in an epoch, which doesn't depend on the number of nodes."""
+        num_steps = self.settings.num_steps if self.share < 1.0 else rollout.num_steps
+        return max(1, round(num_steps * rollout.num_envs / self.settings.minibatch_size))
 
     def _learn(self, minibatch: Minibatch, fixed: Fixed) -> Tensor:
         # Whole rows: indexing would copy byte by byte.

@@ -58,22 +58,23 @@ class SACSettings(ReplaySettings):
 
 
 class DropoutMasks:
-    """Random masks f32[*shape] on ``device``. An element is 0 with the probability ``rate``, and 1 / (1 - rate) otherwise.
+    """Random masks for both critics on ``device``. An element is 0 with the probability ``rate``, and 1 / (1 - rate) otherwise.
 
     On a CPU, drawing every element anew takes half as long as the critics' pass. So a mask is a window, at a random offset, of one
     longer sequence. The sequence is the same in every run, so that checkpoints don't need it.
     """
 
-    def __init__(self, rate: float, shape: tuple[int, ...], device: torch.device) -> None:
-        self._shape = shape
-        self._size = math.prod(shape)
-        uniform = torch.rand(self._size + MASK_OFFSETS, generator=torch.Generator().manual_seed(0), dtype=torch.float32)
+    def __init__(self, rate: float, largest_batch: int, units: int, device: torch.device) -> None:
+        self._units = units
+        length = 2 * largest_batch * units + MASK_OFFSETS
+        uniform = torch.rand(length, generator=torch.Generator().manual_seed(0), dtype=torch.float32)
         self._sequence = torch.full_like(uniform, 1.0 / (1.0 - rate)).where(uniform >= rate, 0.0).to(device)
 
-    def draw(self, generator: torch.Generator) -> Tensor:
-        """Returns a mask, which must not be changed. ``generator`` is one of the CPU."""
+    def draw(self, batch_size: int, generator: torch.Generator) -> Tensor:
+        """Returns a mask f32[2, batch_size, units], which must not be changed. ``generator`` is one of the CPU."""
+        shape = (2, batch_size, self._units)
         offset = int(torch.randint(MASK_OFFSETS, (), generator=generator))
-        return self._sequence[offset : offset + self._size].view(self._shape)
+        return self._sequence[offset : offset + math.prod(shape)].view(shape)
 
 
 class StepInputs(NamedTuple):
@@ -119,8 +120,8 @@ class SAC(OffPolicy, TargetAlgorithm):
         if self.network.log_temperature.item() == 0.0:  # a trained network, as in an evaluation, keeps its temperature
             self.network.log_temperature.detach().fill_(math.log(settings.initial_temperature))
         optimizer.delay = Delay(flat.span(self.network.critics).start, settings.policy_delay)  # the critics come last in the vector
-        mask_shape = (2, settings.batch_size, sum(self.network.critics.mlp.hidden_sizes))
-        self._masks = DropoutMasks(settings.critic_dropout, mask_shape, self.device) if settings.critic_dropout else None
+        units = sum(self.network.critics.mlp.hidden_sizes)
+        self._masks = DropoutMasks(settings.critic_dropout, settings.batch_size, units, self.device) if settings.critic_dropout else None
 
     def begin(self, rollout: Rollout, progress: float) -> None:
         """Draws the noise of the whole rollout: actions don't depend on how the environments are grouped."""
@@ -148,9 +149,10 @@ class SAC(OffPolicy, TargetAlgorithm):
 
     def _step_inputs(self, replay: Replay) -> StepInputs:
         batch = self._drawn(replay)
-        noise = torch.empty((2, self.settings.batch_size, *self.policy.noise_shape), dtype=torch.float32)
+        size = len(batch.rewards)
+        noise = torch.empty((2, size, *self.policy.noise_shape), dtype=torch.float32)
         self.policy.fill(noise, self._draws)
-        masks = [None if self._masks is None else self._masks.draw(self._draws) for _ in range(3)]
+        masks = [None if self._masks is None else self._masks.draw(size, self._draws) for _ in range(3)]
         return StepInputs(
             batch.observations, batch.actions, batch.rewards, batch.next_observations, batch.terminated, batch.discounts, noise, *masks
         )

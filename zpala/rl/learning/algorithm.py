@@ -132,8 +132,9 @@ class Algorithm(ABC):
             The gradients are the same. Can be set before the first rollout.
         max_grad_norm: The L2 norm to which gradients are clipped, a f32 scalar on the device.
         average: averages the parameters with peers, and may wait for them. ``update`` may call it after each of its optimiser steps.
-        share: With ``DIVIDES_BATCH``, this node's share of the run's batch, in (0, 1]. The rollout of ``update`` has that share of
-            ``settings.num_steps``, and its last steps may be invalid.
+        nodes: With ``scale_with_nodes``, the number of live nodes that divide the run, this one included.
+        share: With ``SHORTENS_ROLLOUTS``, this node's share of the run's batch, in (0, 1]. Below 1, the rollout of ``update`` has
+            about that share of ``settings.num_steps``, followed by invalid steps.
     """
 
     HEADS: ClassVar[Heads] = "actor_critic"  # the kind of network
@@ -141,8 +142,8 @@ class Algorithm(ABC):
     SUPPORTS_SQUASHING: ClassVar[bool] = False  # it acts with ``distribution.actions(draws)``, and learns from the draws
     SUPPORTS_UNEVEN_STEPS: ClassVar[bool] = False  # see above; a subclass with another ``begin`` or ``act`` must set it again
     LEARNS_MEANWHILE: ClassVar[bool] = False  # ``learn_meanwhile`` makes optimiser steps
-    DIVIDES_BATCH: ClassVar[bool] = False  # ``update`` follows ``share`` and calls ``average``; needs ``SUPPORTS_UNEVEN_STEPS``, too
-    ONE_STEP: ClassVar[bool] = False  # one optimiser step per rollout, so that learning can reuse the activations of acting
+    SHORTENS_ROLLOUTS: ClassVar[bool] = False  # ``update`` follows ``share`` and calls ``average``; needs ``SUPPORTS_UNEVEN_STEPS``, too
+    ONE_STEP: ClassVar[bool] = False  # one optimiser step per rollout: it can reuse the activations of acting, and nodes divide num_envs
     Settings: ClassVar[type[AlgorithmSettings]] = AlgorithmSettings  # the table [algorithm] of the run file
     DEFAULTS: ClassVar[Mapping[str, object]] = {}  # of other sections: {"environment.num_envs": 1}
 
@@ -161,6 +162,7 @@ class Algorithm(ABC):
         self.executor = Executor(self.device)
         self.max_grad_norm = torch.full((), settings.max_grad_norm, dtype=torch.float32, device=self.device)
         self.average: Callable[[], None] = lambda: None
+        self.nodes = 1
         self.share = 1.0
         self.reuse_activations = False
         self._observations: Tensor | None = None  # of the whole rollout, on a device that is not the CPU

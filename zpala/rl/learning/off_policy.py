@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import time
 from abc import abstractmethod
 from collections import Counter
@@ -25,7 +26,8 @@ from zpala.rl.models.networks import Network
 from zpala.rl.rollout import Rollout
 
 SPARE_TIME_WINDOW = 200  # env_steps over which the optimiser steps in spare time are counted
-ENOUGH_STEPS = 0.75  # share of the steps of ``min_train_frequency`` below which the log reports too little spare time
+ENOUGH_STEPS = 0.75  # share of a number of optimiser steps that counts as having time for them
+BATCH_MIN = 8  # of a divided batch; prioritised replay normalises its weights within a batch
 
 _log = logging.getLogger(__name__)
 
@@ -34,46 +36,67 @@ class ReplaySettings(AlgorithmSettings):
     """Settings that DQN and SAC share."""
 
     capacity: int = Field(100_000, ge=1, description="Size of each node's replay buffer in env_steps, steps that only reset included.")
-    batch_size: int = Field(32, ge=1, description="Transitions per optimiser step.")
+    batch_size: int = Field(32, ge=1, description="Transitions per optimiser step, of all nodes together.")
     train_frequency: float = Field(4.0, gt=0, description="env_steps of a node per optimiser step.")
     min_train_frequency: float = Field(
         1.0,
         gt=0,
-        description="While slow environments step, the node makes more optimiser steps, down to this many env_steps per step. "
+        description="While slow environments step, a node makes more optimiser steps, down to this many env_steps of all nodes per step. "
         "With run.deterministic it makes none.",
     )
-    learning_starts: int = Field(1_000, ge=0, description="env_steps that a node stores before its first optimiser step.")
+    learning_starts: int = Field(1_000, ge=0, description="env_steps of all nodes before the first optimiser step.")
     keep_replay: bool | Literal["auto"] = Field(
         "auto", description="Save the replay buffer in checkpoints. auto: as often as that costs little time, if the disk has room."
     )
-    scale_with_nodes: bool = Field(True, description="Increase lr with the number of live nodes.")
+    scale_with_nodes: bool = Field(True, description="Divide the run among the live nodes, and increase lr with their number.")
 
 
 class SpareTime:
-    """Logs once if the environments leave too little time for the optimiser steps of ``min_train_frequency``."""
+    """Measures for how many optimiser steps the environments leave time, divides the batch accordingly, and logs both."""
 
-    def __init__(self) -> None:
+    def __init__(self, settings: ReplaySettings) -> None:
+        self._settings = settings
         self._env_steps = 0
         self._steps = 0
-        self._logged = False
+        self._speed_up = 1  # optimiser steps per env_step, as a multiple of the most that one node alone makes
+        self._logged: set[tuple[int, bool]] = set()
 
-    def count(self, env_steps: int, steps: int, settings: ReplaySettings) -> None:
+    def batch_size(self, nodes: int) -> int:
+        """Returns the size of this node's batches. It is divided only as far as the node makes more optimiser steps in return."""
+        whole = self._settings.batch_size
+        return max(math.ceil(whole / min(self._speed_up, nodes)), min(BATCH_MIN, whole))
+
+    def count(self, env_steps: int, steps: int, nodes: int) -> None:
         """Counts the env_steps and the optimiser steps of one update."""
         self._env_steps += env_steps
         self._steps += steps
-        if self._logged or self._env_steps < SPARE_TIME_WINDOW:
+        if self._env_steps < SPARE_TIME_WINDOW:
             return
         ratio = self._steps / self._env_steps
-        self._env_steps = self._steps = 0
-        if ratio * settings.min_train_frequency < ENOUGH_STEPS:
-            self._logged = True
+        self._env_steps = 0
+        self._steps = 0
+        speed_up = ratio * self._settings.min_train_frequency / ENOUGH_STEPS
+        has_time = speed_up >= nodes
+        # Powers of two keep the number of sizes small, because each is compiled anew.
+        self._speed_up = nodes if has_time else 2 ** math.floor(math.log2(max(speed_up, 1.0)))
+        if (nodes, has_time) not in self._logged:
+            self._logged.add((nodes, has_time))
+            self._report(ratio, nodes, has_time)
+
+    def _report(self, ratio: float, nodes: int, has_time: bool) -> None:
+        allowed = nodes / self._settings.min_train_frequency
+        if not has_time:
             _log.info(
                 "the environments leave spare time for only %.3g of the %.3g optimiser steps per env_step that "
-                "algorithm.min_train_frequency allows. If env_steps are expensive, lower algorithm.train_frequency: the environments then "
-                "wait for more steps.",
+                "algorithm.min_train_frequency allows%s. If env_steps are expensive, lower algorithm.train_frequency: the environments "
+                "then wait for more steps.",
                 ratio,
-                1.0 / settings.min_train_frequency,
+                allowed,
+                f" with {nodes} nodes, so further nodes gain less" if nodes > 1 else "",
             )
+        elif nodes > 1:
+            text = "with %d nodes, each makes up to %.3g optimiser steps per env_step, with %d of the %d transitions of a batch"
+            _log.info(text, nodes, allowed, self.batch_size(nodes), self._settings.batch_size)
 
 
 class OffPolicy(Algorithm):
@@ -81,6 +104,9 @@ class OffPolicy(Algorithm):
 
     Optimiser steps that are due run while the environments step, if they can. If there is time left, more follow, up to one per
     ``min_train_frequency`` env_steps: with slow environments, SAC then needs fewer env_steps (Chen et al. 2021, arXiv 2101.05982).
+
+    With N nodes, each has 1/N of the run's env_steps. As far as there is time, it makes N times as many optimiser steps for each of them,
+    with 1/N of the batch. So the average of the nodes makes the steps of one node, N times sooner.
 
     A node that resumes without a saved replay buffer fills a new one first.
 
@@ -102,7 +128,8 @@ class OffPolicy(Algorithm):
         self._step_s = 0.0  # mean duration of an optimiser step
         self._means: dict[str, float] = {}  # each statistic's mean in the last update that computed it
         self._counts: Counter[str] = Counter()  # optimiser steps since the last ``update`` that computed each statistic
-        self._spare_time = SpareTime()
+        self._spare_time = SpareTime(settings)
+        self._started = False  # ``learning_starts`` has been reached; it stays so when nodes die
         self._offered_spare_time = False  # ``learn_meanwhile`` could make steps since the last ``update``
         self._batch: Transitions | None = None  # the newest one
         self._saved: Mapping[str, Tensor] = {}  # replay buffer from a checkpoint, loaded with the first rollout
@@ -129,7 +156,7 @@ class OffPolicy(Algorithm):
         settings = self.settings
         self._offered_spare_time = True
         while self._owed + env_steps / settings.train_frequency >= self._steps + 1 or (
-            env_steps / settings.min_train_frequency >= self._steps + 1 and time_left() >= self._step_s
+            self.nodes * env_steps / settings.min_train_frequency >= self._steps + 1 and time_left() >= self._step_s
         ):
             if not self._step_once(self.replay, learning_rate, progress):
                 return False
@@ -144,6 +171,8 @@ class OffPolicy(Algorithm):
         replay = self._replay_for(rollout)
         replay.add(rollout)
         self._env_steps += (env_steps := rollout.valid_steps())
+        if self.nodes * self._env_steps >= self.settings.learning_starts:
+            self._started = True
         finite = True
         if self._learns(replay):
             self._owed += env_steps / self.settings.train_frequency
@@ -151,7 +180,7 @@ class OffPolicy(Algorithm):
                 finite = self._step_once(replay, learning_rate, progress)
             self._owed = max(0.0, self._owed - self._steps)  # steps beyond those that were due don't replace later ones
         if self._offered_spare_time:
-            self._spare_time.count(env_steps, self._steps, self.settings)
+            self._spare_time.count(env_steps, self._steps, self.nodes)
         self._offered_spare_time = False
         self._counts.clear()
         ratio, self._steps = self._steps / max(env_steps, 1), 0
@@ -183,8 +212,7 @@ class OffPolicy(Algorithm):
 
     def _drawn(self, replay: Replay, **options: Any) -> Transitions:
         """A batch; for ``options`` see ``Replay.sample``."""
-        settings = self.settings
-        self._batch = replay.sample(settings.batch_size, self._draws, gamma=settings.gamma, **options)
+        self._batch = replay.sample(self._spare_time.batch_size(self.nodes), self._draws, gamma=self.settings.gamma, **options)
         return self._batch
 
     @staticmethod
@@ -193,7 +221,7 @@ class OffPolicy(Algorithm):
         return 0.0
 
     def _learns(self, replay: Replay) -> bool:
-        return self._env_steps >= self.settings.learning_starts and len(replay) > 0
+        return self._started and len(replay) > 0
 
     def _step_once(self, replay: Replay, learning_rate: float, progress: float) -> bool:
         """One optimiser step, with its duration and statistics, then averages. False if loss or gradient was not finite."""
