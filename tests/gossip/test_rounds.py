@@ -75,4 +75,4 @@ def test_a_partner_that_hangs_within_a_round_costs_one_wait() -> None:
 def test_slow_exchanges_are_made_less_often() -> None:
     assert affordable_staleness(320, working_s=10.0, exchange_s=0.001) == 2
     limit = affordable_staleness(320, working_s=10.0, exchange_s=0.1)
-    assert 320 / limit * 0.1 <= 1.0 < 320 / (limit - 1) * 0.1
+    assert 320 / limit * 0.1 <= 0.5 < 320 / (limit - 1) * 0.1

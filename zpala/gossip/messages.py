@@ -157,7 +157,7 @@ class Round(NamedTuple):
     """A node's state in the rounds of learning; see ``rounds``.
 
     Attributes:
-        number: The newest round that the node has joined or skipped.
+        number: The newest round that the node has joined.
         learning: Whether it still makes the optimiser steps of that round.
         collected: Its steps for the next round, in ``rounds.SHARE_PARTS`` per share of the batch.
     """

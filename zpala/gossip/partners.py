@@ -152,6 +152,8 @@ class Partners:
         draining = node.phase in ENDED
         if draining and self.drain.close(node.live()):
             return  # another exchange could only delay the moment at which nothing is open any more
+        if node.round.learning and not node.gate_closed:
+            return  # in a round, the limit of staleness alone decides how much averaging costs
         of_run = [member for member in node.members if member.nonce == node.nonce]
         possible = [member for member in of_run if node.members.partner(member, now)]
         urgent = self._urgent(possible, draining)

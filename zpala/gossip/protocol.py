@@ -393,7 +393,7 @@ class Protocol:
 
     def on_cost(self, seconds: float, now: float) -> list[Action]:
         """The proxy spent ``seconds`` of CPU time on gossip since the last call; own offers pause above ``max_share``."""
-        if not self._node.round.learning:  # the limit of staleness has its own bound on the cost of a round
+        if not self._node.round.learning:  # a round has its own bound on the cost; see ``affordable_staleness``
             self._partners.pacing.cost(seconds, now)
         return []
 

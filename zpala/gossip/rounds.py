@@ -41,15 +41,8 @@ class Rounds:
         self._peers = peers
 
     def collected(self, shares: float) -> None:
-        """This node has collected ``shares`` times its share of the batch. If that is too little for a round that has begun, it skips it.
-
-        Joining that round later would end it later, and the node would stay out of step with the others.
-        """
-        parts = math.floor(shares * SHARE_PARTS)
-        number = self.own.number
-        if parts < JOINING_PARTS:
-            number = max(self._calls(), default=number)
-        self.own = Round(number, learning=False, collected=parts)
+        """This node has collected ``shares`` times its share of the batch for the next round."""
+        self.own = self.own._replace(collected=math.floor(shares * SHARE_PARTS))
 
     def is_due(self) -> bool:
         """Returns whether this node should end its rollout: a neighbour has begun a round, or they have their batch together."""
