@@ -5,16 +5,19 @@ Many nodes on one machine then run as fast as if each had a machine of its own.
 
 from __future__ import annotations
 
+import os
 import time
 from typing import Any
 
 import gymnasium
 
+SLOWNESS_VARIABLE = "ZPALA_BENCH_SLOWNESS"  # makes one node slower: the arguments of an environment must be equal on all nodes
+
 
 class _Slow(gymnasium.Wrapper[Any, Any, Any, Any]):
     def __init__(self, environment: gymnasium.Env[Any, Any], step_s: float) -> None:
         super().__init__(environment)
-        self._step_s = step_s
+        self._step_s = step_s * float(os.environ.get(SLOWNESS_VARIABLE, "1"))
         self._free_at = 0.0
 
     def step(self, action: Any) -> tuple[Any, Any, bool, bool, dict[str, Any]]:

@@ -52,15 +52,6 @@ def test_the_batch_is_divided_only_while_the_simulator_takes_much_of_the_time() 
         assert share.in_round == divided
 
 
-def test_a_node_that_is_faster_than_the_others_gets_room_for_their_steps() -> None:
-    share = share_for({})
-    for steps_until_due, room in ((32, 48), (150, 192), (1000, 256), (32, 48)):
-        for _ in range(5):
-            share.plan(8)
-            share.measured(min(steps_until_due, share.room), simulating_s=10.0, learning_s=1.0)
-        assert share.room == room
-
-
 def test_every_env_step_has_the_weight_that_it_has_on_one_node() -> None:
     """Adam divides by the gradient's noise, so an env_step in a batch of n moves a node by lr / sqrt(n), and the average by 1/N of that."""
     share = share_for({})

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from tests.sim.node import SimulatedNode
 
 ROLLOUT_STEPS = 12  # a node's share of the batch
-ROOM = 3 * ROLLOUT_STEPS
+ROOM = 18  # steps of a full rollout
 OPTIMIZER_STEPS = 6  # of a round
 
 
@@ -32,7 +32,7 @@ class RoundLearner(Learner):
         self.shared_steps = 0
         self._rollout_steps = 0
         self._steps_left = 0  # optimiser steps of the current round
-        self._waits_until = 0.0  # for peers, at the beginning of a round
+        self._waits_until = 0.0  # for the batch or for peers, at the beginning of a round
 
     @property
     def step_s(self) -> float:
@@ -54,9 +54,12 @@ class RoundLearner(Learner):
         self.proceed()
 
     def proceed(self) -> None:
-        cluster = self.node.cluster
-        if self.rounds.late() and cluster.now < self._waits_until:
-            if self.state != "gate":
+        now = self.node.cluster.now
+        if self._rollout_steps and (self.rounds.is_due() or (self._rollout_steps == ROOM and now >= self._waits_until)):
+            self._begin_round()
+        waits = self._rollout_steps == ROOM or self.rounds.late()
+        if waits and now < self._waits_until:
+            if self.state != "gate" or self.due_at != self._waits_until:
                 self.enter_gate(self._waits_until)
             return
         self._waits_until = 0.0
@@ -75,8 +78,10 @@ class RoundLearner(Learner):
         self.rounds.collected(self._rollout_steps / ROLLOUT_STEPS)
         if self.rounds.own != before:
             self._announce()
-        if self._rollout_steps < ROOM and not self.rounds.is_due():
-            return
+        if self._rollout_steps == ROOM:
+            self._waits_until = self.node.cluster.now + OPTIMIZER_STEPS * self.step_s
+
+    def _begin_round(self) -> None:
         self._steps_left = OPTIMIZER_STEPS
         self._waits_until = self.node.cluster.now + joining_limit_s(self._rollout_steps * self.step_s, ROLLOUT_STEPS)
         self._rollout_steps = 0

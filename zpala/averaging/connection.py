@@ -165,6 +165,8 @@ class Connection:
         self._automatic = cluster.settings.max_staleness == "auto"
         self._position = 0  # what the gate counts: optimiser steps or updates of this process
         self._update_began = 0  # the position at the end of the last update
+        self._round_began = 0.0
+        self._round_s = 0.0  # duration of the optimiser steps of the last round, with their waits
         self._slow_exchanges_logged = False
 
     def __enter__(self) -> Connection:
@@ -261,18 +263,25 @@ class Connection:
             self._announce_round()
         return self.rounds.is_due()
 
-    def begin_round(self, progress: Progress, limit_s: float) -> None:
-        """Begins or joins a round, and waits at most ``limit_s`` seconds for the neighbours to join it. Raises as ``boundary``."""
-        self.poll(progress)
+    def begin_round(self, progress: Progress, shares: float, limit_s: float) -> None:
+        """Begins or joins a round, and waits at most ``limit_s`` seconds for the neighbours to join it. Raises as ``boundary``.
+
+        If the rollout is full before the round is due, others may have ended the last round later. The node then waits for the batch,
+        at most as long as that round took.
+
+        Args:
+            shares: See ``collected``.
+        """
+        self.collected(progress, shares)
+        self._wait_until(self.rounds.is_due, progress, self._round_s)
         self.rounds.begin()
         self._announce_round()
-        until = self._clock() + limit_s
-        while self.rounds.late() and self._clock() < until and not self._is_over():
-            self._wait(progress, until)
-            self._add_deltas()
+        self._wait_until(lambda: not self.rounds.late(), progress, limit_s)
+        self._round_began = self._clock()
 
     def end_round(self, working_s: float) -> None:
         """Call after the last optimiser step of a round, whose rollout and update took ``working_s`` seconds without waits."""
+        self._round_s = self._clock() - self._round_began
         self.rounds.end()
         self._announce_round()
         steps = self._position - self._update_began
@@ -353,6 +362,12 @@ class Connection:
 
     def _update_eligible(self) -> None:
         self.gate.view(self.view.eligible if self.rounds.own == NO_ROUND else self.rounds.partners())
+
+    def _wait_until(self, condition: Callable[[], bool], progress: Progress, limit_s: float) -> None:
+        until = self._clock() + limit_s
+        while not condition() and self._clock() < until and not self._is_over():
+            self._wait(progress, until)
+            self._add_deltas()
 
     def _wait(self, progress: Progress, until: float) -> None:
         """Publishes the parameters, and waits for an event of the proxy, at most until the monotonic time ``until``."""

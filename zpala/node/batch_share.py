@@ -19,7 +19,7 @@ from zpala.rl.registry import find_algorithm
 from zpala.rl.rollout import Rollout
 
 STEPS_MIN = 32  # of a divided rollout; about twice the horizon of usual advantages, 1 / (1 - gamma lambda) = 17
-ROOM_MIN = 1.5  # shares for which a rollout has room, so that a fast node can make up for slow ones
+ROOM = 1.5  # shares for which a rollout has room, so that a fast node can make up for slow ones
 SMOOTHING = 0.2  # weight of the newest update in the mean durations
 # Every node makes all optimiser steps of a divided batch, so only the simulation gets faster. If that takes less time than learning, a
 # whole batch on every node is sooner. Two limits of this ratio keep noise from switching back and forth.
@@ -65,7 +65,6 @@ class BatchShare:
         self._algorithm = algorithm
         self._scales = scales_with_nodes(config)
         self._shortens = self._scales and algorithm.SHORTENS_ROLLOUTS and algorithm.SUPPORTS_UNEVEN_STEPS
-        self._room_shares = ROOM_MIN
         self._worthwhile = True
         self._simulating_s = 0.0  # for a whole batch
         self._learning_s = 0.0
@@ -85,7 +84,7 @@ class BatchShare:
         self.num_steps = self._whole_steps
         if self._worthwhile:
             self.num_steps = max(math.ceil(self._whole_steps / nodes), min(STEPS_MIN, self._whole_steps))
-        self.room = min(math.ceil(self._room_shares * self.num_steps), self._whole_steps)
+        self.room = min(math.ceil(ROOM * self.num_steps), self._whole_steps)
         self._algorithm.share = self.num_steps / self._whole_steps
         if nodes > 1 and (nodes, self.in_round) not in self._logged:
             self._logged.add((nodes, self.in_round))
@@ -112,11 +111,6 @@ class BatchShare:
         self._learning_s += SMOOTHING * (learning_s - self._learning_s)
         limit = WHOLE_BELOW if self._worthwhile else DIVIDE_ABOVE
         self._worthwhile = self._simulating_s > limit * self._learning_s
-        # The room changes in large steps, because every size of a rollout is compiled anew.
-        if self.room <= steps < self._whole_steps:
-            self._room_shares *= 2.0
-        elif steps < 0.4 * self.room:
-            self._room_shares = max(self._room_shares / 2.0, ROOM_MIN)
 
     def _description(self, nodes: int) -> str:
         if not self._worthwhile:

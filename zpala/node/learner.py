@@ -120,7 +120,7 @@ def train(
             collector.collect(actors, run_progress, meanwhile, is_due)
             simulating_s = time.monotonic() - began
             with report.timed("gossip"):
-                connection.begin_round(progress, joining_limit_s(simulating_s, share.num_steps))
+                connection.begin_round(progress, collector.steps / share.num_steps, joining_limit_s(simulating_s, share.num_steps))
             step_factor = share.step_factor(rollout)
         else:
             connection.leave_rounds()
