@@ -50,13 +50,11 @@ TASKS = {
 }
 
 
-def train(task: Task, run: Path, nodes: int, num_steps: int | None, seed: int) -> zpala.Run:
-    """The finished run in ``run``. ``num_steps``: None for the preset's."""
+def train(task: Task, run: Path, nodes: int, seed: int) -> zpala.Run:
+    """The finished run in ``run``."""
     directories = node_directories(run) if run.exists() else []
     if not directories:
         settings: dict[str, Any] = {"preset": task.preset, "env": task.env, "total_env_steps": task.total_env_steps, "seed": seed}
-        if num_steps is not None:
-            settings["num_steps"] = num_steps
         return zpala.train(nodes=nodes, run_dir=run, **settings)
     if max(zpala.Run(run).metrics()["cluster_env_steps"]) < task.total_env_steps:
         return zpala.train(run, resume=True)
@@ -71,10 +69,10 @@ def curve(run: zpala.Run) -> list[tuple[int, float]]:
     return points[:: max(1, len(points) // CURVE_POINTS)] + points[-1:]
 
 
-def result(task: Task, name: str, nodes: int, num_steps: int | None, seed: int, run: zpala.Run) -> dict[str, Any]:
+def result(task: Task, name: str, nodes: int, seed: int, run: zpala.Run) -> dict[str, Any]:
     points = curve(run)
     near = next((steps / nodes for steps, mean in points if mean >= NEAR * task.published), None)
-    settings = {"task": name, "preset": task.preset, "nodes": nodes, "num_steps": num_steps, "seed": seed}
+    settings = {"task": name, "preset": task.preset, "nodes": nodes, "seed": seed}
     return settings | {"return": points[-1][1], "near": near, "curve": points}
 
 
@@ -83,8 +81,6 @@ def arm(result: dict[str, Any]) -> str:
     parts = [f"{result['nodes']} node{'s' * (result['nodes'] > 1)}"]
     if result.get("preset") not in (None, TASKS[result["task"]].preset):
         parts.append(f"--preset {result['preset']}")
-    if result.get("num_steps"):
-        parts.append(f"--num-steps {result['num_steps']}")
     return ", ".join(parts)
 
 
@@ -129,7 +125,6 @@ def main() -> None:
     parser.add_argument("--seeds", type=lambda text: [int(part) for part in text.split(",")], default=[1, 2, 3])
     parser.add_argument("--nodes", type=int, default=1)
     parser.add_argument("--preset", help="instead of the task's; the budget stays")
-    parser.add_argument("--num-steps", type=int, help="length of a node's rollouts, instead of the preset's")
     parser.add_argument("--runs", type=Path, default=Path("runs/published"))
     parser.add_argument("--out", type=Path)
     parser.add_argument("--so-far", action="store_true", help="show the runs as they are")
@@ -143,18 +138,18 @@ def main() -> None:
             print(f"{name:12} {task.env:16} {task.total_env_steps:>12,} env_steps  published {task.published:,.0f}  {task.source}")
         return
     task, results = TASKS[options.task], []
-    variant = f"-t{options.num_steps}" if options.num_steps else ""
+    variant = ""
     if options.preset not in (None, task.preset):
-        task, variant = replace(task, preset=options.preset), f"-{options.preset}{variant}"
+        task, variant = replace(task, preset=options.preset), f"-{options.preset}"
     for seed in options.seeds:
         directory = options.runs / f"{options.task}-n{options.nodes}{variant}-s{seed}"
         try:
-            run = zpala.Run(directory) if options.so_far else train(task, directory, options.nodes, options.num_steps, seed)
+            run = zpala.Run(directory) if options.so_far else train(task, directory, options.nodes, seed)
         except zpala.TrainingFailed as error:  # also a run that was stopped
             parser.exit(error.exit_code, f"{error}\n")
         if not curve(run):
             parser.exit(1, f"{directory}: no episode has ended yet. Continue the run without --so-far.\n")
-        results.append(result(task, options.task, options.nodes, options.num_steps, seed, run))
+        results.append(result(task, options.task, options.nodes, seed, run))
         if options.out is not None:
             with options.out.open("a", encoding="utf-8") as file:
                 file.write(json.dumps(results[-1]) + "\n")

@@ -19,7 +19,7 @@ UPDATES = 12
 @pytest.mark.parametrize("workers", [0, 2])
 def test_three_nodes_make_the_updates_of_one_together(tmp_path: Path, workers: int) -> None:
     run_file = tmp_path / "run.toml"
-    run_file.write_text("[algorithm]\nname = 'ppo'\nnum_steps = 96\nepochs = 4\nminibatch_size = 24\n", encoding="utf-8")
+    run_file.write_text("[algorithm]\nname = 'ppo'\nnum_steps = 96\ngae_lambda = 0.9\nepochs = 4\nminibatch_size = 24\n", encoding="utf-8")
     run = zpala.train(
         run_file,
         env="examples.benchmarks.slow_simulator:slow",

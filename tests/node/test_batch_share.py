@@ -15,7 +15,7 @@ from zpala.rl.rollout import Rollout
 
 
 def share_for(settings: dict[str, object]) -> BatchShare:
-    config = load_config(None, {"algorithm.name": "ppo", "algorithm.num_steps": 256, **settings}, {})
+    config = load_config(None, {"algorithm.name": "ppo", "algorithm.num_steps": 256, "algorithm.gae_lambda": 0.948, **settings}, {})
     return BatchShare(config, build_parts(config, environment_spec("CartPole-v1"), 0, torch.device("cpu")).algorithm)
 
 
@@ -27,10 +27,24 @@ def test_the_share_follows_nodes_that_join_and_die_until_rollouts_cannot_get_sho
         assert 256 <= nodes * share.num_steps < 256 + nodes
         assert share.in_round == (nodes > 1)
     assert len(caplog.messages) == 3
-    assert "batch grows" not in caplog.text
+    assert "batch has grown" not in caplog.text
     share.plan(20)
     assert share.num_steps == 32
-    assert "with more than 8 nodes the batch grows" in caplog.text
+    assert "the batch has grown, and more than 8 nodes gain less" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("settings", "shortest"),
+    [
+        ({"algorithm.gamma": 0.9, "algorithm.gae_lambda": 0.8}, 7),
+        ({"algorithm.gamma": 0.9, "algorithm.gae_lambda": 0.8, "network.lstm_size": 8}, 32),
+        ({"algorithm.gamma": 1.0, "algorithm.gae_lambda": 1.0}, 256),
+    ],
+)
+def test_a_rollout_stays_longer_than_its_advantages_and_its_memory_reach(settings: dict[str, object], shortest: int) -> None:
+    share = share_for(settings)
+    share.plan(100)
+    assert share.num_steps == shortest
 
 
 @pytest.mark.parametrize(
@@ -48,8 +62,20 @@ def test_the_batch_is_divided_only_while_the_simulator_takes_much_of_the_time() 
     for whole_rollout_s, divided in ((0.1, False), (1.2, False), (2.0, True), (1.2, True)):
         for _ in range(30):
             share.plan(4)
-            share.measured(share.num_steps, whole_rollout_s * share.num_steps / 256, learning_s=1.0)
+            share.measured(share.num_steps, whole_rollout_s * share.num_steps / 256, learning_s=1.0, exchange_s=0.001)
         assert share.in_round == divided
+
+
+def test_the_batch_stays_whole_if_nodes_cannot_average_once_in_a_round(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO)
+    share = share_for({})
+    share.plan(4)
+    for exchange_s, divided in ((2.0, True), (4.0, False), (1.0, True)):
+        for _ in range(5):
+            share.measured(share.num_steps, 8.0 * share.num_steps / 256, learning_s=1.0, exchange_s=exchange_s)
+            share.plan(4)
+        assert share.in_round == divided
+    assert "because averaging takes longer than a round" in caplog.text
 
 
 def test_every_env_step_has_the_weight_that_it_has_on_one_node() -> None:

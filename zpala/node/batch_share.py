@@ -18,13 +18,11 @@ from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.registry import find_algorithm
 from zpala.rl.rollout import Rollout
 
-STEPS_MIN = 32  # of a divided rollout; about twice the horizon of usual advantages, 1 / (1 - gamma lambda) = 17
 ROOM = 1.5  # shares for which a rollout has room, so that a fast node can make up for slow ones
 SMOOTHING = 0.2  # weight of the newest update in the mean durations
-# Every node makes all optimiser steps of a divided batch, so only the simulation gets faster. If that takes less time than learning, a
-# whole batch on every node is sooner. Two limits of this ratio keep noise from switching back and forth.
-DIVIDE_ABOVE = 1.5
-WHOLE_BELOW = 1.0
+MARGIN = 1.5  # by which a limit must be met before the batch is divided again, so that noise doesn't switch back and forth
+SLOW_LEARNING = "learning takes longer than simulating"  # every node makes all optimiser steps, so only the simulation would get faster
+SLOW_AVERAGING = "averaging takes longer than a round would"
 
 _log = logging.getLogger(__name__)
 
@@ -64,10 +62,11 @@ class BatchShare:
         self.room = self._whole_steps
         self._algorithm = algorithm
         self._scales = scales_with_nodes(config)
-        self._shortens = self._scales and algorithm.SHORTENS_ROLLOUTS and algorithm.SUPPORTS_UNEVEN_STEPS
-        self._worthwhile = True
+        self._shortest = algorithm.shortest_rollout()
+        self._obstacle = ""  # why a whole batch on every node is sooner
         self._simulating_s = 0.0  # for a whole batch
         self._learning_s = 0.0
+        self._updates = 0
         self._logged: set[tuple[int, bool]] = set()
 
     @property
@@ -79,11 +78,11 @@ class BatchShare:
         """Call before every rollout, with the number of live nodes, this one included."""
         if self._scales:
             self._algorithm.nodes = nodes
-        if not self._shortens:
+        if not self._scales or self._shortest is None:
             return
         self.num_steps = self._whole_steps
-        if self._worthwhile:
-            self.num_steps = max(math.ceil(self._whole_steps / nodes), min(STEPS_MIN, self._whole_steps))
+        if not self._obstacle:
+            self.num_steps = max(math.ceil(self._whole_steps / nodes), min(self._shortest, self._whole_steps))
         self.room = min(math.ceil(ROOM * self.num_steps), self._whole_steps)
         self._algorithm.share = self.num_steps / self._whole_steps
         if nodes > 1 and (nodes, self.in_round) not in self._logged:
@@ -98,27 +97,38 @@ class BatchShare:
         shares = rollout.valid_steps() / (self.num_steps * rollout.num_envs)
         return math.sqrt(self._algorithm.nodes * shares)
 
-    def measured(self, steps: float, simulating_s: float, learning_s: float) -> None:
+    def measured(self, steps: float, simulating_s: float, learning_s: float, exchange_s: float) -> None:
         """Call after every update.
 
         Args:
             steps: The mean number of steps in a column of the rollout.
             simulating_s, learning_s: The durations of rollout and update, without the waits for peers.
+            exchange_s: The shortest duration of an exchange.
         """
-        if not self._shortens or not steps:
+        if not steps:
             return
-        self._simulating_s += SMOOTHING * (simulating_s * self._whole_steps / steps - self._simulating_s)
-        self._learning_s += SMOOTHING * (learning_s - self._learning_s)
-        limit = WHOLE_BELOW if self._worthwhile else DIVIDE_ABOVE
-        self._worthwhile = self._simulating_s > limit * self._learning_s
+        self._updates += 1
+        weight = max(SMOOTHING, 1.0 / self._updates)
+        self._simulating_s += weight * (simulating_s * self._whole_steps / steps - self._simulating_s)
+        self._learning_s += weight * (learning_s - self._learning_s)
+        if weight > SMOOTHING:  # the first updates are often slow
+            return
+        margin = MARGIN if self._obstacle else 1.0
+        round_s = self._simulating_s / self._algorithm.nodes + self._learning_s
+        if margin * self._learning_s > self._simulating_s:
+            self._obstacle = SLOW_LEARNING
+        elif margin * exchange_s > round_s:
+            self._obstacle = SLOW_AVERAGING
+        else:
+            self._obstacle = ""
 
     def _description(self, nodes: int) -> str:
-        if not self._worthwhile:
-            return "each learns from a whole batch, because learning takes longer than simulating. More nodes gain little"
+        if self._obstacle:
+            return f"each learns from a whole batch, because {self._obstacle}. More nodes gain little"
         if not self.in_round:
             return f"each learns from a whole batch, because rollouts of {self._whole_steps} steps can't get shorter"
         text = f"each makes {self.num_steps} of the {self._whole_steps} steps of a rollout, and takes the same share of every minibatch"
         if self.num_steps > math.ceil(self._whole_steps / nodes):
-            useful_nodes = math.ceil(self._whole_steps / STEPS_MIN)
-            return f"{text}. Rollouts can't get shorter, so with more than {useful_nodes} nodes the batch grows, and nodes gain less"
+            useful_nodes = math.ceil(self._whole_steps / self.num_steps)
+            return f"{text}. Rollouts can't get shorter, so the batch has grown, and more than {useful_nodes} nodes gain less"
         return text

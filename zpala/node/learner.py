@@ -133,7 +133,7 @@ def train(
         with report.timed("learn"):
             statistics = learn_from(algorithm, rollout, step_factor * lr, run_progress)
         learning_s = time.monotonic() - connection.gate.waited_s - began
-        share.measured(collector.steps, simulating_s, learning_s)
+        share.measured(collector.steps, simulating_s, learning_s, connection.view.exchange_min_s)
         check(statistics.finite)
         if share.in_round:
             connection.end_round(simulating_s + learning_s)

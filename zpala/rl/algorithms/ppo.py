@@ -41,6 +41,8 @@ from zpala.rl.models.networks import Output
 from zpala.rl.rollout import PerStep, Rollout
 
 KL_TOLERANCE = 1.5  # stable-baselines3, ppo.py: an update stops when the approximate KL exceeds this multiple of target_kl
+STEPS_MIN = 4  # of a divided rollout
+LSTM_STEPS_MIN = 32  # the gradient of an LSTM reaches back only to the beginning of its rollout
 OBSERVATIONS, ACTIONS, RETURNS = "observations", "actions", "returns"
 ADVANTAGES = "advantages"  # in ``fixed``, if they are normalised over the rollout
 LEARNT = ACTIONS, LOG_PROBABILITIES, VALUES, RETURNS, ADVANTAGES  # tensors of the rollout in the loss
@@ -154,12 +156,18 @@ class PPO(PolicyGradient):
     The rollout has the log-probability of every action and the value of every observation, as computed in ``act``.
     """
 
-    SHORTENS_ROLLOUTS = True
     Settings = PPOSettings
     settings: PPOSettings
 
     def per_step(self) -> dict[str, PerStep]:
         return {**super().per_step(), LOG_PROBABILITIES: PerStep(), VALUES: PerStep()}
+
+    def shortest_rollout(self) -> int | None:
+        """Returns about twice the horizon of the advantages, 1 / (1 - gamma lambda). A subclass that acts in its own way gets None."""
+        if not self.SUPPORTS_UNEVEN_STEPS:
+            return None
+        horizon = 1.0 / max(1.0 - self.settings.gamma * self.settings.gae_lambda, 1.0 / self.settings.num_steps)
+        return max(math.floor(2.0 * horizon), LSTM_STEPS_MIN if self.network.state_size else STEPS_MIN)
 
     def update(self, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
         """``epochs`` passes over the valid steps of the rollout.

@@ -133,7 +133,7 @@ class Algorithm(ABC):
         max_grad_norm: The L2 norm to which gradients are clipped, a f32 scalar on the device.
         average: averages the parameters with peers, and may wait for them. ``update`` may call it after each of its optimiser steps.
         nodes: With ``scale_with_nodes``, the number of live nodes that divide the run, this one included.
-        share: With ``SHORTENS_ROLLOUTS``, this node's share of the run's batch, in (0, 1]. Below 1, the rollout of ``update`` has
+        share: With a ``shortest_rollout``, this node's share of the run's batch, in (0, 1]. Below 1, the rollout of ``update`` has
             about that share of ``settings.num_steps``, followed by invalid steps.
     """
 
@@ -142,7 +142,6 @@ class Algorithm(ABC):
     SUPPORTS_SQUASHING: ClassVar[bool] = False  # it acts with ``distribution.actions(draws)``, and learns from the draws
     SUPPORTS_UNEVEN_STEPS: ClassVar[bool] = False  # see above; a subclass with another ``begin`` or ``act`` must set it again
     LEARNS_MEANWHILE: ClassVar[bool] = False  # ``learn_meanwhile`` makes optimiser steps
-    SHORTENS_ROLLOUTS: ClassVar[bool] = False  # ``update`` follows ``share`` and calls ``average``; needs ``SUPPORTS_UNEVEN_STEPS``, too
     ONE_STEP: ClassVar[bool] = False  # one optimiser step per rollout: it can reuse the activations of acting, and nodes divide num_envs
     Settings: ClassVar[type[AlgorithmSettings]] = AlgorithmSettings  # the table [algorithm] of the run file
     DEFAULTS: ClassVar[Mapping[str, object]] = {}  # of other sections: {"environment.num_envs": 1}
@@ -176,6 +175,13 @@ class Algorithm(ABC):
     def per_step(self) -> Mapping[str, PerStep]:
         """Further tensors of the rollout, by name, which only the algorithm uses. They are in ``rollout.extra``."""
         return {}
+
+    def shortest_rollout(self) -> int | None:
+        """Returns the number of steps down to which nodes may divide ``num_steps``, or None if they must not.
+
+        With a number, ``update`` must follow ``share`` and call ``average`` after every optimiser step.
+        """
+        return None
 
     def start(self, rollout: Rollout) -> None:  # noqa: B027 - optional
         """Called once, before a new run; row 0 of ``rollout`` has its first observations. A resumed run has started before."""
