@@ -27,6 +27,7 @@ from zpala.diagnostics.bench import endless, machine, machine_text
 from zpala.system.torch_variables import prepare_import
 
 DEFAULTS = {"environment.id": CARTPOLE, "environment.args.step_s": 0.02, "environment.num_envs": 8, "gossip.max_share": 1.0}
+DEFAULTS["algorithm.scale_with_nodes"] = False  # the rivals have a whole batch on every node, too
 WARMUP_S = 2.0
 
 

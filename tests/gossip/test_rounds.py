@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import msgpack
 import pytest
 
 from tests.sim.cluster import VirtualCluster, ring
 from tests.sim.round_learner import ROLLOUT_STEPS, RoundLearner
 from zpala.gossip.gate import affordable_staleness
+from zpala.gossip.messages import COUNT_MAX, Round
+from zpala.gossip.rounds import Rounds
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.topology import Topology
 
@@ -70,6 +73,19 @@ def test_a_partner_that_hangs_within_a_round_costs_one_wait() -> None:
     cluster.run(20.0)
     assert len(cluster.forced) == 1
     assert healthy.collected - before > 0.8 * ROLLOUT_STEPS * (20.0 - cluster.settings.gate_limit_s) / PERIOD_S
+
+
+def test_one_of_two_nodes_does_not_wait_for_a_batch_that_the_slow_one_cannot_fill() -> None:
+    equal = collected_within(running([PERIOD_S] * 2), 20.0)
+    fast, _ = collected_within(running([PERIOD_S, 10 * PERIOD_S]), 20.0)
+    assert fast > 0.9 * min(equal)
+
+
+def test_the_largest_round_number_of_a_peer_can_still_be_answered() -> None:
+    rounds = Rounds()
+    rounds.view({1: Round(COUNT_MAX)}, 0.0)
+    rounds.begin(0.0)
+    assert msgpack.unpackb(msgpack.packb(rounds.own))[0] == COUNT_MAX
 
 
 def test_slow_exchanges_are_made_less_often() -> None:

@@ -31,6 +31,7 @@ class RoundLearner(Learner):
         self.collected = 0
         self.shared_steps = 0
         self._rollout_steps = 0
+        self._full_at = 0.0
         self._steps_left = 0  # optimiser steps of the current round
         self._waits_until = 0.0  # for the batch or for peers, at the beginning of a round
 
@@ -39,8 +40,8 @@ class RoundLearner(Learner):
         return self.period_s / (ROLLOUT_STEPS + OPTIMIZER_STEPS)
 
     def take_view(self, view: View) -> None:
-        self.rounds.view(dict(view.rounds))
-        self.gate.view(self.rounds.partners())
+        self.rounds.view(dict(view.rounds), self.node.cluster.now)
+        self._update_gate()
 
     def update(self) -> None:
         """Ends a step of the simulator or of the optimiser."""
@@ -55,6 +56,8 @@ class RoundLearner(Learner):
 
     def proceed(self) -> None:
         now = self.node.cluster.now
+        if self._rollout_steps == ROOM:
+            self._waits_until = self._full_at + self.rounds.patience_s(now)
         if self._rollout_steps and (self.rounds.is_due() or (self._rollout_steps == ROOM and now >= self._waits_until)):
             self._begin_round()
         waits = self._rollout_steps == ROOM or self.rounds.late()
@@ -68,7 +71,7 @@ class RoundLearner(Learner):
     def check_patience(self, *, forced: bool) -> None:
         """Ends the lock for this round after a wait that has reached its limit, as ``Connection.average`` does."""
         if forced:
-            self.rounds.end()
+            self.rounds.end(self.node.cluster.now)
             self._announce()
 
     def _simulate(self) -> None:
@@ -79,13 +82,13 @@ class RoundLearner(Learner):
         if self.rounds.own != before:
             self._announce()
         if self._rollout_steps == ROOM:
-            self._waits_until = self.node.cluster.now + OPTIMIZER_STEPS * self.step_s
+            self._full_at = self.node.cluster.now
 
     def _begin_round(self) -> None:
         self._steps_left = OPTIMIZER_STEPS
         self._waits_until = self.node.cluster.now + joining_limit_s(self._rollout_steps * self.step_s, ROLLOUT_STEPS)
         self._rollout_steps = 0
-        self.rounds.begin()
+        self.rounds.begin(self.node.cluster.now)
         self._announce()
 
     def _optimize(self) -> None:
@@ -94,9 +97,12 @@ class RoundLearner(Learner):
         self._steps_left -= 1
         if not self._steps_left:
             self.updates += 1
-            self.rounds.end()
+            self.rounds.end(self.node.cluster.now)
             self._announce()
 
+    def _update_gate(self) -> None:
+        self.gate.view(self.rounds.partners() if self.rounds.own.learning else ())
+
     def _announce(self) -> None:
-        self.gate.view(self.rounds.partners())
+        self._update_gate()
         self.node.do(self.node.protocol.on_round(self.rounds.own, self.node.cluster.now))

@@ -50,7 +50,8 @@ class Progress:
     """Progress of this learner, sent with every snapshot.
 
     ``return_mean``: of this node's last ``return_count`` episodes, its share of the cluster's last 100. ``metrics``: over the same ones,
-    in the order of ``targets``. ``crashes``: the number of these episodes that have crashed.
+    in the order of ``targets``. ``crashes``: the number of these episodes that have crashed. ``prefers_whole``: This node finds a
+    whole batch on every node sooner than a divided one.
     """
 
     updates: int = 0
@@ -59,6 +60,7 @@ class Progress:
     return_count: int = 0
     metrics: tuple[MetricMean, ...] = ()
     crashes: int = 0
+    prefers_whole: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,8 +167,6 @@ class Connection:
         self._automatic = cluster.settings.max_staleness == "auto"
         self._position = 0  # what the gate counts: optimiser steps or updates of this process
         self._update_began = 0  # the position at the end of the last update
-        self._round_began = 0.0
-        self._round_s = 0.0  # duration of the optimiser steps of the last round, with their waits
         self._slow_exchanges_logged = False
 
     def __enter__(self) -> Connection:
@@ -226,20 +226,20 @@ class Connection:
     def average(self, progress: Progress) -> None:
         """Call after an optimiser step within an update: applies deltas from peers and publishes the parameters.
 
-        In a round, or with a given ``max_staleness``, it also waits until the next step may start. Raises as ``boundary``.
+        In a round, it also waits until the next step may start. Otherwise peers may not be learning now. Raises as ``boundary``.
         """
         self._changed = True
-        if self._automatic and not self.rounds.own.learning:
-            self.poll(progress)
-            return
-        self._count()
+        if self.rounds.own.learning or not self._automatic:
+            self._count()
         self.poll(progress)
+        if not self.rounds.own.learning:
+            return
         forced = self.gate.forced
         while (until := self._ask()) is not None and self._adoption is None and not self._is_over():
             self._wait(progress, until)
             self._add_deltas()
-        if self.gate.forced > forced and self.rounds.own.learning:  # the partners hang, and would cost the same at every step
-            self.rounds.end()
+        if self.gate.forced > forced:  # the partners hang, and would cost the same at every step
+            self.rounds.end(self._clock())
             self._announce_round()
 
     def poll(self, progress: Progress) -> None:
@@ -266,23 +266,20 @@ class Connection:
     def begin_round(self, progress: Progress, shares: float, limit_s: float) -> None:
         """Begins or joins a round, and waits at most ``limit_s`` seconds for the neighbours to join it. Raises as ``boundary``.
 
-        If the rollout is full before the round is due, others may have ended the last round later. The node then waits for the batch,
-        at most as long as that round took.
+        A node whose rollout is full before the round is due first waits for the batch; see ``Rounds.patience_s``.
 
         Args:
             shares: See ``collected``.
         """
         self.collected(progress, shares)
-        self._wait_until(self.rounds.is_due, progress, self._round_s)
-        self.rounds.begin()
+        self._wait_until(self.rounds.is_due, progress, self.rounds.patience_s)
+        self.rounds.begin(self._clock())
         self._announce_round()
-        self._wait_until(lambda: not self.rounds.late(), progress, limit_s)
-        self._round_began = self._clock()
+        self._wait_until(lambda: not self.rounds.late(), progress, lambda now: limit_s)
 
     def end_round(self, working_s: float) -> None:
         """Call after the last optimiser step of a round, whose rollout and update took ``working_s`` seconds without waits."""
-        self._round_s = self._clock() - self._round_began
-        self.rounds.end()
+        self.rounds.end(self._clock())
         self._announce_round()
         steps = self._position - self._update_began
         if not (self._automatic and steps and self.view.exchanges):
@@ -361,11 +358,18 @@ class Connection:
         self.proxy.call(self.protocol.on_round, self.rounds.own)
 
     def _update_eligible(self) -> None:
-        self.gate.view(self.view.eligible if self.rounds.own == NO_ROUND else self.rounds.partners())
+        if self.rounds.own == NO_ROUND:
+            self.gate.view(self.view.eligible)
+        else:
+            self.gate.view(self.rounds.partners() if self.rounds.own.learning else ())
 
-    def _wait_until(self, condition: Callable[[], bool], progress: Progress, limit_s: float) -> None:
-        until = self._clock() + limit_s
-        while not condition() and self._clock() < until and not self._is_over():
+    def _wait_until(self, condition: Callable[[], bool], progress: Progress, limit_s: Callable[[float], float]) -> None:
+        """Averages until ``condition`` holds. ``limit_s`` returns the longest duration of the wait, as it is known at a given time."""
+        began = self._clock()
+        while not (condition() or self._is_over()):
+            until = began + limit_s(self._clock())
+            if self._clock() >= until:
+                return
             self._wait(progress, until)
             self._add_deltas()
 
@@ -407,7 +411,7 @@ class Connection:
                 self.view = event
                 self.decision = max(event.decision, self.decision)
                 self._informed = self._started
-                self.rounds.view(dict(event.rounds))
+                self.rounds.view(dict(event.rounds), self._clock())
                 self._update_eligible()
             case events.RunRecord():
                 if self.record is not None and event.nonce != self.record.nonce:  # the node has given up its run for an older one

@@ -64,6 +64,7 @@ class View:
     rounds: tuple[tuple[int, Round], ...] = ()  # rank and round of every healthy neighbour that learns in rounds
     live: int = 0  # live nodes of this run beside this one
     joining: int = 0  # live neighbours that don't learn yet
+    preferring_whole: int = 0  # live neighbours that vote against dividing the batch
     first: bool = True  # of the live nodes that learn, this one has the lowest rank: it evaluates
     neighbours_live: int = 0  # those of them that are neighbours in the topology
     averaged: int = 0  # those of them whose delta was queued within the last 30 s
@@ -138,6 +139,7 @@ class Published:
     return_count: int = 0
     metrics: tuple[MetricMean, ...] = ()  # over the same episodes, in the order of the targets
     crashes: int = 0  # number of these episodes that have crashed
+    prefers_whole: bool = False  # this node votes against dividing the batch
     waiting: bool = False  # published from inside the gate (no update since the last one)
 
 

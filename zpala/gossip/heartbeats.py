@@ -275,6 +275,7 @@ class Heartbeats:
             rounds=self.rounds,
             live=len(live),
             joining=len([member for member in node.members if member.live and member.condition.phase in STARTING]),
+            preferring_whole=len([member for member in near if member.condition.prefers_whole]),
             first=all(rank > node.rank for rank in live),
             neighbours_live=len(near),
             averaged=sum(member.averaged(now) for member in near),

@@ -322,6 +322,7 @@ class NodeState:
             crashes=published.crashes,
             finish_reason=self.finish_reason,
             round=self.round,
+            prefers_whole=published.prefers_whole,
         )
 
     def live(self) -> list[Member]:

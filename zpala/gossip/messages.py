@@ -74,7 +74,8 @@ def _printable(text: str) -> str:
     return text
 
 
-Count = Annotated[int, Field(ge=0, lt=2**64)]
+COUNT_MAX = 2**64 - 1
+Count = Annotated[int, Field(ge=0, le=COUNT_MAX)]
 Rank = Annotated[int, Field(ge=0, lt=2**16)]  # position in hosts.txt
 Part = Annotated[int, Field(ge=0, lt=16)]  # of a node's state
 Finite = Annotated[float, Field(allow_inf_nan=False)]
@@ -193,6 +194,7 @@ class Condition:
     crashes: Annotated[int, Field(ge=0, le=RETURNS)] = 0
     finish_reason: Annotated[Word, AfterValidator(_finish_reason)] = ""
     round: Round = NO_ROUND
+    prefers_whole: bool = False  # its vote against dividing the batch
 
     @property
     def episodes(self) -> EpisodeMeans:

@@ -13,6 +13,7 @@ import logging
 import math
 
 from zpala.config.sections import Config
+from zpala.gossip.events import View
 from zpala.rl.environments.stepping import EnvironmentSpec
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.registry import find_algorithm
@@ -74,20 +75,28 @@ class BatchShare:
         """Whether the node learns from the next rollout in a round with its peers."""
         return self.num_steps < self._whole_steps
 
-    def plan(self, nodes: int) -> None:
-        """Call before every rollout, with the number of live nodes, this one included."""
+    @property
+    def prefers_whole(self) -> bool:
+        """Whether this node finds a whole batch on every node sooner. The majority decides, because a round needs partners."""
+        return bool(self._obstacle)
+
+    def plan(self, view: View) -> None:
+        """Call before every rollout."""
+        nodes = 1 + view.live + view.joining
         if self._scales:
             self._algorithm.nodes = nodes
         if not self._scales or self._shortest is None:
             return
+        votes = view.preferring_whole + 1 if self.prefers_whole else view.preferring_whole
+        stays_whole = 2 * votes > 1 + view.neighbours_live
         self.num_steps = self._whole_steps
-        if not self._obstacle:
+        if not stays_whole:
             self.num_steps = max(math.ceil(self._whole_steps / nodes), min(self._shortest, self._whole_steps))
         self.room = min(math.ceil(ROOM * self.num_steps), self._whole_steps)
         self._algorithm.share = self.num_steps / self._whole_steps
         if nodes > 1 and (nodes, self.in_round) not in self._logged:
             self._logged.add((nodes, self.in_round))
-            _log.info("with %d nodes, %s", nodes, self._description(nodes))
+            _log.info("with %d nodes, %s", nodes, self._description(nodes, stays_whole))
 
     def step_factor(self, rollout: Rollout) -> float:
         """Returns the factor of the learning rate in a round. It gives every env_step of every node the same weight in the average.
@@ -122,9 +131,9 @@ class BatchShare:
         else:
             self._obstacle = ""
 
-    def _description(self, nodes: int) -> str:
-        if self._obstacle:
-            return f"each learns from a whole batch, because {self._obstacle}. More nodes gain little"
+    def _description(self, nodes: int, stays_whole: bool) -> str:
+        if stays_whole:
+            return f"each learns from a whole batch, because {self._obstacle or 'the other nodes find that sooner'}. More nodes gain little"
         if not self.in_round:
             return f"each learns from a whole batch, because rollouts of {self._whole_steps} steps can't get shorter"
         text = f"each makes {self.num_steps} of the {self._whole_steps} steps of a rollout, and takes the same share of every minibatch"

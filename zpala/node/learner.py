@@ -93,7 +93,8 @@ def train(
     while True:
         # Gossip: add deltas from peers, publish, wait until the next update may start.
         episodes = connection.view.return_share
-        progress = Progress(updates, env_steps, *report.newest(episodes), report.newest_metrics(episodes), report.crashes(episodes))
+        metrics = report.newest_metrics(episodes)
+        progress = Progress(updates, env_steps, *report.newest(episodes), metrics, report.crashes(episodes), share.prefers_whole)
         with report.timed("gossip"):
             staleness = connection.boundary(progress)
         if adoptions < connection.adoptions:  # parameters and optimiser state are another node's
@@ -112,7 +113,7 @@ def train(
         # Act: fill the rollout.
         run_progress = min(cluster_env_steps / total_env_steps, 1.0)
         lr = value_at(config.algorithm.lr, run_progress)
-        share.plan(1 + connection.view.live + connection.view.joining)
+        share.plan(connection.view)
         collector.shorten(share.room)
         rollout = collector.rollout
         began = time.monotonic()

@@ -122,9 +122,9 @@ def run_node(
             _log.info("%s: up to %d agents in each environment share the policy", host.name, built.spec.agents)
         if built.spec.own_size not in (0, config.environment.num_envs):
             _log.info("%s: the vector environment has %d environments, whatever num_envs says", host.name, built.spec.own_size)
-        if built.environment_share < 1.0:
+        if config.environment.num_envs < built.run_envs:
             text = "%s: with %d nodes, each steps %d of the %d environments, which would otherwise take turns"
-            _log.info(text, host.name, len(hosts), config.environment.num_envs, requested.environment.num_envs)
+            _log.info(text, host.name, len(hosts), config.environment.num_envs, built.run_envs)
         kind = "images" if built.spec.images else "vectors"
         _log.info("%s: observations: %s, %s; network: %s", host.name, kind, built.spec.observation(), built.parts.network)
         if requested.environment.workers == "auto":
@@ -143,11 +143,11 @@ class _Built:
     """What a node needs for training, before anything is written or started.
 
     ``resumes``: ``run`` may have a directory of this node. ``starts_anew``: see ``History``. ``initial``: parameters that a new run starts
-    from. ``config`` has the numbers of this node's workers and environments, while ``config_toml`` has those of the run.
+    from. ``config`` has the numbers of this node's workers and environments, while ``config_toml`` and ``run_envs`` have those of the run.
     """
 
     config: Config
-    environment_share: float
+    run_envs: int
     config_toml: str
     workers_reason: str
     record: Record
@@ -222,7 +222,7 @@ def _build(
     num_envs = own_environments(config.with_workers(workers), spec, len(hosts), share_of_cores(nodes_here))
     return _Built(
         config=config.with_workers(workers).with_num_envs(num_envs),
-        environment_share=num_envs / config.environment.num_envs,
+        run_envs=config.environment.num_envs,
         config_toml=config.to_toml(),
         workers_reason=reason,
         record=record.model_copy(update={"workers": workers}),
@@ -317,7 +317,7 @@ class _Node:
             folder,
             self._capture_for_evaluation,
             step_s=self._config.environment.timeout_s,
-            instances=evaluation_instances(self._config, built.claim.rank, directory.instances_path),
+            instances=evaluation_instances(self._config.with_num_envs(built.run_envs), built.claim.rank, directory.instances_path),
             env_steps=0 if earlier is None else int(earlier.state["cluster_env_steps"]),
             start_method=start_fork_server() if built.record.workers else "spawn",  # the workers' server has imported PyTorch already
         )
@@ -381,7 +381,7 @@ class _Node:
                     self._report,
                     log=self._log_row,
                     faults=self._directory.faults_path,
-                    environment_share=built.environment_share,
+                    environment_share=self._config.environment.num_envs / built.run_envs,
                     updated=self._updated,
                 )
                 connection.drain(reason, last, DRAIN_S + 5.0)

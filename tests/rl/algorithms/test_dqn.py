@@ -17,6 +17,7 @@ from zpala.rl.algorithms.dqn import DQN, DQNSettings
 from zpala.rl.environments.action_spaces import Discrete
 from zpala.rl.environments.stepping import EnvironmentSpec
 from zpala.rl.learning.algorithm import learn_from
+from zpala.rl.learning.off_policy import SpareTime
 from zpala.rl.learning.replay_buffer import bytes_needed
 from zpala.rl.rollout import Rollout
 
@@ -233,6 +234,12 @@ def test_one_of_four_nodes_divides_the_batch_as_far_as_it_has_time_for_more_step
     assert made[-1] - made[-2] == steps
     assert rollout is not None
     assert len(agent.last_batch(rollout)["rewards"]) == batch_size
+
+
+def test_steps_that_one_node_would_make_too_do_not_divide_the_batch() -> None:
+    spare_time = SpareTime(DQNSettings(train_frequency=0.25, batch_size=32))
+    spare_time.count(env_steps=200, steps=800, nodes=4)
+    assert spare_time.batch_size(4) == 32
 
 
 def test_epsilon_is_one_number_that_falls() -> None:

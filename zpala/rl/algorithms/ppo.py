@@ -163,8 +163,8 @@ class PPO(PolicyGradient):
         return {**super().per_step(), LOG_PROBABILITIES: PerStep(), VALUES: PerStep()}
 
     def shortest_rollout(self) -> int | None:
-        """Returns about twice the horizon of the advantages, 1 / (1 - gamma lambda). A subclass that acts in its own way gets None."""
-        if not self.SUPPORTS_UNEVEN_STEPS:
+        """Returns about twice the horizon of the advantages, 1 / (1 - gamma lambda). A subclass with its own loop gets None."""
+        if not self.SUPPORTS_UNEVEN_STEPS or type(self).update is not PPO.update:
             return None
         horizon = 1.0 / max(1.0 - self.settings.gamma * self.settings.gae_lambda, 1.0 / self.settings.num_steps)
         return max(math.floor(2.0 * horizon), LSTM_STEPS_MIN if self.network.state_size else STEPS_MIN)

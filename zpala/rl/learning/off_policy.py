@@ -50,6 +50,11 @@ class ReplaySettings(AlgorithmSettings):
     )
     scale_with_nodes: bool = Field(True, description="Divide the run among the live nodes, and increase lr with their number.")
 
+    @property
+    def densest_frequency(self) -> float:
+        """The env_steps of all nodes per optimiser step if there is enough spare time."""
+        return min(self.train_frequency, self.min_train_frequency)
+
 
 class SpareTime:
     """Measures for how many optimiser steps the environments leave time, divides the batch accordingly, and logs both."""
@@ -75,7 +80,7 @@ class SpareTime:
         ratio = self._steps / self._env_steps
         self._env_steps = 0
         self._steps = 0
-        speed_up = ratio * self._settings.min_train_frequency / ENOUGH_STEPS
+        speed_up = ratio * self._settings.densest_frequency / ENOUGH_STEPS
         has_time = speed_up >= nodes
         # Powers of two keep the number of sizes small, because each is compiled anew.
         self._speed_up = nodes if has_time else 2 ** math.floor(math.log2(max(speed_up, 1.0)))
@@ -84,7 +89,7 @@ class SpareTime:
             self._report(ratio, nodes, has_time)
 
     def _report(self, ratio: float, nodes: int, has_time: bool) -> None:
-        allowed = nodes / self._settings.min_train_frequency
+        allowed = nodes / self._settings.densest_frequency
         if not has_time:
             _log.info(
                 "the environments leave spare time for only %.3g of the %.3g optimiser steps per env_step that "
@@ -156,7 +161,7 @@ class OffPolicy(Algorithm):
         settings = self.settings
         self._offered_spare_time = True
         while self._owed + env_steps / settings.train_frequency >= self._steps + 1 or (
-            self.nodes * env_steps / settings.min_train_frequency >= self._steps + 1 and time_left() >= self._step_s
+            self.nodes * env_steps / settings.densest_frequency >= self._steps + 1 and time_left() >= self._step_s
         ):
             if not self._step_once(self.replay, learning_rate, progress):
                 return False
