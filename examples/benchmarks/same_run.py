@@ -41,6 +41,7 @@ GRID_POINTS = 200  # of a curve
 START_GAP_S = 1.0
 SILENCE_LIMIT_S = 900.0  # without a row of metrics
 SLOWNESS = 10  # of the slow node's simulator
+SUMMED = ("time_s", "env_steps", "simulating_s", "learning_s", "waiting_s")
 TROUBLES = ("slow", "killed", "joining")
 KILLED_AT = 0.4  # of the run's env_steps
 BACK_AT = 0.5  # the killed node restarts, or half of the nodes join
@@ -57,7 +58,7 @@ class Task:
     Attributes:
         options: The options of ``zpala node``.
         env_steps: The env_steps of all nodes at which the run is stopped. Schedules follow the budget of ``options``.
-        step_ms: The duration of an env_step with several nodes. 0 leaves the environment as it is.
+        step_ms: The duration of a step with several nodes. A node's simulators sleep in parallel. 0 leaves the environment as it is.
         alone_step_ms: The same for one node. Only algorithms that learn in spare time need it.
     """
 
@@ -77,8 +78,8 @@ TASKS = {
     "halfcheetah": Task("HalfCheetah-v4", PPO, 250_000, 5.0),
     "breakout-a2c": Task("MinAtar/Breakout-v1", A2C, 100_000, 4.0),
     "invaders-a2c": Task("MinAtar/SpaceInvaders-v1", A2C, 100_000, 4.0),
-    "breakout-dqn": Task("MinAtar/Breakout-v1", DQN, 20_000, 60.0, alone_step_ms=8.0),
-    "invaders-dqn": Task("MinAtar/SpaceInvaders-v1", DQN, 20_000, 60.0, alone_step_ms=8.0),
+    "breakout-dqn": Task("MinAtar/Breakout-v1", DQN, 20_000, 400.0, alone_step_ms=50.0),
+    "invaders-dqn": Task("MinAtar/SpaceInvaders-v1", DQN, 20_000, 400.0, alone_step_ms=50.0),
     "qbert": Task("QbertNoFrameskip-v4", ("--preset", "a2c-atari"), 1_000_000, 0.0),
 }
 
@@ -186,6 +187,7 @@ def time_spent(node_directory: Path) -> dict[str, float]:
         "simulating_s": seconds("env_step") + seconds("inference"),
         "learning_s": seconds("learn") - lock_s,
         "waiting_s": seconds("gossip") + lock_s,
+        "replay_ratio": float(np.median([row.get("losses/replay_ratio", 0.0) for row in rows])),
         "exchanges": last.get("gossip/exchanges", 0),
         **{name: last[name] for name in ("time_s", "env_steps", "updates")},
     }
@@ -219,7 +221,7 @@ def table(arms: dict[Arm, list[Result]]) -> str:
         speed_up = f"{arm.nodes * alone_env_steps / (env_steps or arm.env_steps):.1f}"
         if env_steps is None:
             speed_up = f"less than {speed_up}"
-        total = {name: sum(result["spent"][0][name] for result in results) for name in results[0]["spent"][0]}
+        total = {name: sum(result["spent"][0][name] for result in results) for name in SUMMED}
         shares = " : ".join(f"{total[name] / total['time_s']:.0%}" for name in ("simulating_s", "learning_s", "waiting_s"))
         lines.append(f"| {arm.nodes} | {returns} | {speed_up} | {total['env_steps'] / total['time_s']:.1f} | {shares} |")
     return "\n".join(lines)
