@@ -18,7 +18,15 @@ if typing.TYPE_CHECKING:
     from zpala.api import Run, TrainingFailed, evaluate, load_policy, plot, train, video
     from zpala.averaging.training_loop import Gossip, rank
     from zpala.callback import Callback
-    from zpala.errors import ConfigError, EnvironmentFailed, Error, NetworkError, RunDirectoryError, SecurityError, UnsupportedEnvironment
+    from zpala.errors import (
+        ConfigError,
+        EnvironmentFailed,
+        Error,
+        NetworkError,
+        RunDirectoryError,
+        SecurityError,
+        UnsupportedEnvironment,
+    )
     from zpala.results.evaluate import Evaluation
     from zpala.results.policy import Policy
     from zpala.rl.algorithms.a2c import A2C, A2CSettings

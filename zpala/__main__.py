@@ -11,7 +11,8 @@ from zpala.system.stdio import end_process
 
 def run() -> NoReturn:
     """Runs the command line, and ends the process."""
-    if sys.argv[1:2] in (["node"], ["eval"], ["video"]):  # these commands run simulators in their own process
+    # these commands run simulators in their own process
+    if sys.argv[1:2] in (["node"], ["eval"], ["video"]):
         from zpala.system.child_process import end_programs_with_this_process
 
         end_programs_with_this_process()

@@ -80,11 +80,20 @@ class Run(os.PathLike[str]):
         directories = node_directories(self.path)
         nodes = [directory.name for directory in directories]
         if node is not None and node not in nodes:
-            raise ConfigError(f"{self}: there is no node {node!r}. Its nodes are {', '.join(nodes)}.")
-        files = [directory / "metrics.jsonl" for directory in directories if node in (None, directory.name)]
+            raise ConfigError(
+                f"{self}: there is no node {node!r}. Its nodes are {', '.join(nodes)}."
+            )
+        files = [
+            directory / "metrics.jsonl"
+            for directory in directories
+            if node in (None, directory.name)
+        ]
         rows = [row for file in files if file.exists() for row in read_rows(file)]
         names = dict.fromkeys(name for row in rows for name in row)
-        return {name: [math.nan if row.get(name) is None else row[name] for row in rows] for name in names}
+        return {
+            name: [math.nan if row.get(name) is None else row[name] for row in rows]
+            for name in names
+        }
 
     def evaluate(self, **options: Any) -> Evaluation:
         """See ``zpala.evaluate``."""
@@ -116,7 +125,10 @@ class TrainingFailed(Error):
     """
 
     def __init__(self, run: Path, exit_code: int) -> None:
-        super().__init__(f"{run}: {describe_status(exit_code)}. The nodes' logs are {run}/nodes/*/log.txt.", exit_code)
+        super().__init__(
+            f"{run}: {describe_status(exit_code)}. The nodes' logs are {run}/nodes/*/log.txt.",
+            exit_code,
+        )
         self.run = Run(run)
 
     def __reduce__(self) -> tuple[Any, ...]:  # another process may have trained
@@ -164,13 +176,21 @@ def train(
     """
     stop_import()
     forget_edited_files()
-    fields = {**OPTION_FIELDS, **MORE_OPTIONS, **{alias: OPTION_FIELDS[name] for alias, name in OTHER_NAMES.items()}}
+    fields = {
+        **OPTION_FIELDS,
+        **MORE_OPTIONS,
+        **{alias: OPTION_FIELDS[name] for alias, name in OTHER_NAMES.items()},
+    }
     if unknown := options.keys() - fields.keys():
         name = min(unknown)
         if hint := hint_for_option(name):
-            raise ConfigError(f"train(): unknown option {name!r}. {hint} Any setting can be given as settings={{'section.field': value}}.")
+            raise ConfigError(
+                f"train(): unknown option {name!r}. {hint} Any setting can be given as settings={{'section.field': value}}."
+            )
         raise ConfigError(f"train(): unknown option {name!r}. The options are {', '.join(fields)}.")
-    overrides = as_settings({**(settings or {}), **{fields[name]: value for name, value in options.items()}})
+    overrides = as_settings(
+        {**(settings or {}), **{fields[name]: value for name, value in options.items()}}
+    )
     nodes = plain("nodes", nodes)
     file = None if run_file is None else Path(run_file)
     default_nodes = 1
@@ -260,7 +280,13 @@ def load_policy(
     return Policy(agent, stochastic=stochastic, seed=index(seed))
 
 
-def plot(runs: AnyPath | Sequence[AnyPath], out: AnyPath, *, over: str = "env_steps", metric: str | None = None) -> None:
+def plot(
+    runs: AnyPath | Sequence[AnyPath],
+    out: AnyPath,
+    *,
+    over: str = "env_steps",
+    metric: str | None = None,
+) -> None:
     """Draws the learning curves of one or several runs into ``out``, a .png or .svg, as ``zpala plot`` does.
 
     Args:
@@ -271,7 +297,12 @@ def plot(runs: AnyPath | Sequence[AnyPath], out: AnyPath, *, over: str = "env_st
         ConfigError: no run has ``metric``, or ``out`` is neither .png nor .svg.
         RunDirectoryError: a run has nothing to draw, or ``out`` can't be written.
     """
-    plot_runs([Path(run) for run in ([runs] if isinstance(runs, str | os.PathLike) else runs)], out=Path(out), over=over, metric=metric)
+    plot_runs(
+        [Path(run) for run in ([runs] if isinstance(runs, str | os.PathLike) else runs)],
+        out=Path(out),
+        over=over,
+        metric=metric,
+    )
 
 
 def video(
@@ -297,10 +328,20 @@ def video(
         EnvironmentFailed: the environment raised an exception.
     """
     overrides = _replaced(env, algorithm, network, env_args)
-    film(Path(run), Path(out), episodes=index(episodes), checkpoint=checkpoint, seed=index(seed), overrides=overrides, trust=trust)
+    film(
+        Path(run),
+        Path(out),
+        episodes=index(episodes),
+        checkpoint=checkpoint,
+        seed=index(seed),
+        overrides=overrides,
+        trust=trust,
+    )
 
 
-def _replaced(env: Named, algorithm: Named, network: Named, env_args: Mapping[str, object] | None = None) -> dict[str, object]:
+def _replaced(
+    env: Named, algorithm: Named, network: Named, env_args: Mapping[str, object] | None = None
+) -> dict[str, object]:
     given = {"environment.id": env, "algorithm.name": algorithm, "network.name": network}
     replaced = {field: value for field, value in given.items() if value is not None}
     arguments = {f"environment.args.{name}": value for name, value in (env_args or {}).items()}

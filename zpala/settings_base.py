@@ -11,7 +11,9 @@ from pydantic_core import PydanticCustomError
 class Section(BaseModel):
     """Frozen settings. Unknown names and wrong types are errors; lists and texts become tuples and paths, because TOML has neither."""
 
-    model_config = ConfigDict(extra="forbid", frozen=True, allow_inf_nan=False, validate_default=True)
+    model_config = ConfigDict(
+        extra="forbid", frozen=True, allow_inf_nan=False, validate_default=True
+    )
 
     @field_validator("*", mode="wrap")
     @classmethod
@@ -32,9 +34,16 @@ class Section(BaseModel):
         changed = False
         for name, field in cls.model_fields.items():
             parents = [base for base in cls.__mro__[1:] if issubclass(base, Section)]
-            inherited = next((parent.model_fields[name] for parent in parents if name in parent.model_fields), None)
+            inherited = next(
+                (parent.model_fields[name] for parent in parents if name in parent.model_fields),
+                None,
+            )
             if inherited is not None and field.description is None:
-                field.annotation, field.metadata, field.description = inherited.annotation, list(inherited.metadata), inherited.description
+                field.annotation, field.metadata, field.description = (
+                    inherited.annotation,
+                    list(inherited.metadata),
+                    inherited.description,
+                )
                 changed = True
         if changed:
             cls.model_rebuild(force=True)
@@ -43,4 +52,8 @@ class Section(BaseModel):
 def _changes_number(value: object, found: object) -> bool:
     if isinstance(found, tuple | list) and isinstance(value, tuple | list):
         return any(map(_changes_number, value, found))
-    return isinstance(found, int | float) and type(found) is not type(value) and (type(value), type(found)) != (int, float)
+    return (
+        isinstance(found, int | float)
+        and type(found) is not type(value)
+        and (type(value), type(found)) != (int, float)
+    )

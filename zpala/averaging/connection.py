@@ -36,11 +36,14 @@ from zpala.network.proxy import Proxy
 from zpala.network.sockets import DEAD_LINK_S
 from zpala.system.threads import Supervisor, Worker
 
-PUBLISH_SHARE = 0.05  # upper bound on the fraction of the learner's time that copying snapshots takes
+# upper bound on the fraction of the learner's time that copying snapshots takes
+PUBLISH_SHARE = 0.05
 ALONE_S = 0.1  # between two snapshots of a node without live peers
 WAIT_SLICE_S = 0.1
-SLOW_STALENESS = 16  # optimiser steps between two exchanges of a round, above which nodes need clearly more env_steps
-JOIN_MARGIN_S = 600.0  # added to gossip.start_timeout_s: a running node sends its state after its update, which may take minutes
+# optimiser steps between two exchanges of a round, above which nodes need clearly more env_steps
+SLOW_STALENESS = 16
+# added to gossip.start_timeout_s: a running node sends its state after its update, which may take minutes
+JOIN_MARGIN_S = 600.0
 
 _log = logging.getLogger(__name__)
 
@@ -114,7 +117,8 @@ class Connection:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.view = events.View()
-        self.view_before_leave: events.View | None = None  # its return includes the episodes of a node that has just left
+        # its return includes the episodes of a node that has just left
+        self.view_before_leave: events.View | None = None
         self._updates_since_leave = 0
         self.record: events.RunRecord | None = None  # the newest, for a checkpoint
         self.decision = UNDECIDED  # the newest one of the run
@@ -129,9 +133,16 @@ class Connection:
         self._vectors = model.vectors
         self._parameters = model.vectors["parameters"]
         self._averaged = model.averaged
-        kind: Any = {"dtype": torch.float32, "device": "cpu", "pin_memory": self._parameters.is_cuda}  # a training loop may set defaults
+        # a training loop may set defaults
+        kind: Any = {
+            "dtype": torch.float32,
+            "device": "cpu",
+            "pin_memory": self._parameters.is_cuda,
+        }
         self._buffers = [torch.empty(self._parameters.numel(), **kind) for _ in range(BUFFERS_MIN)]
-        self._state = {name: torch.empty(vector.numel(), **kind) for name, vector in model.vectors.items()}
+        self._state = {
+            name: torch.empty(vector.numel(), **kind) for name, vector in model.vectors.items()
+        }
         nonce = (time.time_ns() // 10**9).to_bytes(4) + secrets.token_bytes(4)
         buffers = [buffer.numpy() for buffer in self._buffers]
         state_parts = {name: vector.numpy() for name, vector in self._state.items()}
@@ -146,8 +157,17 @@ class Connection:
             stoppable=control.terminate is not None,
         )
         dead_link_s = max(DEAD_LINK_S, 2.0 * cluster.settings.exchange_timeout_s)
-        self.proxy = Proxy(control.supervisor, self.protocol, cluster.hosts, claim, dead_link_s, control.terminate or (lambda: None))
-        self._hosts_file = None if hosts_file is None else HostsFile(hosts_file, cluster.hosts, cluster.topology)
+        self.proxy = Proxy(
+            control.supervisor,
+            self.protocol,
+            cluster.hosts,
+            claim,
+            dead_link_s,
+            control.terminate or (lambda: None),
+        )
+        self._hosts_file = (
+            None if hosts_file is None else HostsFile(hosts_file, cluster.hosts, cluster.topology)
+        )
         self._watch = Worker("hosts file", self._watch_hosts, control.supervisor)
         self._control = control
         self._clock = clock
@@ -175,8 +195,14 @@ class Connection:
             self._watch.start()
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        self.view = replace(self.view, decides=False)  # callbacks still run, but there is nobody to tell
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        # callbacks still run, but there is nobody to tell
+        self.view = replace(self.view, decides=False)
         self._watch.stopping.set()
         self.proxy.stop()
         with suppress(Error):  # it may hang in a file system
@@ -197,7 +223,9 @@ class Connection:
         deadline = self._clock() + limit_s
         while not (self._started and self._informed):
             if self._clock() > deadline:
-                raise NetworkError(f"the run did not start within {limit_s:g} s. The log lines above name the missing peers")
+                raise NetworkError(
+                    f"the run did not start within {limit_s:g} s. The log lines above name the missing peers"
+                )
             self._receive(WAIT_SLICE_S)
             self._apply_deltas()
             if self.view.unknown:
@@ -325,7 +353,8 @@ class Connection:
             self._count()
         self._update_began = self._position
         self._updates_since_leave += 1
-        if self._updates_since_leave > 1:  # this node continues, so the return is that of the remaining nodes from now on
+        # this node continues, so the return is that of the remaining nodes from now on
+        if self._updates_since_leave > 1:
             self.view_before_leave = None
         self.optimizer_steps = optimizer_steps
         self._changed = True
@@ -363,7 +392,9 @@ class Connection:
         else:
             self.gate.view(self.rounds.partners() if self.rounds.own.learning else ())
 
-    def _wait_until(self, condition: Callable[[], bool], progress: Progress, limit_s: Callable[[float], float]) -> None:
+    def _wait_until(
+        self, condition: Callable[[], bool], progress: Progress, limit_s: Callable[[float], float]
+    ) -> None:
         """Averages until ``condition`` holds. ``limit_s`` returns the longest duration of the wait, as it is known at a given time."""
         began = self._clock()
         while not (condition() or self._is_over()):
@@ -405,7 +436,11 @@ class Connection:
             case events.SnapshotLent():
                 self._lent.append(event.buffer)
             case events.View():
-                if event.live < self.view.live and self.view.return_count and self.view_before_leave is None:
+                if (
+                    event.live < self.view.live
+                    and self.view.return_count
+                    and self.view_before_leave is None
+                ):
                     self.view_before_leave = self.view
                     self._updates_since_leave = 0
                 self.view = event
@@ -414,7 +449,8 @@ class Connection:
                 self.rounds.view(dict(event.rounds), self._clock())
                 self._update_eligible()
             case events.RunRecord():
-                if self.record is not None and event.nonce != self.record.nonce:  # the node has given up its run for an older one
+                # the node has given up its run for an older one
+                if self.record is not None and event.nonce != self.record.nonce:
                     self.decision = event.decision
                 self.record = event
             case events.CaptureState():
@@ -437,7 +473,9 @@ class Connection:
                 self._applied_through = self._deltas[-1].sequence
                 self._deltas.clear()
             self.adopt(self._state)
-            self.version = max(self.version, adoption.version) if self._started else adoption.version
+            self.version = (
+                max(self.version, adoption.version) if self._started else adoption.version
+            )
             self.optimizer_steps = adoption.optimizer_steps
             self.adoptions += 1
             self._changed = True
@@ -446,13 +484,18 @@ class Connection:
         self._add_deltas()
         if self._state_wanted is not None:
             self.capture(self._state)
-            captured = events.StateCaptured(state_id=self._state_wanted, version=self.version, optimizer_steps=self.optimizer_steps)
+            captured = events.StateCaptured(
+                state_id=self._state_wanted,
+                version=self.version,
+                optimizer_steps=self.optimizer_steps,
+            )
             self._state_wanted = None
             self.proxy.call(self.protocol.on_state_captured, captured)
 
     @torch.no_grad()
     def _add_deltas(self) -> None:
-        if self._adoption is not None and not self._finished:  # they belong to parameters that will be replaced
+        # they belong to parameters that will be replaced
+        if self._adoption is not None and not self._finished:
             return
         for delta in self._deltas:
             self.add(self._buffers[delta.buffer].to(self._parameters.device, non_blocking=True))
@@ -469,12 +512,21 @@ class Connection:
         now = self._clock()
         rest_s = max(self._copy_s / PUBLISH_SHARE, 0.0 if self.view.live else ALONE_S)
         # The buffer of a delta becomes free only when a snapshot contains the delta, so such a snapshot doesn't wait.
-        due = urgent or self._applied_through > self._published_through or now - self._published_at >= rest_s
+        due = (
+            urgent
+            or self._applied_through > self._published_through
+            or now - self._published_at >= rest_s
+        )
         if not (self._changed and due and self._lent):
             return
         buffer = self._lent.popleft()
         self.copy_parameters(self._buffers[buffer])
-        published = events.Published(version=self.version, applied_through=self._applied_through, waiting=urgent, **asdict(progress))
+        published = events.Published(
+            version=self.version,
+            applied_through=self._applied_through,
+            waiting=urgent,
+            **asdict(progress),
+        )
         self.proxy.call(self.protocol.on_published, published, buffer)
         self._changed = False
         self._published_at, self._published_through = now, self._applied_through

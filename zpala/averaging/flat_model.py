@@ -35,17 +35,27 @@ class FlatModel(FlatVector):
     def __init__(self, model: nn.Module) -> None:
         self._model = model
         everything = dict(model.named_parameters())  # shared ones once
-        parameters = {name: parameter for name, parameter in everything.items() if parameter.requires_grad}
-        self.frozen = {name: parameter for name, parameter in everything.items() if name not in parameters}
+        parameters = {
+            name: parameter for name, parameter in everything.items() if parameter.requires_grad
+        }
+        self.frozen = {
+            name: parameter for name, parameter in everything.items() if name not in parameters
+        }
         if not parameters:
             reason = " (requires_grad is False for all)" if self.frozen else ""
             raise TypeError(f"the model has no parameters that train{reason}")
         device = next(iter(parameters.values())).device
-        buffers = {name: buffer for name, buffer in model.named_buffers() if self._averages(name, buffer, device)}
+        buffers = {
+            name: buffer
+            for name, buffer in model.named_buffers()
+            if self._averages(name, buffer, device)
+        }
         for name, parameter in parameters.items():
             _check(name, parameter, device)
             if not parameter.isfinite().all():
-                raise ValueError(f"{name} has elements that are not finite. Load a model that is not damaged.")
+                raise ValueError(
+                    f"{name} has elements that are not finite. Load a model that is not damaged."
+                )
         super().__init__(buffers | parameters, statistics=buffers, device=device)
         # With worker processes that train it.
         self._shared = device.type == "cpu" and next(iter(parameters.values())).is_shared()  # type: ignore[no-untyped-call]
@@ -62,7 +72,8 @@ class FlatModel(FlatVector):
         """Whether ``buffer`` belongs into the vector. ``device`` is that of the parameters that train."""
         if buffer.dtype not in BUFFER_DTYPES or buffer.is_meta or buffer.layout != torch.strided:
             return False
-        if self.frozen and (buffer.device != device or buffer.dtype in HALF_DTYPES):  # it belongs to the frozen part of the model
+        # it belongs to the frozen part of the model
+        if self.frozen and (buffer.device != device or buffer.dtype in HALF_DTYPES):
             return False
         is_mask = bool(buffer.isinf().any()) and not _is_running_statistic(name)
         return not is_mask
@@ -77,10 +88,15 @@ class FlatModel(FlatVector):
         digest = xxhash.xxh3_64()
         for name, parameter in self.frozen.items():
             digest.update(name.encode())
-            with contextlib.suppress(RuntimeError):  # quantised ones of some libraries have no bytes, and those on "meta" no values
+            # quantised ones of some libraries have no bytes, and those on "meta" no values
+            with contextlib.suppress(RuntimeError):
                 some = parameter.detach().flatten()[:: parameter.numel() // SAMPLED + 1]
                 digest.update(some.cpu().contiguous().view(torch.uint8).numpy().data)
-        return torch.tensor([digest.intdigest() >> shift & 0xFFFF for shift in (0, 16, 32, 48)], dtype=torch.float32, device="cpu")
+        return torch.tensor(
+            [digest.intdigest() >> shift & 0xFFFF for shift in (0, 16, 32, 48)],
+            dtype=torch.float32,
+            device="cpu",
+        )
 
     @torch.no_grad()
     def follow(self) -> None:
@@ -96,12 +112,19 @@ class FlatModel(FlatVector):
             self._search()
         for (name, view), tensor in zip(self._views.items(), self.tensors(), strict=True):
             if name in self._trained and (tensor is None or tensor.data_ptr() != view.data_ptr()):
-                if tensor is None or (tensor.shape, tensor.dtype, tensor.device) != (view.shape, view.dtype, view.device):
-                    raise RuntimeError(f"{name} was removed or has another shape, dtype or device than in Gossip(model). Change it before.")
+                if tensor is None or (tensor.shape, tensor.dtype, tensor.device) != (
+                    view.shape,
+                    view.dtype,
+                    view.device,
+                ):
+                    raise RuntimeError(
+                        f"{name} was removed or has another shape, dtype or device than in Gossip(model). Change it before."
+                    )
                 if not isinstance(tensor, nn.Parameter):  # pruning computes it from a new parameter
                     raise RuntimeError(f"{name} was removed after Gossip(model). Change it before.")
                 view.copy_(tensor)
-                tensor.data = view if self._shared else _with_own_storage(view)  # the same Parameter, so the optimiser keeps it
+                # the same Parameter, so the optimiser keeps it
+                tensor.data = view if self._shared else _with_own_storage(view)
 
     @torch.inference_mode()  # the model may have created a buffer in this mode
     def read_buffers(self) -> None:
@@ -116,7 +139,10 @@ class FlatModel(FlatVector):
                 buffer.copy_(view)
                 if name not in self._restored:
                     self._restored.add(name)
-                    _log.warning("the buffer %s is not finite, as after an overflow in float16: it gets its last finite values back", name)
+                    _log.warning(
+                        "the buffer %s is not finite, as after an overflow in float16: it gets its last finite values back",
+                        name,
+                    )
 
     @torch.inference_mode()
     def write_buffers(self) -> None:
@@ -146,7 +172,9 @@ class FlatModel(FlatVector):
                     "Gossip(model), and freeze the parameter after it."
                 )
         if changed := sorted(training - self._trained | self._trained - parameters.keys()):
-            raise RuntimeError(f"{changed[0]} was added or removed after Gossip(model). Create all layers before.")
+            raise RuntimeError(
+                f"{changed[0]} was added or removed after Gossip(model). Create all layers before."
+            )
         self._owners = [self._owner(name) for name in self._views]
 
     def tensors(self) -> list[Tensor | None]:
@@ -167,9 +195,13 @@ def _is_running_statistic(name: str) -> bool:
 def _check(name: str, tensor: Tensor, device: torch.device) -> None:
     """Raises TypeError unless ``tensor`` is float32 and on ``device``."""
     if tensor.device != device:
-        raise TypeError(f"{name} is on {tensor.device}, other parameters are on {device}. Move the whole model to one device.")
+        raise TypeError(
+            f"{name} is on {tensor.device}, other parameters are on {device}. Move the whole model to one device."
+        )
     if tensor.dtype is not torch.float32:
-        raise TypeError(f"{name} is {tensor.dtype}, but only float32 can be averaged. Train in float32, with torch.autocast for speed.")
+        raise TypeError(
+            f"{name} is {tensor.dtype}, but only float32 can be averaged. Train in float32, with torch.autocast for speed."
+        )
 
 
 def _with_own_storage(view: Tensor) -> Tensor:

@@ -47,18 +47,24 @@ class FlatVector:
         learnt_from: The offset of the first tensor that is no running statistic.
     """
 
-    def __init__(self, tensors: Mapping[str, Tensor], statistics: Container[str], device: torch.device | str) -> None:
+    def __init__(
+        self, tensors: Mapping[str, Tensor], statistics: Container[str], device: torch.device | str
+    ) -> None:
         entries: list[FlatEntry] = []
         self.numel = 0
         for name, tensor in tensors.items():
             entries.append(FlatEntry(name, tuple(tensor.shape), self.numel, tensor.numel()))
             self.numel = entries[-1].stop
         self.entries = tuple(entries)
-        self.learnt_from = next((entry.offset for entry in entries if entry.name not in statistics), self.numel)
+        self.learnt_from = next(
+            (entry.offset for entry in entries if entry.name not in statistics), self.numel
+        )
         self.parameters = torch.zeros(self.numel, dtype=torch.float32, device=device)
 
     def views(self, vector: Tensor) -> dict[str, Tensor]:
         """Cuts any f32[numel] vector of this layout into its named tensors, without copying."""
         if vector.shape != (self.numel,):
-            raise ValueError(f"expected a vector of {self.numel} floats, not of shape {tuple(vector.shape)}")
+            raise ValueError(
+                f"expected a vector of {self.numel} floats, not of shape {tuple(vector.shape)}"
+            )
         return {entry.name: entry.view(vector) for entry in self.entries}

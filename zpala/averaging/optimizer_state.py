@@ -13,10 +13,12 @@ from torch.optim import Optimizer
 
 from zpala.averaging.flat_model import FlatModel
 
-SLOTS = 16  # numbers per parameter, as many floats as the smallest one takes in ``FlatModel.parameters``
+# numbers per parameter, as many floats as the smallest one takes in ``FlatModel.parameters``
+SLOTS = 16
 TENSORS_MAX = 14  # per parameter; a state has at most 16 vectors
 NUMBERS = "numbers"
-NONE, COPIED, LOST = 0.0, 1.0, -1.0  # the first slot: the parameter had no state, it is here, or it can't be copied
+# the first slot: the parameter had no state, it is here, or it can't be copied
+NONE, COPIED, LOST = 0.0, 1.0, -1.0
 
 _log = logging.getLogger(__name__)
 
@@ -56,13 +58,22 @@ class OptimizerStates:
         for optimizer, kept, parameter, _ in self._parameters():
             state = optimizer.state.get(parameter, {})
             # Fused optimisers need the layout of the parameters, which are views now, not channels-last any more.
-            state.update({name: value.contiguous() for name, value in state.items() if isinstance(value, Tensor)})
+            state.update(
+                {
+                    name: value.contiguous()
+                    for name, value in state.items()
+                    if isinstance(value, Tensor)
+                }
+            )
             if state:
                 self.steps = max(self.steps, int(state.get("step", 1)))
             if kept is not None:
                 found.append(kept)
         self.names = " ".join(sorted({name for kept in found for name in kept.names}))
-        self.sizes = {f"state {i}": model.numel for i in range(max((len(kept.tensors) for kept in found), default=0))}
+        self.sizes = {
+            f"state {i}": model.numel
+            for i in range(max((len(kept.tensors) for kept in found), default=0))
+        }
         if any(kept.names for kept in found):
             self.sizes[NUMBERS] = SLOTS * len(model.entries)
 
@@ -75,7 +86,11 @@ class OptimizerStates:
             slots, places = self._places(vectors, index)
             slots[0] = NONE
             if own:
-                slots[0] = COPIED if _fits(own, kept, parameter) and len(kept.tensors) <= len(places) else LOST
+                slots[0] = (
+                    COPIED
+                    if _fits(own, kept, parameter) and len(kept.tensors) <= len(places)
+                    else LOST
+                )
             if slots[0] == COPIED:
                 for name, place in zip(kept.tensors, places, strict=False):
                     place.copy_(own[name])
@@ -98,7 +113,9 @@ class OptimizerStates:
                 own.setdefault(name, value)
             for (name, example), place in zip(kept.tensors.items(), places, strict=False):
                 if name not in own:
-                    own[name] = torch.empty_like(parameter, dtype=example.dtype, device=example.device, requires_grad=False)
+                    own[name] = torch.empty_like(
+                        parameter, dtype=example.dtype, device=example.device, requires_grad=False
+                    )
                 own[name].copy_(place)
             for slot, (name, example) in enumerate(kept.numbers.items(), start=1):
                 if isinstance(example, Tensor):
@@ -109,17 +126,25 @@ class OptimizerStates:
     def _places(self, vectors: Mapping[str, Tensor], index: int) -> tuple[Tensor, list[Tensor]]:
         """Where the numbers and tensors of a parameter are in ``vectors``."""
         entry = self._model.entries[index]
-        tensors = [entry.view(vector) for name, vector in vectors.items() if name.startswith("state ")]
+        tensors = [
+            entry.view(vector) for name, vector in vectors.items() if name.startswith("state ")
+        ]
         return vectors[NUMBERS][SLOTS * index : SLOTS * (index + 1)], tensors
 
     def _parameters(self) -> Iterator[tuple[Optimizer, Kept | None, Tensor, int]]:
         """Every parameter of the model that has an optimiser, with its index in ``FlatModel.entries``."""
-        numbers = {tensor: number for number, tensor in enumerate(self._model.tensors()) if tensor is not None}
+        numbers = {
+            tensor: number
+            for number, tensor in enumerate(self._model.tensors())
+            if tensor is not None
+        }
         for place, optimizer in enumerate(self._optimizers):
             for group_number, group in enumerate(optimizer.param_groups):
                 for parameter in group["params"]:
                     if parameter in numbers:
-                        shape = tuple(min(size, 2 + axis) for axis, size in enumerate(parameter.shape))
+                        shape = tuple(
+                            min(size, 2 + axis) for axis, size in enumerate(parameter.shape)
+                        )
                         kind = (place, group_number, shape)
                         if kind not in self._kept:
                             self._kept[kind] = _kept(optimizer, group, parameter, shape)
@@ -130,20 +155,23 @@ class OptimizerStates:
     def _warn(self, optimizer: Optimizer) -> None:
         if not self._warned:
             self._warned = True
-            text = (
-                "the state of the optimizer %s can't be copied: a process that joins late copies the model, but begins with a new optimizer"
-            )
+            text = "the state of the optimizer %s can't be copied: a process that joins late copies the model, but begins with a new optimizer"
             _log.warning(text, type(optimizer).__name__)
 
 
 def _inner(optimizer: Optimizer) -> Optimizer:
     """The optimiser inside of a wrapper that only forwards to it, such as Accelerate's and Lightning's."""
-    while isinstance(inner := getattr(optimizer, "optimizer", None), Optimizer) and inner.state is optimizer.state:
+    while (
+        isinstance(inner := getattr(optimizer, "optimizer", None), Optimizer)
+        and inner.state is optimizer.state
+    ):
         optimizer = inner
     return optimizer
 
 
-def _kept(optimizer: Optimizer, group: Mapping[str, Any], parameter: Tensor, shape: tuple[int, ...]) -> Kept | None:
+def _kept(
+    optimizer: Optimizer, group: Mapping[str, Any], parameter: Tensor, shape: tuple[int, ...]
+) -> Kept | None:
     """What ``optimizer`` keeps for a parameter such as ``parameter``; None: something that can't be copied.
 
     A step with a copy of the optimiser and a parameter of ``shape`` shows it. Optimisers that hold another one would change the model.
@@ -154,7 +182,10 @@ def _kept(optimizer: Optimizer, group: Mapping[str, Any], parameter: Tensor, sha
     small.grad = torch.zeros_like(small)
     trial, trial_group = object.__new__(type(optimizer)), {**group, "params": [small]}
     vars(trial).update(vars(optimizer))
-    vars(trial).update(vars(Optimizer([small], {})), defaults=optimizer.defaults, param_groups=[trial_group])  # no state and no hooks
+    # no state and no hooks
+    vars(trial).update(
+        vars(Optimizer([small], {})), defaults=optimizer.defaults, param_groups=[trial_group]
+    )
     vars(trial).pop("step", None)  # a scheduler's, which counts the steps of the real one
     try:
         trial.step()
@@ -162,19 +193,43 @@ def _kept(optimizer: Optimizer, group: Mapping[str, Any], parameter: Tensor, sha
     except Exception:  # such as Adagrad, which has made its state before
         state, shape = optimizer.state.get(parameter, {"unknown": ...}), tuple(parameter.shape)
     if any(
-        (value == group.get(name)) is not True for name, value in trial_group.items() if name != "params" and value is not group.get(name)
+        (value == group.get(name)) is not True
+        for name, value in trial_group.items()
+        if name != "params" and value is not group.get(name)
     ):
         return None  # a part of the state is in the group
-    tensors = {name: value for name, value in sorted(state.items()) if isinstance(value, Tensor) and value.shape == shape}
-    numbers = {name: value for name, value in sorted(state.items()) if name not in tensors and _is_number(value)}
-    constants = {name: value for name, value in state.items() if value is None or isinstance(value, bool | str)}
+    tensors = {
+        name: value
+        for name, value in sorted(state.items())
+        if isinstance(value, Tensor) and value.shape == shape
+    }
+    numbers = {
+        name: value
+        for name, value in sorted(state.items())
+        if name not in tensors and _is_number(value)
+    }
+    constants = {
+        name: value
+        for name, value in state.items()
+        if value is None or isinstance(value, bool | str)
+    }
     kept = Kept(tensors, numbers, constants)
-    return kept if kept.names == state.keys() and len(tensors) <= TENSORS_MAX and len(numbers) < SLOTS else None
+    return (
+        kept
+        if kept.names == state.keys() and len(tensors) <= TENSORS_MAX and len(numbers) < SLOTS
+        else None
+    )
 
 
 def _is_number(value: object) -> bool:
-    return value.numel() == 1 if isinstance(value, Tensor) else isinstance(value, int | float) and not isinstance(value, bool)
+    return (
+        value.numel() == 1
+        if isinstance(value, Tensor)
+        else isinstance(value, int | float) and not isinstance(value, bool)
+    )
 
 
 def _fits(state: Mapping[str, Any], kept: Kept, parameter: Tensor) -> bool:
-    return state.keys() == kept.names and all(state[name].shape == parameter.shape for name in kept.tensors)
+    return state.keys() == kept.names and all(
+        state[name].shape == parameter.shape for name in kept.tensors
+    )

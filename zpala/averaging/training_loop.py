@@ -19,7 +19,13 @@ from pydantic import ValidationError
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from zpala.averaging.connection import JOIN_MARGIN_S, Connection, LiveModel, ProcessControl, Progress
+from zpala.averaging.connection import (
+    JOIN_MARGIN_S,
+    Connection,
+    LiveModel,
+    ProcessControl,
+    Progress,
+)
 from zpala.averaging.flat_model import FlatModel
 from zpala.averaging.optimizer_state import OptimizerStates
 from zpala.errors import ConfigError, Error
@@ -40,7 +46,8 @@ FROZEN = "frozen"  # vector of a process's state
 
 COMPARED_STEPS = 3  # after so many, two processes find out whether they compute the same
 COMPARE_S = 10.0  # longest time for that
-SAME = 1e-3  # distance of equal models, relative to that of their steps: a GPU may round differently
+# distance of equal models, relative to that of their steps: a GPU may round differently
+SAME = 1e-3
 
 _listeners: set[int] = set()  # file descriptors of the open ``Gossip`` objects
 _ARGUMENTS = {  # of ``Gossip``, by the option of ``zpala node`` that errors name
@@ -133,7 +140,9 @@ class Gossip:
                 f"Gossip(): {'.'.join(map(str, first['loc']))}: {first['msg']}. examples/settings.md lists the settings."
             ) from None
         if not isinstance(model, nn.Module):
-            raise TypeError("model must be a torch.nn.Module. Combine several: nn.ModuleList([actor, critic])")
+            raise TypeError(
+                "model must be a torch.nn.Module. Combine several: nn.ModuleList([actor, critic])"
+            )
         optimizers = [optimizer] if isinstance(optimizer, Optimizer) else list(optimizer or ())
         if not all(isinstance(each, Optimizer) for each in optimizers):
             raise TypeError("optimizer must be a torch.optim.Optimizer, or a list of them")
@@ -150,7 +159,9 @@ class Gossip:
             }
             hosts_file = user_path(peers).absolute() if is_file(Path(peers)) else None
             cluster = Cluster(hosts, topology, chosen, agreement)
-            self._connection = TrainingLoopConnection(claim, cluster, self._model, optimizers, hosts_file)
+            self._connection = TrainingLoopConnection(
+                claim, cluster, self._model, optimizers, hosts_file
+            )
         except BaseException:
             claim.close()
             raise
@@ -181,7 +192,9 @@ class Gossip:
             RuntimeError: called after ``close()``, or a parameter was added, removed, unfrozen, or changed its shape, dtype or device.
         """
         if not self._leave.alive:
-            raise RuntimeError("Gossip.step() was called after close(). Create a new Gossip object.")
+            raise RuntimeError(
+                "Gossip.step() was called after close(). Create a new Gossip object."
+            )
         with self._stepping:
             self._model.follow()
             self._updates += 1
@@ -190,7 +203,9 @@ class Gossip:
             self.steps = self._connection.version
             self.peers = self._connection.view.live
             # Two processes may average twice between two steps: the second time they are equal.
-            self.distance = max((delta.distance for delta in self._connection.applied), default=self.distance)
+            self.distance = max(
+                (delta.distance for delta in self._connection.applied), default=self.distance
+            )
 
     def close(self) -> None:
         """Leaves the other processes and frees the port and the memory. Calling it again has no effect."""
@@ -204,7 +219,12 @@ class Gossip:
             raise RuntimeError("this Gossip object is closed. Create a new one.")
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
         self.close()
 
 
@@ -235,7 +255,13 @@ def _place(peers: str | Path) -> str:
     return str(user_path(peers).absolute()) if is_file(Path(peers)) else str(peers)
 
 
-def _claim(peers: str | Path, name: str | None, key: str | Path | None, insecure: bool, settings: GossipSettings) -> tuple[HostList, Claim]:
+def _claim(
+    peers: str | Path,
+    name: str | None,
+    key: str | Path | None,
+    insecure: bool,
+    settings: GossipSettings,
+) -> tuple[HostList, Claim]:
     """All processes, and this one's claim. If ``rank`` has made a claim, it is reused."""
     path, place = user_path(peers), _place(peers)
     try:
@@ -244,10 +270,14 @@ def _claim(peers: str | Path, name: str | None, key: str | Path | None, insecure
         if claim is None:
             keys = secret_keys(None if key is None else user_path(key)) if hosts.keyed else ()
             before = [_lines[place].name] if place in _lines else []
-            claim = claim_line(hosts, name=name or own_name(path), insecure=insecure, keys=keys, resumed=before)
+            claim = claim_line(
+                hosts, name=name or own_name(path), insecure=insecure, keys=keys, resumed=before
+            )
         elif name not in (None, hosts[claim.rank].name, hosts[claim.rank].host_port):
             claim.close()
-            raise ConfigError(f"name is {name!r}, but zpala.rank() has chosen {hosts[claim.rank].name}. Give rank() the same name.")
+            raise ConfigError(
+                f"name is {name!r}, but zpala.rank() has chosen {hosts[claim.rank].name}. Give rank() the same name."
+            )
     except Error as error:  # it names options of the command line
         text = str(error)
         for option, argument in _ARGUMENTS.items():
@@ -270,24 +300,46 @@ def _leave(connection: Connection, claim: Claim, listener: int, process: int) ->
 class TrainingLoopConnection(Connection):
     """Copies the state of ``optimizers`` only when a new process needs it, and compares the first steps with those of a peer."""
 
-    def __init__(self, claim: Claim, cluster: Cluster, model: FlatModel, optimizers: Sequence[Optimizer], hosts_file: Path | None) -> None:
+    def __init__(
+        self,
+        claim: Claim,
+        cluster: Cluster,
+        model: FlatModel,
+        optimizers: Sequence[Optimizer],
+        hosts_file: Path | None,
+    ) -> None:
         self._model = model
         self._optimizers = OptimizerStates(optimizers, model)
-        self._variances = [view for name, view in model.views(model.parameters).items() if name.endswith("running_var")]
+        self._variances = [
+            view
+            for name, view in model.views(model.parameters).items()
+            if name.endswith("running_var")
+        ]
         self._hosts = cluster.hosts
         self._start: Tensor | None = None  # until the first steps are compared with a peer's
         self._changes = 0
         self._compared = 0  # version that is compared
         self._compared_at = 0.0
         self._moved = 0.0  # relative distance from the start to that version
-        sizes = self._optimizers.sizes | ({FROZEN: len(model.frozen_checksum())} if model.frozen else {})
+        sizes = self._optimizers.sizes | (
+            {FROZEN: len(model.frozen_checksum())} if model.frozen else {}
+        )
         vectors = {name: torch.empty(size, device="meta") for name, size in sizes.items()}
         super().__init__(
             claim,
-            replace(cluster, agreement={**cluster.agreement, "optimizer state": shortened(self._optimizers.names)}),
+            replace(
+                cluster,
+                agreement={
+                    **cluster.agreement,
+                    "optimizer state": shortened(self._optimizers.names),
+                },
+            ),
             Goal(budget=NO_END),
             History(version=self._optimizers.steps),
-            LiveModel(Schema(model.entries, model.numel, model.learnt_from), {"parameters": model.parameters, **vectors}),
+            LiveModel(
+                Schema(model.entries, model.numel, model.learnt_from),
+                {"parameters": model.parameters, **vectors},
+            ),
             ProcessControl(Supervisor()),
             hosts_file=hosts_file,
         )

@@ -35,7 +35,11 @@ app = typer.Typer(
 )
 env_app = typer.Typer(cls=Commands, help="List and validate environments.", no_args_is_help=True)
 config_app = typer.Typer(cls=Commands, help="Show settings and presets.", no_args_is_help=True)
-keys_app = typer.Typer(cls=Commands, help="Create and show the keys that encrypt and authenticate connections.", no_args_is_help=True)
+keys_app = typer.Typer(
+    cls=Commands,
+    help="Create and show the keys that encrypt and authenticate connections.",
+    no_args_is_help=True,
+)
 app.add_typer(env_app, name="env")
 app.add_typer(config_app, name="config")
 app.add_typer(keys_app, name="keys")
@@ -50,11 +54,21 @@ AGENT_HELP = "Run directory, a node's folder in it, one checkpoint, or RUN/best.
 
 RunFile = Annotated[
     Path | None,
-    typer.Argument(metavar="RUN.toml", help="Run file (TOML) with settings.", show_default=False, parser=user_path),
+    typer.Argument(
+        metavar="RUN.toml",
+        help="Run file (TOML) with settings.",
+        show_default=False,
+        parser=user_path,
+    ),
 ]
 OtherArguments = Annotated[
     list[str] | None,
-    typer.Option("--env-arg", metavar="KEY=VALUE", help="Argument of the environment that differs from training.", show_default=False),
+    typer.Option(
+        "--env-arg",
+        metavar="KEY=VALUE",
+        help="Argument of the environment that differs from training.",
+        show_default=False,
+    ),
 ]
 Checkpoint = Annotated[
     str | None,
@@ -66,10 +80,17 @@ Checkpoint = Annotated[
     ),
 ]
 Trust = Annotated[
-    bool, typer.Option("--trust", help="Execute the code that the run names, even if you have not trained it on this machine.")
+    bool,
+    typer.Option(
+        "--trust",
+        help="Execute the code that the run names, even if you have not trained it on this machine.",
+    ),
 ]
 Json = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
-Over = Enum("Over", {"env_steps": "env_steps", "env_steps_per_node": "env_steps_per_node", "minutes": "minutes"})
+Over = Enum(
+    "Over",
+    {"env_steps": "env_steps", "env_steps_per_node": "env_steps_per_node", "minutes": "minutes"},
+)
 
 
 @app.callback()
@@ -77,7 +98,10 @@ def _root(
     version: Annotated[
         bool,
         typer.Option(
-            "--version", help="Print the version and exit.", is_eager=True, callback=lambda value: _print_version() if value else None
+            "--version",
+            help="Print the version and exit.",
+            is_eager=True,
+            callback=lambda value: _print_version() if value else None,
         ),
     ] = False,
 ) -> None:
@@ -163,7 +187,12 @@ def launch(
             parser=user_path,
         ),
     ] = None,
-    detach: Annotated[bool, typer.Option("--detach", help="With --peers: return as soon as the nodes have been started.")] = False,
+    detach: Annotated[
+        bool,
+        typer.Option(
+            "--detach", help="With --peers: return as soon as the nodes have been started."
+        ),
+    ] = False,
     resume: Annotated[
         bool | None,
         typer.Option(
@@ -173,7 +202,10 @@ def launch(
             show_default=False,
         ),
     ] = None,
-    verbose: Annotated[bool, typer.Option("--verbose", "-v", help="Show all columns and every log line of the nodes.")] = False,
+    verbose: Annotated[
+        bool,
+        typer.Option("--verbose", "-v", help="Show all columns and every log line of the nodes."),
+    ] = False,
     trust: Trust = False,
     *,
     overrides: dict[str, object],
@@ -182,7 +214,8 @@ def launch(
     from zpala.cluster.preload import preload_nodes
     from zpala.system.signals import end_on_signals
 
-    end_on_signals((signal.SIGTERM, signal.SIGUSR1))  # until it has nodes; Ctrl-C restores the terminal
+    # until it has nodes; Ctrl-C restores the terminal
+    end_on_signals((signal.SIGTERM, signal.SIGUSR1))
     preload_nodes()  # before the next imports, which take as long as those of the fork server
     from zpala.cluster.launch import choose_nodes
     from zpala.cluster.launch import launch as launch_nodes
@@ -194,32 +227,66 @@ def launch(
         settings, default_nodes = resumed_launch(run_file, overrides, os.environ, trust=trust)
     else:
         settings = load_config(run_file, overrides, os.environ)
-    chosen = choose_nodes(nodes, Machines(peers, python, data or None, detach), settings.run.directory if resume else None)
-    raise typer.Exit(launch_nodes(settings, nodes=chosen or default_nodes, resume=resume, verbose=verbose).status)
+    chosen = choose_nodes(
+        nodes,
+        Machines(peers, python, data or None, detach),
+        settings.run.directory if resume else None,
+    )
+    raise typer.Exit(
+        launch_nodes(settings, nodes=chosen or default_nodes, resume=resume, verbose=verbose).status
+    )
 
 
 @app.command("eval")
 def evaluate(
     runs: Annotated[
         list[Path],
-        typer.Argument(metavar="RUN...", help=f"{AGENT_HELP} One per machine if the run had several.", parser=user_path),
+        typer.Argument(
+            metavar="RUN...",
+            help=f"{AGENT_HELP} One per machine if the run had several.",
+            parser=user_path,
+        ),
     ],
-    episodes: Annotated[int, typer.Option("--episodes", metavar="N", min=1, help="Episodes per agent.")] = 30,
-    node: Annotated[str | None, typer.Option("--node", metavar="NAME", help="Evaluate only this node.", show_default=False)] = None,
+    episodes: Annotated[
+        int, typer.Option("--episodes", metavar="N", min=1, help="Episodes per agent.")
+    ] = 30,
+    node: Annotated[
+        str | None,
+        typer.Option("--node", metavar="NAME", help="Evaluate only this node.", show_default=False),
+    ] = None,
     checkpoint: Checkpoint = None,
     env_arg: OtherArguments = None,
     stochastic: Annotated[
-        bool, typer.Option("--stochastic", help="Sample actions instead of taking the best one. Q-learning uses epsilon 0.05.")
+        bool,
+        typer.Option(
+            "--stochastic",
+            help="Sample actions instead of taking the best one. Q-learning uses epsilon 0.05.",
+        ),
     ] = False,
     seed: Annotated[
-        int, typer.Option("--seed", metavar="N", min=0, help="Seed of the environments; they always differ from those of training.")
+        int,
+        typer.Option(
+            "--seed",
+            metavar="N",
+            min=0,
+            help="Seed of the environments; they always differ from those of training.",
+        ),
     ] = 0,
-    device: Annotated[str, typer.Option("--device", metavar="TEXT", help="cpu, cuda or cuda:1.")] = "cpu",
+    device: Annotated[
+        str, typer.Option("--device", metavar="TEXT", help="cpu, cuda or cuda:1.")
+    ] = "cpu",
     num_envs: Annotated[
         int | None,
-        typer.Option("--num-envs", metavar="N", min=1, max=16, help="Environments at once (default: as in training, at most 16)."),
+        typer.Option(
+            "--num-envs",
+            metavar="N",
+            min=1,
+            max=16,
+            help="Environments at once (default: as in training, at most 16).",
+        ),
     ] = None,
-    first_instance: Annotated[int | None, typer.Option("--first-instance", hidden=True)] = None,  # a node sets these two
+    # a node sets these two
+    first_instance: Annotated[int | None, typer.Option("--first-instance", hidden=True)] = None,
     instance_folder: Annotated[Path | None, typer.Option("--instance-folder", hidden=True)] = None,
     as_json: Json = False,
     trust: Trust = False,
@@ -233,7 +300,9 @@ def evaluate(
         from zpala.rl.environments.instances import EVALUATION_MAX, numbered_instances
     instances = []
     if first_instance is not None and instance_folder is not None:
-        instances = numbered_instances(first_instance, EVALUATION_MAX, instance_folder, evaluation=True)
+        instances = numbered_instances(
+            first_instance, EVALUATION_MAX, instance_folder, evaluation=True
+        )
     evaluation = evaluate_runs(
         runs,
         episodes=episodes,
@@ -254,19 +323,40 @@ def evaluate(
 def plot(
     runs: Annotated[
         list[Path],
-        typer.Argument(metavar="RUN...", help="Run directories, also of running ones, or CSV files of earlier plots.", parser=user_path),
+        typer.Argument(
+            metavar="RUN...",
+            help="Run directories, also of running ones, or CSV files of earlier plots.",
+            parser=user_path,
+        ),
     ],
     out: Annotated[
         Path | None,
-        typer.Option("--out", metavar="FILE", help="FILE.png or FILE.svg; the data go to FILE.csv.", show_default=False, parser=user_path),
+        typer.Option(
+            "--out",
+            metavar="FILE",
+            help="FILE.png or FILE.svg; the data go to FILE.csv.",
+            show_default=False,
+            parser=user_path,
+        ),
     ] = None,
     labels: Annotated[
-        list[str] | None, typer.Option("--label", metavar="TEXT", help="Label of a line; repeat it for each line.", show_default=False)
+        list[str] | None,
+        typer.Option(
+            "--label",
+            metavar="TEXT",
+            help="Label of a line; repeat it for each line.",
+            show_default=False,
+        ),
     ] = None,
     over: Annotated[Over, typer.Option("--over", help="Horizontal axis.")] = Over.env_steps,
     metric: Annotated[
         str | None,
-        typer.Option("--metric", metavar="NAME", help="Draw this instead of the return, such as env/is_success.", show_default=False),
+        typer.Option(
+            "--metric",
+            metavar="NAME",
+            help="Draw this instead of the return, such as env/is_success.",
+            show_default=False,
+        ),
     ] = None,
     sps: Annotated[bool, typer.Option("--sps", help="Also draw env_steps per second.")] = False,
 ) -> None:
@@ -276,7 +366,9 @@ def plot(
     """
     from zpala.results.plot import plot_runs
 
-    print_result(plot_runs(runs, out=out, labels=labels or (), over=over.value, metric=metric, sps=sps))
+    print_result(
+        plot_runs(runs, out=out, labels=labels or (), over=over.value, metric=metric, sps=sps)
+    )
 
 
 @app.command()
@@ -292,10 +384,21 @@ def video(
             parser=user_path,
         ),
     ] = None,
-    episodes: Annotated[int, typer.Option("--episodes", metavar="N", min=1, help="Number of episodes.")] = 1,
-    seconds: Annotated[float, typer.Option("--seconds", metavar="X", min=0.1, help="Longest duration; a GIF has at most 20 s.")] = 60.0,
-    seed: Annotated[int, typer.Option("--seed", metavar="N", min=0, help="Seed of the environment.")] = 0,
-    stochastic: Annotated[bool, typer.Option("--stochastic", help="Sample actions instead of taking the best one.")] = False,
+    episodes: Annotated[
+        int, typer.Option("--episodes", metavar="N", min=1, help="Number of episodes.")
+    ] = 1,
+    seconds: Annotated[
+        float,
+        typer.Option(
+            "--seconds", metavar="X", min=0.1, help="Longest duration; a GIF has at most 20 s."
+        ),
+    ] = 60.0,
+    seed: Annotated[
+        int, typer.Option("--seed", metavar="N", min=0, help="Seed of the environment.")
+    ] = 0,
+    stochastic: Annotated[
+        bool, typer.Option("--stochastic", help="Sample actions instead of taking the best one.")
+    ] = False,
     checkpoint: Checkpoint = None,
     env_arg: OtherArguments = None,
     trust: Trust = False,
@@ -328,7 +431,11 @@ def export(
     out: Annotated[
         Path | None,
         typer.Option(
-            "--out", metavar="FILE.onnx", help="Default: RUN/policy.onnx, or beside the checkpoints.", show_default=False, parser=user_path
+            "--out",
+            metavar="FILE.onnx",
+            help="Default: RUN/policy.onnx, or beside the checkpoints.",
+            show_default=False,
+            parser=user_path,
         ),
     ] = None,
     checkpoint: Checkpoint = None,
@@ -357,9 +464,18 @@ def status(
             parser=user_path,
         ),
     ] = None,
-    watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh every 2 seconds until Ctrl-C.")] = False,
+    watch: Annotated[
+        bool, typer.Option("--watch", "-w", help="Refresh every 2 seconds until Ctrl-C.")
+    ] = False,
     key: Annotated[
-        Path | None, typer.Option("--key", metavar="FILE", help="Secret key file or folder.", show_default=False, parser=user_path)
+        Path | None,
+        typer.Option(
+            "--key",
+            metavar="FILE",
+            help="Secret key file or folder.",
+            show_default=False,
+            parser=user_path,
+        ),
     ] = None,
     as_json: Json = False,
 ) -> None:
@@ -368,7 +484,10 @@ def status(
 
     if peers is None:
         if watch:
-            raise typer.BadParameter("name the HOSTS.txt or the run directory to watch, such as runs/latest.", param_hint="--watch")
+            raise typer.BadParameter(
+                "name the HOSTS.txt or the run directory to watch, such as runs/latest.",
+                param_hint="--watch",
+            )
         with progress("checking this machine"):
             from zpala.diagnostics import machine
 
@@ -386,7 +505,9 @@ def status(
     with progress("asking the nodes"):
         reports = tool.look(peers, key)
     print_result(form(reports))
-    raise typer.Exit(ExitCode.NETWORK if any(report.advice for report in reports) else ExitCode.FINISHED)
+    raise typer.Exit(
+        ExitCode.NETWORK if any(report.advice for report in reports) else ExitCode.FINISHED
+    )
 
 
 @app.command()
@@ -394,11 +515,21 @@ def stop(
     peers: Annotated[
         Path,
         typer.Argument(
-            metavar="HOSTS.txt", envvar="ZPALA_PEERS", help="As for zpala node, or a run directory, such as runs/latest.", parser=user_path
+            metavar="HOSTS.txt",
+            envvar="ZPALA_PEERS",
+            help="As for zpala node, or a run directory, such as runs/latest.",
+            parser=user_path,
         ),
     ],
     key: Annotated[
-        Path | None, typer.Option("--key", metavar="FILE", help="Secret key file or folder.", show_default=False, parser=user_path)
+        Path | None,
+        typer.Option(
+            "--key",
+            metavar="FILE",
+            help="Secret key file or folder.",
+            show_default=False,
+            parser=user_path,
+        ),
     ] = None,
 ) -> None:
     """End all nodes of a run, each with a checkpoint. Exit status 3 if one may still run: it doesn't answer, refuses or hangs."""
@@ -409,7 +540,9 @@ def stop(
 
         results = tool.stop(peers, key)
     print_result(tool.as_text(results))
-    raise typer.Exit(ExitCode.FINISHED if all(result.ended for result in results) else ExitCode.NETWORK)
+    raise typer.Exit(
+        ExitCode.FINISHED if all(result.ended for result in results) else ExitCode.NETWORK
+    )
 
 
 @app.command()
@@ -426,13 +559,29 @@ def dashboard(
     peers: Annotated[
         Path | None,
         typer.Option(
-            "--peers", metavar="HOSTS.txt", help="Show a run whose files are on other machines.", show_default=False, parser=user_path
+            "--peers",
+            metavar="HOSTS.txt",
+            help="Show a run whose files are on other machines.",
+            show_default=False,
+            parser=user_path,
         ),
     ] = None,
     key: Annotated[
-        Path | None, typer.Option("--key", metavar="FILE", help="Secret key file or folder.", show_default=False, parser=user_path)
+        Path | None,
+        typer.Option(
+            "--key",
+            metavar="FILE",
+            help="Secret key file or folder.",
+            show_default=False,
+            parser=user_path,
+        ),
     ] = None,
-    port: Annotated[int, typer.Option("--port", metavar="N", min=0, max=65_535, help="Port on this machine; 0: any free one.")] = 8265,
+    port: Annotated[
+        int,
+        typer.Option(
+            "--port", metavar="N", min=0, max=65_535, help="Port on this machine; 0: any free one."
+        ),
+    ] = 8265,
 ) -> None:
     """Show runs on a web page, which only this machine can open: learning curves, the state of every node, alerts."""
     from zpala.cluster.dashboard import serve
@@ -452,7 +601,12 @@ def bench(run_file: RunFile = None, as_json: Json = False, *, overrides: dict[st
 
 @env_app.command("list")
 def env_list(
-    word: Annotated[str, typer.Argument(metavar="WORD", help="Show only names that contain WORD.", show_default=False)] = "",
+    word: Annotated[
+        str,
+        typer.Argument(
+            metavar="WORD", help="Show only names that contain WORD.", show_default=False
+        ),
+    ] = "",
     as_json: Json = False,
 ) -> None:
     """List the installed environments."""
@@ -464,19 +618,49 @@ def env_list(
 
 @env_app.command("check")
 def env_check(
-    name: Annotated[str, typer.Argument(metavar="ID", help="Gymnasium id, Atari id, module:factory or path/to/file.py:factory.")],
+    name: Annotated[
+        str,
+        typer.Argument(
+            metavar="ID", help="Gymnasium id, Atari id, module:factory or path/to/file.py:factory."
+        ),
+    ],
     env_arg: Annotated[
         list[str] | None,
-        typer.Option("--env-arg", metavar="KEY=VALUE", help="Keyword argument of the environment. Repeatable.", show_default=False),
+        typer.Option(
+            "--env-arg",
+            metavar="KEY=VALUE",
+            help="Keyword argument of the environment. Repeatable.",
+            show_default=False,
+        ),
     ] = None,
-    wrapper: Annotated[list[str] | None, typer.Option("--wrapper", metavar="NAME", help=WRAPPER_HELP, show_default=False)] = None,
+    wrapper: Annotated[
+        list[str] | None,
+        typer.Option("--wrapper", metavar="NAME", help=WRAPPER_HELP, show_default=False),
+    ] = None,
     num_envs: Annotated[
-        int, typer.Option("--num-envs", metavar="N", min=1, max=65_536, help="Number of environments that step together.")
+        int,
+        typer.Option(
+            "--num-envs",
+            metavar="N",
+            min=1,
+            max=65_536,
+            help="Number of environments that step together.",
+        ),
     ] = 8,
-    steps: Annotated[int, typer.Option("--steps", metavar="N", min=10, help="Number of random steps, over all environments.")] = 4_000,
+    steps: Annotated[
+        int,
+        typer.Option(
+            "--steps", metavar="N", min=10, help="Number of random steps, over all environments."
+        ),
+    ] = 4_000,
     set_: Annotated[
         list[str] | None,
-        typer.Option("--set", metavar="environment.FIELD=VALUE", help="Any field of \\[environment]. Repeatable.", show_default=False),
+        typer.Option(
+            "--set",
+            metavar="environment.FIELD=VALUE",
+            help="Any field of \\[environment]. Repeatable.",
+            show_default=False,
+        ),
     ] = None,
     as_json: Json = False,
 ) -> None:
@@ -512,12 +696,21 @@ def keys_new(
     directory: Annotated[
         Path | None,
         typer.Option(
-            "--dir", metavar="DIR", help="Folder for the secret key (default ~/.config/zpala).", show_default=False, parser=user_path
+            "--dir",
+            metavar="DIR",
+            help="Folder for the secret key (default ~/.config/zpala).",
+            show_default=False,
+            parser=user_path,
         ),
     ] = None,
     name: Annotated[
         str | None,
-        typer.Option("--name", metavar="NAME", help="Name of the key file, NAME.key (default: this machine's name).", show_default=False),
+        typer.Option(
+            "--name",
+            metavar="NAME",
+            help="Name of the key file, NAME.key (default: this machine's name).",
+            show_default=False,
+        ),
     ] = None,
 ) -> None:
     """Create a key pair. Saves the secret key in a private file and prints the public key for hosts.txt."""
@@ -532,7 +725,12 @@ def keys_new(
 def keys_show(
     place: Annotated[
         Path | None,
-        typer.Argument(metavar="FILE", help="Secret key file or folder (default ~/.config/zpala).", show_default=False, parser=user_path),
+        typer.Argument(
+            metavar="FILE",
+            help="Secret key file or folder (default ~/.config/zpala).",
+            show_default=False,
+            parser=user_path,
+        ),
     ] = None,
     as_json: Json = False,
 ) -> None:

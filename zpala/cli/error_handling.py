@@ -37,18 +37,29 @@ class Command(TyperCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> Any:
         """Names the setting that an unknown option stands for. Typer would suggest options that only look similar."""
-        options = {option for parameter in self.get_params(ctx) for option in (*parameter.opts, *parameter.secondary_opts)}
+        options = {
+            option
+            for parameter in self.get_params(ctx)
+            for option in (*parameter.opts, *parameter.secondary_opts)
+        }
         if "--set" in options and not ctx.resilient_parsing:
-            for option in (argument.partition("=")[0] for argument in args if argument.startswith("--")):
-                if option not in options and (hint := hint_for_option(option.removeprefix("--").replace("-", "_"))):
-                    ctx.fail(f"No such option: {option}. {hint} Any setting can be given as --set section.field=value")
+            for option in (
+                argument.partition("=")[0] for argument in args if argument.startswith("--")
+            ):
+                if option not in options and (
+                    hint := hint_for_option(option.removeprefix("--").replace("-", "_"))
+                ):
+                    ctx.fail(
+                        f"No such option: {option}. {hint} Any setting can be given as --set section.field=value"
+                    )
         return super().parse_args(ctx, args)
 
     def invoke(self, ctx: typer.Context) -> Any:  # type: ignore[override]
         from zpala.system.torch_variables import prepare_import
 
         separate_output()
-        prepare_import()  # before the settings are read: they import the algorithm, and with it PyTorch
+        # before the settings are read: they import the algorithm, and with it PyTorch
+        prepare_import()
         os.environ.setdefault("SDL_NO_SIGNAL_HANDLERS", "1")  # pygame would ignore SIGTERM
         try:
             return super().invoke(ctx)
@@ -66,9 +77,19 @@ class Command(TyperCommand):
 def _explain(error: BaseException) -> tuple[str, ExitCode]:
     """Text and exit status for an exception that is not zpala's: advice if the user can correct its cause, else the traceback."""
     if isinstance(error, PermissionError) and error.filename is not None:
-        return f"zpala: {error.filename}: permission denied. Ask its owner for access, or name another path.", ExitCode.USAGE
-    if isinstance(error, FileNotFoundError) and "temporary directory" in str(error):  # of ``tempfile``
-        return "zpala: there is no folder for temporary files. Set the variable TMPDIR to one that you can write.", ExitCode.USAGE
+        return (
+            f"zpala: {error.filename}: permission denied. Ask its owner for access, or name another path.",
+            ExitCode.USAGE,
+        )
+    # of ``tempfile``
+    if isinstance(error, FileNotFoundError) and "temporary directory" in str(error):
+        return (
+            "zpala: there is no folder for temporary files. Set the variable TMPDIR to one that you can write.",
+            ExitCode.USAGE,
+        )
     if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
-        return "zpala: the disk is full. Free some space, then repeat the command.", ExitCode.UNEXPECTED
+        return (
+            "zpala: the disk is full. Free some space, then repeat the command.",
+            ExitCode.UNEXPECTED,
+        )
     return "".join(traceback.format_exception(error)).rstrip(), ExitCode.UNEXPECTED

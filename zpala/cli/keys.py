@@ -16,7 +16,11 @@ def make(folder: Path | None, name: str | None) -> tuple[str, str]:
     Raises: ConfigError if the file exists already or can't be written.
     """
     key = new_key(folder, name)
-    needs_option = "" if key.path.parent == default_folder() else f" and start it with --key {shlex.quote(str(key.path))}"
+    needs_option = (
+        ""
+        if key.path.parent == default_folder()
+        else f" and start it with --key {shlex.quote(str(key.path))}"
+    )
     return key.public, (
         f"The secret key is in {key.path} (mode 600) and stays on this machine. The line on stdout is the public key: write it at the end "
         f"of this node's line in every copy of hosts.txt{needs_option}."
@@ -30,7 +34,9 @@ def show(place: Path | None, *, as_json: bool) -> str:
     """
     keys = secret_keys(place)
     if not keys:
-        raise ConfigError(f"{place or default_folder()}: no secret key here (*.key). Make one with 'zpala keys new'.")
+        raise ConfigError(
+            f"{place or default_folder()}: no secret key here (*.key). Make one with 'zpala keys new'."
+        )
     if as_json:
         return json.dumps([{"public": key.public, "path": str(key.path)} for key in keys])
     return "\n".join(_line(key) for key in keys)

@@ -27,19 +27,35 @@ from zpala.gossip.messages import PeerStatus
 from zpala.network.discovery import read_hosts
 from zpala.network.status_client import Answer, NoAnswer
 from zpala.network.topology_files import load_topology, shipped_topologies
-from zpala.results.curves import Curve, RunCurves, Vector, crash_metrics, curve, mean_curve, metric_names, read_run
+from zpala.results.curves import (
+    Curve,
+    RunCurves,
+    Vector,
+    crash_metrics,
+    curve,
+    mean_curve,
+    metric_names,
+    read_run,
+)
 from zpala.runs.directory import directory_name
 from zpala.runs.metrics_log import EVAL, EVAL_RETURN
 from zpala.runs.node_state import State
 from zpala.system.stdio import print_result
 
 HOST = "127.0.0.1"
-ASK_S, ANSWER_S = 1.0, 2.0  # pause between questions, and limit of an answer: the page shows a stopped node within 6 s
-READ_S, READ_SHARE = 2.0, 0.05  # pause between readings of the metrics; reading takes at most this share of the time
+# pause between questions, and limit of an answer: the page shows a stopped node within 6 s
+ASK_S, ANSWER_S = 1.0, 2.0
+# pause between readings of the metrics; reading takes at most this share of the time
+READ_S, READ_SHARE = 2.0, 0.05
 ALONE_S = 30.0  # a node that has trained for so long has averaged, if it can
 POINTS = 200  # of a line in a chart
 ROWS_MAX = 1_000  # of a node whose metrics are on another machine
-MEASURES = {"return": ("returns", "cluster_returns"), "sps": ("sps", "sps"), "distance": ("distances", "distances")}  # of nodes, of a run
+# of nodes, of a run
+MEASURES = {
+    "return": ("returns", "cluster_returns"),
+    "sps": ("sps", "sps"),
+    "distance": ("distances", "distances"),
+}
 STOPPED_ADVICE = "its process is stopped or hangs"
 HEADERS = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; "
@@ -72,31 +88,47 @@ def serve(runs: Sequence[Path], *, peers: Path | None, key: Path | None, port: i
         from starlette.routing import Mount, Route
         from starlette.staticfiles import StaticFiles
     except ImportError as error:
-        raise ConfigError(f"zpala dashboard needs starlette and uvicorn ({error}). Install it: pip install 'zpala[dashboard]'.") from None
-    watched = [WatchedRun(run / "hosts.txt", key, run) for run in dict.fromkeys(map(Path.resolve, runs))] + (
-        [] if peers is None else [WatchedRun(peers, key)]
-    )
+        raise ConfigError(
+            f"zpala dashboard needs starlette and uvicorn ({error}). Install it: pip install 'zpala[dashboard]'."
+        ) from None
+    watched = [
+        WatchedRun(run / "hosts.txt", key, run) for run in dict.fromkeys(map(Path.resolve, runs))
+    ] + ([] if peers is None else [WatchedRun(peers, key)])
 
     def state(request: Request) -> JSONResponse:
         return JSONResponse([run.state for run in watched])
 
     def lines(request: Request) -> JSONResponse:
         asked = request.query_params
-        return JSONResponse(chart_lines([run.curves for run in watched], over_time=asked.get("x") == "minutes", metric=asked.get("metric")))
+        return JSONResponse(
+            chart_lines(
+                [run.curves for run in watched],
+                over_time=asked.get("x") == "minutes",
+                metric=asked.get("metric"),
+            )
+        )
 
     page = StaticFiles(directory=Path(__file__).parent / "dashboard_page", html=True)
-    hosts = Middleware(TrustedHostMiddleware, allowed_hosts=[HOST, "localhost"], www_redirect=False)  # against DNS rebinding
+    # against DNS rebinding
+    hosts = Middleware(TrustedHostMiddleware, allowed_hosts=[HOST, "localhost"], www_redirect=False)
     routes = [Route("/state.json", state), Route("/lines.json", lines), Mount("/", page)]
     app = Starlette(routes=routes, middleware=[hosts, Middleware(GZipMiddleware)])
     try:
         listener = socket.create_server((HOST, port))
     except OSError as error:
-        raise NetworkError(f"port {port}: can't listen on it ({error.strerror}). Choose another --port.") from None
+        raise NetworkError(
+            f"port {port}: can't listen on it ({error.strerror}). Choose another --port."
+        ) from None
     for run in watched:
         run.start()
     print_result(f"http://{HOST}:{listener.getsockname()[1]}   (Ctrl-C stops it)")
     settings = uvicorn.Config(
-        app, lifespan="off", log_level="warning", headers=list(HEADERS.items()), server_header=False, timeout_graceful_shutdown=1
+        app,
+        lifespan="off",
+        log_level="warning",
+        headers=list(HEADERS.items()),
+        server_header=False,
+        timeout_graceful_shutdown=1,
     )
     with suppress(KeyboardInterrupt):
         uvicorn.Server(settings).run(sockets=[listener])
@@ -119,8 +151,15 @@ class WatchedRun:
         self._peers, self._key, self._directory = peers, key, directory
         name = str(peers) if directory is None else directory.name
         self.curves = RunCurves(name, name, ())
-        self.state: dict[str, object] = {"name": name, "facts": "", "problem": "", "nodes": [], "edges": []}
-        self._sizes: list[int] = []  # of the metrics that were read last; files from several machines have times of several clocks
+        self.state: dict[str, object] = {
+            "name": name,
+            "facts": "",
+            "problem": "",
+            "nodes": [],
+            "edges": [],
+        }
+        # of the metrics that were read last; files from several machines have times of several clocks
+        self._sizes: list[int] = []
         self._states: dict[str, State | Phase | NoAnswer] = {}  # by the name of the node
         self._rows: dict[str, list[dict[str, Any]]] = {}  # without a directory
         self._started = time.monotonic()
@@ -130,7 +169,9 @@ class WatchedRun:
         """Starts the threads, which end with the process."""
         threading.Thread(target=self._repeat, args=(self._ask, ASK_S, 1.0), daemon=True).start()
         if self._directory is not None:
-            threading.Thread(target=self._repeat, args=(self._read, READ_S, READ_SHARE), daemon=True).start()
+            threading.Thread(
+                target=self._repeat, args=(self._read, READ_S, READ_SHARE), daemon=True
+            ).start()
 
     def _repeat(self, work: Callable[[], None], pause_s: float, share: float) -> None:
         while True:
@@ -144,20 +185,27 @@ class WatchedRun:
     def _read(self) -> None:
         if self._directory is None:
             return
-        sizes = [file.stat().st_size for file in sorted(self._directory.glob("nodes/*/metrics.jsonl"))]
+        sizes = [
+            file.stat().st_size for file in sorted(self._directory.glob("nodes/*/metrics.jsonl"))
+        ]
         if sizes != self._sizes:
             with suppress(RunDirectoryError):  # there are no metrics yet
                 self.curves = replace(read_run(self._directory), label=self.curves.label)
             self._sizes = sizes
 
     def _ask(self) -> None:
-        config = {} if self._directory is None else tomllib.loads((self._directory / "config.toml").read_text(encoding="utf-8"))
+        config = (
+            {}
+            if self._directory is None
+            else tomllib.loads((self._directory / "config.toml").read_text(encoding="utf-8"))
+        )
         reports = look(self._directory or self._peers, self._key, ANSWER_S, control=self._control)
         answers = [report.answer for report in reports]
         if self._directory is None:
             self._remember(answers)
         edges = dict.fromkeys(_topology(config, len(reports)), False)
-        seen: defaultdict[int, set[str]] = defaultdict(set)  # line -> its liveness according to its peers
+        # line -> its liveness according to its peers
+        seen: defaultdict[int, set[str]] = defaultdict(set)
         for answer in answers:
             for peer in _peers(answer):
                 seen[peer.rank].add(peer.liveness)
@@ -169,7 +217,11 @@ class WatchedRun:
         nodes: list[dict[str, Any]] = []
         for report in reports:
             answer = report.answer
-            name, peers, one = answer.host.name, _peers(answer), curves.get(directory_name(answer.host.name))
+            name, peers, one = (
+                answer.host.name,
+                _peers(answer),
+                curves.get(directory_name(answer.host.name)),
+            )
             state, advice = watched_state(
                 report,
                 before=self._states.get(name, State.NOT_STARTED),
@@ -194,9 +246,13 @@ class WatchedRun:
                     "env_steps": max(env_steps, int(_last(one, "env_steps") or 0)),
                     "return": return_,
                     "crashed_share": crashed_share,
-                    "sps": _last(one, "sps") if peers or state in (Phase.RUNNING, State.FINISHED) else None,
+                    "sps": _last(one, "sps")
+                    if peers or state in (Phase.RUNNING, State.FINISHED)
+                    else None,
                     "distance": _last(one, "distances"),
-                    "peers": f"{sum(map(_averages, peers))}/{sum(peer.liveness != Liveness.LEFT for peer in peers)}" if peers else "",
+                    "peers": f"{sum(map(_averages, peers))}/{sum(peer.liveness != Liveness.LEFT for peer in peers)}"
+                    if peers
+                    else "",
                 }
             )
         self.state = {
@@ -204,7 +260,10 @@ class WatchedRun:
             "facts": ", ".join(self.curves.facts),
             "problem": "",
             "budget": config.get("run", {}).get("total_env_steps"),
-            "env_steps": max(sum(node["env_steps"] for node in nodes), int(_last(newest, "cluster_env_steps") or 0)),
+            "env_steps": max(
+                sum(node["env_steps"] for node in nodes),
+                int(_last(newest, "cluster_env_steps") or 0),
+            ),
             "return": _last(newest, "cluster_returns"),
             "crashed_share": _last(newest, "cluster_crashed_shares"),
             "nodes": nodes,
@@ -213,18 +272,30 @@ class WatchedRun:
 
     def _remember(self, answers: Iterable[Answer]) -> None:
         """Adds the answers of the nodes to curves, which start with this process."""
-        conditions = {answer.host.name: answer.status.condition for answer in answers if answer.status is not None}
+        conditions = {
+            answer.host.name: answer.status.condition
+            for answer in answers
+            if answer.status is not None
+        }
         episodes = sum(condition.return_count for condition in conditions.values())
         for name, condition in conditions.items():
             rows = self._rows.setdefault(name, [])
             if condition.env_steps > (rows[-1]["env_steps"] if rows else 0):
-                row: dict[str, Any] = {"time_s": time.monotonic() - self._started, "env_steps": condition.env_steps}
+                row: dict[str, Any] = {
+                    "time_s": time.monotonic() - self._started,
+                    "env_steps": condition.env_steps,
+                }
                 row["phase"] = condition.phase if rows else ""  # the first row has no speed
                 if condition.return_count:
                     row["charts/episodic_return"] = condition.return_mean
-                    row["charts/cluster_return"] = sum(one.return_mean * one.return_count for one in conditions.values()) / episodes
+                    row["charts/cluster_return"] = (
+                        sum(one.return_mean * one.return_count for one in conditions.values())
+                        / episodes
+                    )
                     row["charts/crashed_share"] = condition.crashed_share
-                    row["charts/cluster_crashed_share"] = sum(one.crashes for one in conditions.values()) / episodes
+                    row["charts/cluster_crashed_share"] = (
+                        sum(one.crashes for one in conditions.values()) / episodes
+                    )
                 rows.append(row)
             if len(rows) > ROWS_MAX:
                 del rows[1::2]
@@ -232,11 +303,21 @@ class WatchedRun:
         for rows in self._rows.values():
             if rows:
                 rows[-1].setdefault("cluster_env_steps", total)
-        self.curves = replace(self.curves, curves=tuple(curve(directory_name(name), rows) for name, rows in self._rows.items() if rows))
+        self.curves = replace(
+            self.curves,
+            curves=tuple(
+                curve(directory_name(name), rows) for name, rows in self._rows.items() if rows
+            ),
+        )
 
 
 def watched_state(
-    report: NodeReport, *, before: State | Phase | NoAnswer, trained_s: float, seen: Collection[str], hears: Collection[str]
+    report: NodeReport,
+    *,
+    before: State | Phase | NoAnswer,
+    trained_s: float,
+    seen: Collection[str],
+    hears: Collection[str],
 ) -> tuple[State | Phase | NoAnswer, str]:
     """Refines the state and the advice of ``report`` with the node's past and with the answers of its peers.
 
@@ -249,9 +330,14 @@ def watched_state(
     if report.process is not None and report.process.exit_code is not None:
         return exit_state(report.process.exit_code)
     live = {Liveness.ALIVE, Liveness.SUSPECT}
-    running = report.answer.status is not None and report.answer.status.condition.phase == Phase.RUNNING
+    running = (
+        report.answer.status is not None and report.answer.status.condition.phase == Phase.RUNNING
+    )
     if running and hears and live.isdisjoint(hears):
-        return State.SEPARATED, "it runs but hears no other node; check the network between the machines"
+        return (
+            State.SEPARATED,
+            "it runs but hears no other node; check the network between the machines",
+        )
     has_run = trained_s > 0 or before not in (State.NOT_STARTED, State.STARTING)
     match report.state:
         case State.NOT_AVERAGING if not hears or trained_s < ALONE_S:
@@ -274,7 +360,9 @@ def watched_state(
             return report.state, report.advice
 
 
-def chart_lines(runs: Sequence[RunCurves], *, over_time: bool, metric: str | None = None) -> dict[str, object]:
+def chart_lines(
+    runs: Sequence[RunCurves], *, over_time: bool, metric: str | None = None
+) -> dict[str, object]:
     """The curves of all nodes at the same x; the last one of each run is its mean (``node``: ""). Missing values are None.
 
     ``metric``: of the environment or of evaluations, or a share of crashed episodes; by default the first of ``metrics`` in the result.
@@ -286,22 +374,36 @@ def chart_lines(runs: Sequence[RunCurves], *, over_time: bool, metric: str | Non
     spans = [(x(one)[0], x(one)[-1]) for run in runs for one in run.curves]
     if not spans:
         return {"x": [], "lines": [], "metrics": []}
-    metrics = [*metric_names(runs, "env/"), *metric_names(runs, EVAL_RETURN), *metric_names(runs, f"{EVAL}env/"), *crash_metrics(runs)]
+    metrics = [
+        *metric_names(runs, "env/"),
+        *metric_names(runs, EVAL_RETURN),
+        *metric_names(runs, f"{EVAL}env/"),
+        *crash_metrics(runs),
+    ]
     shown = metric if metric in metrics else next(iter(metrics), "")
     grid = np.linspace(min(first for first, _ in spans), max(last for _, last in spans), POINTS)
     if shown.startswith(EVAL):
-        evaluated_at = [x(one, shown)[~np.isnan(one.metric(shown))] for run in runs for one in run.curves]
+        evaluated_at = [
+            x(one, shown)[~np.isnan(one.metric(shown))] for run in runs for one in run.curves
+        ]
         grid = np.union1d(grid, np.concatenate(evaluated_at))
     lines: list[dict[str, object]] = []
     for index, run in enumerate(runs):
         for one in run.curves:
             lines.append({"run": index, "node": one.node})
-            lines[-1] |= {name: _values(grid, x(one), getattr(one, own)) for name, (own, _) in MEASURES.items()}
+            lines[-1] |= {
+                name: _values(grid, x(one), getattr(one, own))
+                for name, (own, _) in MEASURES.items()
+            }
             lines[-1]["metric"] = _values(grid, x(one, shown), one.metric(shown))
         lines.append({"run": index, "node": ""})
         for name, (_, shared) in MEASURES.items():
-            lines[-1][name] = _values(grid, *mean_curve([(x(one), getattr(one, shared)) for one in run.curves]))
-        lines[-1]["metric"] = _values(grid, *mean_curve([(x(one, shown), one.metric(shown)) for one in run.curves]))
+            lines[-1][name] = _values(
+                grid, *mean_curve([(x(one), getattr(one, shared)) for one in run.curves])
+            )
+        lines[-1]["metric"] = _values(
+            grid, *mean_curve([(x(one, shown), one.metric(shown)) for one in run.curves])
+        )
     return {"x": [float(f"{value:.6g}") for value in grid], "lines": lines, "metrics": metrics}
 
 
@@ -333,4 +435,9 @@ def _topology(config: Mapping[str, Any], size: int) -> list[tuple[int, int]]:
     gossip = config.get("gossip", {})
     if gossip.get("enabled") is False or gossip.get("topology") not in shipped_topologies():
         return []
-    return [(i, j) for i, row in enumerate(load_topology(gossip["topology"], size).adjacency) for j in sorted(row) if i < j]
+    return [
+        (i, j)
+        for i, row in enumerate(load_topology(gossip["topology"], size).adjacency)
+        for j in sorted(row)
+        if i < j
+    ]

@@ -46,11 +46,14 @@ from zpala.system.tables_and_progress import progress
 if TYPE_CHECKING:
     from zpala.node.probe import Probe
 
-STOP_LIMIT_S = 25.0  # time for the children to save a checkpoint after a signal, before they are killed
+# time for the children to save a checkpoint after a signal, before they are killed
+STOP_LIMIT_S = 25.0
 REPLAY_LIMIT_S = 600.0  # the same with a replay buffer
-REMOTE_MARGIN_S = 60.0  # in addition, because a signal to another machine may wait for the copy of a checkpoint
+# in addition, because a signal to another machine may wait for the copy of a checkpoint
+REMOTE_MARGIN_S = 60.0
 _RESUME = {None: Resume.UNFINISHED, True: Resume.AUTO, False: Resume.NEVER}
-NodeMain = Callable[[Connection, Sequence[str]], object]  # runs in a node's process, with the arguments of the command zpala
+# runs in a node's process, with the arguments of the command zpala
+NodeMain = Callable[[Connection, Sequence[str]], object]
 
 
 class Outcome(NamedTuple):
@@ -60,7 +63,9 @@ class Outcome(NamedTuple):
     status: int
 
 
-def choose_nodes(nodes: int | None, machines: Machines, resumed: Path | None) -> int | Machines | None:
+def choose_nodes(
+    nodes: int | None, machines: Machines, resumed: Path | None
+) -> int | Machines | None:
     """The argument ``nodes`` of ``launch`` for the options of a command; None if they leave the number of local nodes open.
 
     Args:
@@ -71,10 +76,14 @@ def choose_nodes(nodes: int | None, machines: Machines, resumed: Path | None) ->
     """
     if machines.peers is not None or (resumed is not None and is_on_machines(resumed)):
         if nodes is not None:
-            raise ConfigError("-n (in Python, nodes): this run has one node for each line of its hosts.txt. Leave out the number.")
+            raise ConfigError(
+                "-n (in Python, nodes): this run has one node for each line of its hosts.txt. Leave out the number."
+            )
         return machines
     if machines != Machines():
-        raise ConfigError("--python, --data and --detach are for nodes on other machines. Name those with --peers hosts.txt.")
+        raise ConfigError(
+            "--python, --data and --detach are for nodes on other machines. Name those with --peers hosts.txt."
+        )
     return nodes
 
 
@@ -105,7 +114,9 @@ def launch(
         size = len(hosts)
     else:
         check_wandb(config)
-        hosts_text = LAUNCH_HEADER + "".join(f"n{rank} 127.0.0.1:{port}\n" for rank, port in enumerate(free_ports(nodes)))
+        hosts_text = LAUNCH_HEADER + "".join(
+            f"n{rank} 127.0.0.1:{port}\n" for rank, port in enumerate(free_ports(nodes))
+        )
         size = nodes
     load_topology(config.gossip.topology, size)
     preload_nodes()  # the fork server prepares while the settings are checked
@@ -119,15 +130,27 @@ def launch(
     with _taken_run(command, _RESUME[resume]) as run:
         taken = command.own_directories(run)
         if taken and resume is False:
-            raise RunDirectoryError(f"{taken[0]}: this run directory is in use. Give another --run-dir. {command.advice(run)}.")
+            raise RunDirectoryError(
+                f"{taken[0]}: this run directory is in use. Give another --run-dir. {command.advice(run)}."
+            )
         repeated = resume is None and bool(taken)
         resume = resume or repeated
-        display = Display(config, run, names, output or own_stdout(), spaces=spaces, verbose=verbose, repeated=repeated)
+        display = Display(
+            config,
+            run,
+            names,
+            output or own_stdout(),
+            spaces=spaces,
+            verbose=verbose,
+            repeated=repeated,
+        )
         if resume:
             for state in display.states.values():
                 state.row.update(_counts_before(run, state.name))
         if isinstance(nodes, Machines):
-            return Outcome(run, _watch_machines(command, run, nodes, display, limit_s + REMOTE_MARGIN_S))
+            return Outcome(
+                run, _watch_machines(command, run, nodes, display, limit_s + REMOTE_MARGIN_S)
+            )
         _write_run(command, run, resume)
         with signals() as received, display, closing(Watch(display, received, limit_s)) as watch:
             start = partial(_start_child, node_main, probe, limit_s)
@@ -147,14 +170,20 @@ def _hosts_of(machines: Machines, config: Config) -> HostList:
     return load_plan(config.run.directory).hosts
 
 
-def _watch_machines(command: Command, run: Path, machines: Machines, display: Display, limit_s: float) -> int:
+def _watch_machines(
+    command: Command, run: Path, machines: Machines, display: Display, limit_s: float
+) -> int:
     """Starts the nodes on their machines or finds them there, and watches them. Returns the exit status."""
     with closing(RemoteRun(command, run, machines)) as remote:
         with progress("checking the machines"):
             remote.prepare()
         with (
             signals() as received,
-            closing(Watch(display, received, limit_s, attached=remote.attached, finished=remote.finished)) as watch,
+            closing(
+                Watch(
+                    display, received, limit_s, attached=remote.attached, finished=remote.finished
+                )
+            ) as watch,
         ):
             remote.begin()
             with display:
@@ -186,10 +215,18 @@ def _watched_node(remote: RemoteRun, node: RemoteNode, run: Path, display: Displ
     if remote.is_idle(node):
         display.note(name, "the node is not running: starting it again")
         return WatchedNode(start_again(), start_again, files, state, joining=True)
-    return WatchedNode(RemoteProcess(node, start=False), start_again, files, state, left_out=name in remote.plan.left_out)
+    return WatchedNode(
+        RemoteProcess(node, start=False),
+        start_again,
+        files,
+        state,
+        left_out=name in remote.plan.left_out,
+    )
 
 
-def _start_child(node_main: NodeMain, probe: Probe, limit_s: float, arguments: Sequence[str]) -> ChildProcess:
+def _start_child(
+    node_main: NodeMain, probe: Probe, limit_s: float, arguments: Sequence[str]
+) -> ChildProcess:
     return ChildProcess(
         _run_node,
         node_main,
@@ -207,7 +244,12 @@ def _counts_before(run: Path, node: str) -> dict[str, object]:
     """What the display shows of a resumed node until its first row comes."""
     file = node_path(run, node) / "metrics.jsonl"
     last = deque(read_rows(file), maxlen=1) if file.exists() else ()
-    shown: tuple[str, ...] = ("env_steps", "cluster_env_steps", "charts/episodic_return", "charts/cluster_return")
+    shown: tuple[str, ...] = (
+        "env_steps",
+        "cluster_env_steps",
+        "charts/episodic_return",
+        "charts/cluster_return",
+    )
     shown += ("charts/crashed_share", "charts/cluster_crashed_share")
     return {key: row[key] for row in last for key in shown if row.get(key) is not None}
 
@@ -226,7 +268,8 @@ def _taken_run(command: Command, resume: Resume) -> Iterator[Path]:
             ) from None
         if command.config.run.directory is not None:
             raise
-        run = choose_run(command, Resume.NEVER)  # an equal command has just begun to continue that run
+        # an equal command has just begun to continue that run
+        run = choose_run(command, Resume.NEVER)
         descriptor = lock(run)
     try:
         yield run
@@ -245,7 +288,9 @@ def _write_run(command: Command, run: Path, resume: bool) -> None:
         raise unwritable(run, error) from None
     for file, text in (("hosts.txt", command.hosts_text), ("config.toml", config_toml)):
         if (run / file).read_text(encoding="utf-8") != text:
-            raise RunDirectoryError(f"{run / file}: this run directory belongs to another run. Give another --run-dir.")
+            raise RunDirectoryError(
+                f"{run / file}: this run directory belongs to another run. Give another --run-dir."
+            )
 
 
 def _check_parts(config: Config, nodes: int, resume: bool, *, local: bool) -> tuple[Probe, Record]:
@@ -258,15 +303,21 @@ def _check_parts(config: Config, nodes: int, resume: bool, *, local: bool) -> tu
 
     probe = check_environment(config, 0)
     spec = probe.spec
-    with torch_threads(1):  # a forked worker of a pool waits forever for the OpenMP threads of its parent
+    # a forked worker of a pool waits forever for the OpenMP threads of its parent
+    with torch_threads(1):
         network = check_parts(config, spec)
     if config.run.init_from is not None and not resume:
         weights(config.run.init_from).chosen(network, config.run.init_parts)
     for callback in config.run.callbacks:
         find_callback(callback)
     record = make_record(config, spec)
-    if resume and config.run.directory is not None:  # before config.toml gets settings that the nodes would refuse
-        saved = [folder.parent for folder in sorted(config.run.directory.glob("nodes/*/checkpoints")) if checkpoint_paths(folder)]
+    # before config.toml gets settings that the nodes would refuse
+    if resume and config.run.directory is not None:
+        saved = [
+            folder.parent
+            for folder in sorted(config.run.directory.glob("nodes/*/checkpoints"))
+            if checkpoint_paths(folder)
+        ]
         if saved:
             check_resumable(load_checkpoint(saved[0]), record, network)
     note_as_trusted(record)
@@ -275,7 +326,9 @@ def _check_parts(config: Config, nodes: int, resume: bool, *, local: bool) -> tu
     return probe, record
 
 
-def _run_node(connection: Connection, node_main: NodeMain, probe: Probe, arguments: Sequence[str]) -> None:
+def _run_node(
+    connection: Connection, node_main: NodeMain, probe: Probe, arguments: Sequence[str]
+) -> None:
     """Runs in the process of a node."""
     from zpala.node.probe import inherit_probe
 
@@ -285,7 +338,16 @@ def _run_node(connection: Connection, node_main: NodeMain, probe: Probe, argumen
 
 def _node_arguments(config: Config, run: Path, rank: int, name: str, resume: bool) -> list[str]:
     """Returns the arguments of the command ``zpala`` for one node."""
-    arguments = ["node", "--peers", str(run / "hosts.txt"), str(run / "config.toml"), "--name", name, "--run-dir", str(run)]
+    arguments = [
+        "node",
+        "--peers",
+        str(run / "hosts.txt"),
+        str(run / "config.toml"),
+        "--name",
+        name,
+        "--run-dir",
+        str(run),
+    ]
     if resume:
         arguments += ["--resume", "auto"]
     if config.node.metrics_port is not None:

@@ -38,9 +38,20 @@ from zpala.system.stdio import discard_output
 from zpala.system.tables_and_progress import console_for, in_notebook
 
 COLUMNS = ("node", "env_steps", "SPS", "averaged with", "phase")
-ALL_COLUMNS = ("node", "env_steps", "SPS", "return", "peers", "exchanges", "time waiting", "distance to peers", "phase")
+ALL_COLUMNS = (
+    "node",
+    "env_steps",
+    "SPS",
+    "return",
+    "peers",
+    "exchanges",
+    "time waiting",
+    "distance to peers",
+    "phase",
+)
 PLAIN_WIDTH = 120  # characters of the summary without a terminal
-PICTURE_WIDTH = 24  # characters of the progress bar and of the curve; less on a terminal of less than 80 columns
+# characters of the progress bar and of the curve; less on a terminal of less than 80 columns
+PICTURE_WIDTH = 24
 TEXT_WIDTH = 56  # characters beside them
 OTHER_LINES = 6  # lines of the live view without the rows of nodes
 MERGE_S = 1.0  # the same message of several nodes within this time becomes one
@@ -58,7 +69,8 @@ class ShownNode:
     ready: bool = False  # everything is built, it connects to its peers
     reason: EndReason | None = None  # why its training has ended
     exit_code: int | None = None
-    absence: str = ""  # shown in place of its phase if its machine can't be reached, or it was never started
+    # shown in place of its phase if its machine can't be reached, or it was never started
+    absence: str = ""
 
     @property
     def failed(self) -> bool:
@@ -108,7 +120,9 @@ class Display:
         self._live: Live | None = None
         in_main = threading.current_thread() is threading.main_thread()
         if self._console.is_terminal and not self._console.is_dumb_terminal and in_main:
-            self._live = Live(console=self._console, auto_refresh=False, transient=True, get_renderable=self._view)
+            self._live = Live(
+                console=self._console, auto_refresh=False, transient=True, get_renderable=self._view
+            )
         self._shown_rows = dict.fromkeys(names, 0)
         self._evaluated = 0  # env_steps of the newest evaluation
         self._returns: list[float] = []  # the cluster's, one per interval
@@ -119,14 +133,20 @@ class Display:
 
     def __enter__(self) -> Display:
         settings = self._config
-        gossip = f"topology {Path(settings.gossip.topology).name}" if settings.gossip.enabled else "no gossip"
+        gossip = (
+            f"topology {Path(settings.gossip.topology).name}"
+            if settings.gossip.enabled
+            else "no gossip"
+        )
         nodes = "1 node learns" if len(self.states) == 1 else f"{len(self.states)} nodes learn"
         self._line(f"{nodes} {settings.environment.label} ({settings.algorithm.label}, {gossip})")
         if self._spaces:
             self._line(self._spaces)
         self._line(f"run directory {self._run}")
         if self._repeated:
-            self._line("continuing this run; --no-resume (in Python, resume=False) starts a new one")
+            self._line(
+                "continuing this run; --no-resume (in Python, resume=False) starts a new one"
+            )
         if self._live is not None:
             self._live.start(refresh=True)
         return self
@@ -144,7 +164,8 @@ class Display:
     def note(self, name: str, text: str) -> None:
         """Prints lines about one node, soon; the same lines of several nodes are printed once."""
         for line in text.splitlines():
-            shown = "".join(character for character in line.expandtabs() if character.isprintable())  # it may be another machine's
+            # it may be another machine's
+            shown = "".join(character for character in line.expandtabs() if character.isprintable())
             self._messages.add(name, shown, time.monotonic())
 
     def take_row(self, name: str, row: dict[str, Any], *, outdated: bool = False) -> None:
@@ -154,17 +175,21 @@ class Display:
         An ``outdated`` row, whose successor has arrived with it, ends no interval.
         """
         state = self.states[name]
-        repeated = "eval/return" in row and row.get("time_s") == state.row.get("time_s")  # an evaluation that ended after training
+        # an evaluation that ended after training
+        repeated = "eval/return" in row and row.get("time_s") == state.row.get("time_s")
         state.row.update(row)
         evaluated = int(_value(state.row, "eval/cluster_env_steps"))
         if evaluated > self._evaluated:
             self._evaluated = evaluated
-            self._line(f"evaluation at {evaluated:,} env_steps: {format_evaluation(row, self._config.run.measure.name)}")
+            self._line(
+                f"evaluation at {evaluated:,} env_steps: {format_evaluation(row, self._config.run.measure.name)}"
+            )
         if repeated or outdated:
             return
         state.rows += 1
         alive = [state for state in self.states.values() if state.exit_code is None]
-        overtaken = state.rows > self._shown_rows[state.name] + 1  # one node sends nothing: the others' rows do not wait for it
+        # one node sends nothing: the others' rows do not wait for it
+        overtaken = state.rows > self._shown_rows[state.name] + 1
         if overtaken or all(other.rows > self._shown_rows[other.name] for other in alive):
             self._shown_rows = {name: other.rows for name, other in self.states.items()}
             if (value := self._mean_of_nodes("charts/cluster_return")) is not None:
@@ -200,9 +225,14 @@ class Display:
             f"return {self.cluster_return()}",
         ]
         if self._gossips:
-            reported = [row for row in rows if "gossip/live" in row] or rows  # a resumed node has only its counts at first
+            # a resumed node has only its counts at first
+            reported = [row for row in rows if "gossip/live" in row] or rows
             least = min(
-                reported, key=lambda row: (_value(row, "gossip/averaged") / max(_value(row, "gossip/live"), 1), _value(row, "gossip/live"))
+                reported,
+                key=lambda row: (
+                    _value(row, "gossip/averaged") / max(_value(row, "gossip/live"), 1),
+                    _value(row, "gossip/live"),
+                ),
             )
             parts.append(f"peers {_peers(least)}")
         if left := self._time_left():
@@ -224,7 +254,10 @@ class Display:
 
     def cluster_return(self) -> str:
         """Mean raw return of the cluster's last 100 episodes as the nodes know it, "-" before the first."""
-        return format_return(self._mean_of_nodes("charts/cluster_return"), self._mean_of_nodes("charts/cluster_crashed_share"))
+        return format_return(
+            self._mean_of_nodes("charts/cluster_return"),
+            self._mean_of_nodes("charts/cluster_crashed_share"),
+        )
 
     def summarise(self, status: int, *, stopped_by: str | None = None) -> None:
         """Prints the final table, the result and the next command. ``stopped_by``: the signal that ended the run."""
@@ -232,9 +265,13 @@ class Display:
         self._console.print()
         self._console.print(self._table(len(self.states)))
         self._console.print()
-        self._line(f"{self._result(status, stopped_by)} after {self._elapsed()} and {self.cluster_env_steps():,} env_steps")
+        self._line(
+            f"{self._result(status, stopped_by)} after {self._elapsed()} and {self.cluster_env_steps():,} env_steps"
+        )
         if self._returns:
-            self._line(f"return {self.cluster_return()} (last 100 episodes of all nodes)  {self._curve()}".rstrip())
+            self._line(
+                f"return {self.cluster_return()} (last 100 episodes of all nodes)  {self._curve()}".rstrip()
+            )
         self._line(f"run directory {self._run}")
         zpala, run = _command(), shlex.quote(str(self._run))
         if absent := self._absent_nodes():
@@ -243,16 +280,23 @@ class Display:
             self._line(f"watch and fetch: {zpala} launch {run} --resume")
             return
         ended = {status, *(state.exit_code for state in self.states.values())}
-        over = not ended.isdisjoint((ExitCode.FINISHED, ExitCode.TARGET_MISSED))  # also if a node was killed before
+        # also if a node was killed before
+        over = not ended.isdisjoint((ExitCode.FINISHED, ExitCode.TARGET_MISSED))
         if over:
             self._line(f"next: {zpala} eval {run}")
         if status == ExitCode.TARGET_MISSED:
-            self._line(f"continue: {zpala} launch {run} --resume --total-env-steps {2 * self._config.run.total_env_steps}")
+            self._line(
+                f"continue: {zpala} launch {run} --resume --total-env-steps {2 * self._config.run.total_env_steps}"
+            )
         elif not over:
-            saved = any(checkpoint_paths(path / "checkpoints") for path in (self._run / "nodes").glob("*"))
+            saved = any(
+                checkpoint_paths(path / "checkpoints") for path in (self._run / "nodes").glob("*")
+            )
             again = f"{zpala} launch {run} --resume"
             count = "" if is_on_machines(self._run) else f" -n {len(self.states)}"
-            self._line(f"continue: {again}" if saved else f"no checkpoint yet, start again: {again}{count}")
+            self._line(
+                f"continue: {again}" if saved else f"no checkpoint yet, start again: {again}{count}"
+            )
 
     def leave(self) -> None:
         """Prints how to return to nodes that continue without the launcher."""
@@ -270,7 +314,9 @@ class Display:
             self._live = None
 
     def _absent_nodes(self) -> str:
-        return ", ".join(state.name for state in self.states.values() if state.absence == NoAnswer.UNREACHABLE)
+        return ", ".join(
+            state.name for state in self.states.values() if state.absence == NoAnswer.UNREACHABLE
+        )
 
     def _result(self, status: int, stopped_by: str | None) -> str:
         if stopped_by is not None:
@@ -281,7 +327,9 @@ class Display:
         if status == ExitCode.TARGET_MISSED:
             return f"finished: budget spent, target {target} not reached,"
         if status != ExitCode.FINISHED:
-            failed = ", ".join(state.name for state in self.states.values() if state.exit_code == status)
+            failed = ", ".join(
+                state.name for state in self.states.values() if state.exit_code == status
+            )
             return f"failed: {failed} ended with exit status {status}"
         reasons = {state.reason for state in self.states.values()}
         if EndReason.STOP in reasons:
@@ -289,7 +337,11 @@ class Display:
         if EndReason.TARGET in reasons:
             return f"finished: target {target} reached"
         patience = self._config.run.eval_patience
-        return f"finished: {patience} evaluations without a better one," if EndReason.PATIENCE in reasons else "finished: budget spent"
+        return (
+            f"finished: {patience} evaluations without a better one,"
+            if EndReason.PATIENCE in reasons
+            else "finished: budget spent"
+        )
 
     def _view(self) -> RenderableType:
         """The live view."""
@@ -299,29 +351,58 @@ class Display:
         overview = Table.grid(padding=(0, 2))
         for _ in range(3):
             overview.add_column(no_wrap=True)
-        bar = ProgressBar(budget, self.cluster_env_steps(), self._picture_width(), complete_style="cyan", finished_style="cyan")
+        bar = ProgressBar(
+            budget,
+            self.cluster_env_steps(),
+            self._picture_width(),
+            complete_style="cyan",
+            finished_style="cyan",
+        )
         left = self._time_left()
-        overview.add_row("budget", bar, f"{self._percent()} of {budget:,} env_steps" + (f", {left}" if left else ""))
+        overview.add_row(
+            "budget",
+            bar,
+            f"{self._percent()} of {budget:,} env_steps" + (f", {left}" if left else ""),
+        )
         target = self._config.run.target_return
-        overview.add_row("return", self._curve(), self.cluster_return() + ("" if target is None else f", target {target:g}"))
+        overview.add_row(
+            "return",
+            self._curve(),
+            self.cluster_return() + ("" if target is None else f", target {target:g}"),
+        )
         return Group("", overview, "", self._table(max(self._console.height - OTHER_LINES, 1)))
 
     def _connection(self) -> str:
         """The number of ready nodes, until all are ready, or some train or have ended."""
         states = self.states.values()
         ready = sum(state.ready for state in states)
-        if ready == len(states) or any(state.rows or state.exit_code is not None for state in states):
+        if ready == len(states) or any(
+            state.rows or state.exit_code is not None for state in states
+        ):
             return ""
-        return "starting the node" if len(states) == 1 else f"connecting: {ready} of {len(states)} nodes ready"
+        return (
+            "starting the node"
+            if len(states) == 1
+            else f"connecting: {ready} of {len(states)} nodes ready"
+        )
 
     def _table(self, rows_max: int) -> Table:
         """One row per node; the last row counts the nodes that ``rows_max`` leaves out."""
         columns = ALL_COLUMNS if self._verbose else COLUMNS
-        table = Table(box=None, pad_edge=False, padding=(0, 1 if self._verbose else 3, 0, 0), header_style="bold")
+        table = Table(
+            box=None,
+            pad_edge=False,
+            padding=(0, 1 if self._verbose else 3, 0, 0),
+            header_style="bold",
+        )
         for name in columns:
-            header = name.replace(" ", "\n") if self._verbose else name  # all columns fit into 80 characters
-            width = {"env_steps": 9, "SPS": 6, "return": 6}.get(name)  # the table keeps its shape while numbers grow
-            table.add_column(header, justify="left" if name in ("node", "phase") else "right", min_width=width)
+            # all columns fit into 80 characters
+            header = name.replace(" ", "\n") if self._verbose else name
+            # the table keeps its shape while numbers grow
+            width = {"env_steps": 9, "SPS": 6, "return": 6}.get(name)
+            table.add_column(
+                header, justify="left" if name in ("node", "phase") else "right", min_width=width
+            )
         states = list(self.states.values())
         shown = states if len(states) <= rows_max else states[: rows_max - 1]
         for state in shown:
@@ -338,7 +419,9 @@ class Display:
             "node": state.name,
             "env_steps": format_number(row, "env_steps"),
             "SPS": format_number(row, "charts/SPS"),
-            "return": format_return(row.get("charts/episodic_return"), row.get("charts/crashed_share")),
+            "return": format_return(
+                row.get("charts/episodic_return"), row.get("charts/crashed_share")
+            ),
             "averaged with": "-" if peers == "-" else f"{peers} peers",
             "peers": peers,
             "exchanges": format_number(row, "gossip/exchanges"),
@@ -352,12 +435,16 @@ class Display:
             return state.absence
         if state.exit_code is None:
             return str(state.row.get("phase", State.STARTING))
-        return f"exit {state.exit_code}" if state.failed else State.after_exit(state.exit_code).value
+        return (
+            f"exit {state.exit_code}" if state.failed else State.after_exit(state.exit_code).value
+        )
 
     def _newest_rows(self) -> list[dict[str, Any]]:
         """The rows of the nodes that have not failed, or of all if there is none."""
         states = self.states.values()
-        return [state.row for state in states if not state.failed] or [state.row for state in states]
+        return [state.row for state in states if not state.failed] or [
+            state.row for state in states
+        ]
 
     def _mean_of_nodes(self, key: str) -> float | None:
         known = [row[key] for row in self._newest_rows() if key in row]
@@ -370,13 +457,19 @@ class Display:
         last, width = len(self._returns) - 1, min(len(self._returns), self._picture_width())
         values = [self._returns[round(index * last / (width - 1))] for index in range(width)]
         least, greatest = min(values), max(values)
-        return "".join(BLOCKS[int((value - least) / ((greatest - least) or 1) * (len(BLOCKS) - 1) + 0.5)] for value in values)
+        return "".join(
+            BLOCKS[int((value - least) / ((greatest - least) or 1) * (len(BLOCKS) - 1) + 0.5)]
+            for value in values
+        )
 
     def _picture_width(self) -> int:
         return max(min(self._console.width - TEXT_WIDTH, PICTURE_WIDTH), 2)
 
     def _percent(self) -> str:
-        return f"{min(100 * self.cluster_env_steps() / self._config.run.total_env_steps, 100):.0f} %"  # the last updates may exceed it
+        # the last updates may exceed it
+        return (
+            f"{min(100 * self.cluster_env_steps() / self._config.run.total_env_steps, 100):.0f} %"
+        )
 
     def _elapsed(self) -> str:
         return _duration(time.monotonic() - self._started)
@@ -384,10 +477,16 @@ class Display:
     def _time_left(self) -> str:
         """Until the budget is spent at the present speed; "" if that is unknown. A target may end the run earlier."""
         left = self._config.run.total_env_steps - self.cluster_env_steps()
-        rates = [_value(state.row, "charts/cluster_SPS") for state in self.states.values() if state.exit_code is None]
+        rates = [
+            _value(state.row, "charts/cluster_SPS")
+            for state in self.states.values()
+            if state.exit_code is None
+        ]
         if left <= 0 or not any(rates):
             return ""
-        return f"{'at most ' if self._config.run.targets else ''}{_duration(left / max(rates))} left"
+        return (
+            f"{'at most ' if self._config.run.targets else ''}{_duration(left / max(rates))} left"
+        )
 
     def _print_messages(self, until: float) -> None:
         for message in self._messages.take(until):
@@ -402,7 +501,8 @@ class _Messages:
 
     def __init__(self, names: Sequence[str]) -> None:
         self._names = names
-        self._waiting: dict[tuple[str, int], tuple[float, list[str]]] = {}  # (line, how many times its nodes printed it before)
+        # (line, how many times its nodes printed it before)
+        self._waiting: dict[tuple[str, int], tuple[float, list[str]]] = {}
 
     def add(self, name: str, line: str, now: float) -> None:
         line = line.removeprefix(f"{name}: ")
@@ -418,8 +518,13 @@ class _Messages:
         messages = []
         for (line, _), (_, names) in self._waiting.items():
             everybody = len(names) == len(self._names) > 4
-            label = f"all {len(names)} nodes" if everybody else ", ".join(name for name in self._names if name in names)
-            messages.append(Text(f"[{label}] ") + Text.from_ansi(line))  # without codes that move the cursor
+            label = (
+                f"all {len(names)} nodes"
+                if everybody
+                else ", ".join(name for name in self._names if name in names)
+            )
+            # without codes that move the cursor
+            messages.append(Text(f"[{label}] ") + Text.from_ansi(line))
         self._waiting.clear()
         return messages
 
@@ -452,7 +557,9 @@ def _command() -> str:
     script = Path(sys.executable).with_name("zpala")
     if shutil.which("zpala") or not script.exists():
         return "zpala"
-    return shlex.quote(str(script.relative_to(Path.cwd()) if script.is_relative_to(Path.cwd()) else script))
+    return shlex.quote(
+        str(script.relative_to(Path.cwd()) if script.is_relative_to(Path.cwd()) else script)
+    )
 
 
 def _peers(row: dict[str, Any]) -> str:
@@ -467,4 +574,6 @@ def _duration(seconds: float) -> str:
 
 def _value(row: dict[str, Any], key: str) -> float:
     value = row.get(key)
-    return float(value) if isinstance(value, int | float) and abs(value) <= sys.float_info.max else 0.0
+    return (
+        float(value) if isinstance(value, int | float) and abs(value) <= sys.float_info.max else 0.0
+    )

@@ -59,7 +59,12 @@ class NodeReport:
 
 
 def look(
-    peers: Path, key: Path | None, answer_s: float = ANSWER_S, *, stop: bool = False, control: Control | None = None
+    peers: Path,
+    key: Path | None,
+    answer_s: float = ANSWER_S,
+    *,
+    stop: bool = False,
+    control: Control | None = None,
 ) -> list[NodeReport]:
     """Asks every node of ``peers``, and compares the answers that come within ``answer_s`` seconds.
 
@@ -71,22 +76,32 @@ def look(
         RunDirectoryError: ``peers`` is missing, or a folder but no run directory. Also what ``read_hosts`` and ``secret_keys`` raise.
     """
     if is_file(peers) and not peers.exists():
-        raise RunDirectoryError(f"{peers}: no such file or directory. Name a run directory, or a file with one host:port per line.")
+        raise RunDirectoryError(
+            f"{peers}: no such file or directory. Name a run directory, or a file with one host:port per line."
+        )
     run = peers if peers.is_dir() else None
     if run is not None and not (run / "hosts.txt").is_file():
-        raise RunDirectoryError(f"{run}: this is no run directory: it has no hosts.txt. Name the directory that the run printed.")
+        raise RunDirectoryError(
+            f"{run}: this is no run directory: it has no hosts.txt. Name the directory that the run printed."
+        )
     if run is not None and is_on_machines(run) and (run / UNFETCHED).exists():
         with closing(Control()) as temporary:
-            return compared([report_of(*sighting) for sighting in (control or temporary).ask(run, answer_s)])
+            return compared(
+                [report_of(*sighting) for sighting in (control or temporary).ask(run, answer_s)]
+            )
     _, hosts = read_hosts(peers if run is None else run / "hosts.txt")
-    processes = [None if run is None else read_process_facts(node_path(run, host.name)) for host in hosts]
+    processes = [
+        None if run is None else read_process_facts(node_path(run, host.name)) for host in hosts
+    ]
     have_ended = all(process is not None and process.exit_code is not None for process in processes)
     if not stop and (have_ended or is_on_machines(peers)):
         answers = [Answer(host) for host in hosts]  # other programs may have their ports by now
     else:
         nonce = _nonce_of(run) if stop else None
         answers = ask(hosts, secret_keys(key) if hosts.keyed else (), answer_s, stop=nonce)
-    return compared([report_of(answer, process) for answer, process in zip(answers, processes, strict=True)])
+    return compared(
+        [report_of(answer, process) for answer, process in zip(answers, processes, strict=True)]
+    )
 
 
 def report_of(answer: Answer, process: ProcessFacts | None) -> NodeReport:
@@ -96,11 +111,17 @@ def report_of(answer: Answer, process: ProcessFacts | None) -> NodeReport:
 
 def _nonce_of(run: Path | None) -> bytes:
     """Identifies the run in the directory ``run``; empty if that isn't known."""
-    nodes = [node for node in run.glob("nodes/*") if checkpoint_paths(node / "checkpoints")] if run is not None else []
+    nodes = (
+        [node for node in run.glob("nodes/*") if checkpoint_paths(node / "checkpoints")]
+        if run is not None
+        else []
+    )
     return bytes.fromhex(load_checkpoint(nodes[0]).state["run"]["nonce"]) if nodes else b""
 
 
-def node_state(answer: Answer, process: ProcessFacts | None) -> tuple[State | Phase | NoAnswer, str]:
+def node_state(
+    answer: Answer, process: ProcessFacts | None
+) -> tuple[State | Phase | NoAnswer, str]:
     """The state of a node, and advice if anything is wrong. Its files count only if no program listens on its port."""
     if answer.status is not None:
         return Phase(answer.status.condition.phase), ""
@@ -109,7 +130,10 @@ def node_state(answer: Answer, process: ProcessFacts | None) -> tuple[State | Ph
     if process.exit_code is not None:
         return exit_state(process.exit_code)
     if process.host not in ("", platform.node()) and answer.host.address.startswith("127."):
-        return NoAnswer.UNREACHABLE, f"it was started on {process.host}, and only programs there can connect to it: run this command there"
+        return (
+            NoAnswer.UNREACHABLE,
+            f"it was started on {process.host}, and only programs there can connect to it: run this command there",
+        )
     if process.alive:
         return State.STARTING, ""
     return State.KILLED, "its process was killed. To continue, repeat the command that started it"
@@ -141,7 +165,10 @@ def compared(reports: Sequence[NodeReport]) -> list[NodeReport]:
     if not statuses:
         return list(reports)
     run = mode([status.nonce for status in statuses if status.nonce] or [b""])
-    settings = {name: mode(status.agreement.get(name, "") for status in statuses) for name in statuses[0].agreement}
+    settings = {
+        name: mode(status.agreement.get(name, "") for status in statuses)
+        for name in statuses[0].agreement
+    }
     return [_compared_with(report, run, settings) for report in reports]
 
 
@@ -162,7 +189,11 @@ def _compared_with(report: NodeReport, run: bytes, settings: Mapping[str, str]) 
     warm = report.state is Phase.RUNNING and status.condition.updates >= WARM_UPDATES
     if warm and peers and not any(peer.averaged for peer in peers):
         hears = any(peer.liveness == Liveness.ALIVE for peer in peers)
-        advice = "its log.txt has the reason" if hears else "it hears no peer; check that it can connect to the addresses in hosts.txt"
+        advice = (
+            "its log.txt has the reason"
+            if hears
+            else "it hears no peer; check that it can connect to the addresses in hosts.txt"
+        )
         return replace(report, state=State.NOT_AVERAGING, advice=advice)
     return report
 
@@ -170,7 +201,15 @@ def _compared_with(report: NodeReport, run: bytes, settings: Mapping[str, str]) 
 def as_text(reports: Sequence[NodeReport]) -> str:
     """A row for every node, then one line of advice for every problem."""
     names = {report.answer.host.rank: report.answer.host.name for report in reports}
-    columns = ("node", "state", "env_steps since start", "return", "averaged with", "not heard", "round trip")
+    columns = (
+        "node",
+        "state",
+        "env_steps since start",
+        "return",
+        "averaged with",
+        "not heard",
+        "round trip",
+    )
     answered = any(report.answer.status is not None for report in reports)
     table = Table(*columns[: None if answered else 2], box=box.SIMPLE_HEAD, pad_edge=False)
     for column in (*table.columns[2:4], *table.columns[6:]):
@@ -186,12 +225,22 @@ def as_text(reports: Sequence[NodeReport]) -> str:
             answer.host.name,
             report.label,
             f"{condition.env_steps:,}",
-            format_return(condition.return_mean if condition.return_count else None, condition.crashed_share),
+            format_return(
+                condition.return_mean if condition.return_count else None, condition.crashed_share
+            ),
             f"{sum(peer.averaged for peer in peers)}/{len(peers)} peers",
-            ", ".join(names.get(peer.rank, str(peer.rank)) for peer in peers if peer.liveness != Liveness.ALIVE),
+            ", ".join(
+                names.get(peer.rank, str(peer.rank))
+                for peer in peers
+                if peer.liveness != Liveness.ALIVE
+            ),
             f"{1000 * answer.round_trip_s:.1f} ms",
         )
-    advice = [f"{report.answer.host.label}: {report.label}: {report.advice}" for report in reports if report.advice]
+    advice = [
+        f"{report.answer.host.label}: {report.label}: {report.advice}"
+        for report in reports
+        if report.advice
+    ]
     return "\n".join([text_of(table), "", *advice] if advice else [text_of(table)])
 
 
@@ -224,7 +273,10 @@ def _facts(report: NodeReport) -> Mapping[str, object]:
             "updates": condition.updates,
             "return": condition.return_mean if condition.return_count else None,
             "crashed_share": condition.crashed_share,
-            "peers": [{"rank": peer.rank, "liveness": peer.liveness, "averaged": peer.averaged} for peer in status.peers],
+            "peers": [
+                {"rank": peer.rank, "liveness": peer.liveness, "averaged": peer.averaged}
+                for peer in status.peers
+            ],
             "round_trip_s": round(answer.round_trip_s, 6),
         }
     return facts

@@ -19,7 +19,9 @@ from zpala.runs.node_state import State
 
 START_S = 15.0  # a node that starts its environments doesn't answer yet
 END_S = 60.0  # a large replay buffer takes long to write
-_STILL_RUNNING = f"still running after {END_S:g} s: it writes a large checkpoint, or hangs; read its log.txt"
+_STILL_RUNNING = (
+    f"still running after {END_S:g} s: it writes a large checkpoint, or hangs; read its log.txt"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,14 +37,18 @@ def stop(peers: Path, key: Path | None) -> list[Result]:
     """Ends every node of ``peers`` and waits until their processes have ended. See ``look`` for the arguments and exceptions."""
     if is_on_machines(peers):
         with closing(Control()) as control:
-            return [_remote_result(report_of(*before), report_of(*after)) for before, after in control.stop(peers, END_S)]
+            return [
+                _remote_result(report_of(*before), report_of(*after))
+                for before, after in control.stop(peers, END_S)
+            ]
     _wait_for_start(peers)
     reports = look(peers, key, START_S, stop=True)
     asked = [report.answer.host for report in reports if report.answer.status is not None]
     closed = dict(zip(asked, wait_until_closed(asked, END_S), strict=True))
     deadline = time.monotonic() + END_S
     for report in reports:
-        if report.state is State.STARTING:  # the nodes have started by now, so a live process with a closed port is ending
+        # the nodes have started by now, so a live process with a closed port is ending
+        if report.state is State.STARTING:
             closed[report.answer.host] = _wait_for_end(peers, report.answer.host.name, deadline)
     return [_result(report, closed.get(report.answer.host, True)) for report in reports]
 
@@ -56,9 +62,14 @@ def _wait_for_start(peers: Path) -> None:
 
     def started(node: str) -> bool:
         file = node_path(peers, node) / "run.json"
-        return file.exists() and file.stat().st_mtime_ns >= written_at  # else it is that of the process before --resume
+        # else it is that of the process before --resume
+        return file.exists() and file.stat().st_mtime_ns >= written_at
 
-    while text.startswith(LAUNCH_HEADER) and not all(started(host.name) for host in hosts) and time.monotonic() < deadline:
+    while (
+        text.startswith(LAUNCH_HEADER)
+        and not all(started(host.name) for host in hosts)
+        and time.monotonic() < deadline
+    ):
         time.sleep(0.1)
 
 
@@ -89,10 +100,16 @@ def _result(report: NodeReport, closed: bool) -> Result:
     if status is not None:
         if not closed:
             return Result(name, _STILL_RUNNING, ended=False)
-        return Result(name, "finished already" if status.condition.phase in ENDED else "stopped", ended=True)
+        return Result(
+            name, "finished already" if status.condition.phase in ENDED else "stopped", ended=True
+        )
     match report.state:
         case State.STARTING if not closed:
-            return Result(name, f"still running after {END_S:g} s: it waits for its last evaluation", ended=False)
+            return Result(
+                name,
+                f"still running after {END_S:g} s: it waits for its last evaluation",
+                ended=False,
+            )
         case State.STARTING | State.FINISHED:
             return Result(name, "finished already", ended=True)
         case State.INTERRUPTED:

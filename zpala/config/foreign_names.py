@@ -27,17 +27,23 @@ _NO_COUNTERPART = (
 )
 _EPSILON = Counterpart("algorithm.epsilon", "It is [start, end, fraction of the run].")
 _ONE_RATE = Counterpart("algorithm.lr", "Policy and critics have the same learning rate.")
-_TARGET_UPDATES = Counterpart("algorithm.target_update_steps", "It counts optimiser steps, not env_steps.")
+_TARGET_UPDATES = Counterpart(
+    "algorithm.target_update_steps", "It counts optimiser steps, not env_steps."
+)
 
 COUNTERPARTS: Mapping[str, Counterpart] = {
     **dict.fromkeys(_NO_COUNTERPART.split(), Counterpart()),
     "activation_fn": Counterpart("network.activation"),
     "anneal_lr": Counterpart("algorithm.lr", "[start, 0] falls to 0 over the run."),
-    "batch_size": Counterpart("algorithm.minibatch_size", "CleanRL's batch is the whole rollout, num_steps x num_envs."),
+    "batch_size": Counterpart(
+        "algorithm.minibatch_size", "CleanRL's batch is the whole rollout, num_steps x num_envs."
+    ),
     "buffer_size": Counterpart("algorithm.capacity"),
     "clip_coef": Counterpart("algorithm.clip_range"),
     "clip_range_vf": Counterpart("algorithm.clip_range_values"),
-    "clip_vloss": Counterpart("algorithm.clip_range_values", "It is the range itself, such as 0.2."),
+    "clip_vloss": Counterpart(
+        "algorithm.clip_range_values", "It is the range itself, such as 0.2."
+    ),
     "cuda": Counterpart("node.device"),
     "end_e": _EPSILON,
     "ent_coef": Counterpart("algorithm.entropy_coefficient"),
@@ -47,26 +53,42 @@ COUNTERPARTS: Mapping[str, Counterpart] = {
     "exploration_final_eps": _EPSILON,
     "exploration_fraction": _EPSILON,
     "exploration_initial_eps": _EPSILON,
-    "frame_stack": Counterpart("environment.wrappers", "Name the wrapper FrameStackObservation(stack_size=4)."),
-    "gradient_steps": Counterpart("algorithm.train_frequency", "It is env_steps per optimiser step: train_freq x n_envs / gradient_steps."),
-    "learning_rate": Counterpart("algorithm.lr", "A function gets the progress, which rises from 0 to 1, not progress_remaining."),
+    "frame_stack": Counterpart(
+        "environment.wrappers", "Name the wrapper FrameStackObservation(stack_size=4)."
+    ),
+    "gradient_steps": Counterpart(
+        "algorithm.train_frequency",
+        "It is env_steps per optimiser step: train_freq x n_envs / gradient_steps.",
+    ),
+    "learning_rate": Counterpart(
+        "algorithm.lr",
+        "A function gets the progress, which rises from 0 to 1, not progress_remaining.",
+    ),
     "log_interval": Counterpart("run.log_interval_s", "It is in seconds."),
     "n_envs": Counterpart("environment.num_envs"),
     "n_epochs": Counterpart("algorithm.epochs"),
     "n_eval_episodes": Counterpart("run.eval_episodes"),
-    "n_steps": Counterpart("algorithm.num_steps", "num_steps is the rollout length.", only_with="algorithm.gae_lambda"),
+    "n_steps": Counterpart(
+        "algorithm.num_steps", "num_steps is the rollout length.", only_with="algorithm.gae_lambda"
+    ),
     "n_timesteps": Counterpart("run.total_env_steps"),
     "net_arch": Counterpart("network.hidden_sizes"),
     "norm_adv": Counterpart("algorithm.normalize_advantage"),
     "norm_obs": Counterpart("network.normalize_observations"),
     "norm_reward": Counterpart("environment.wrappers", "Name the wrapper NormalizeReward."),
-    "normalize": Counterpart("network.normalize_observations", "For rewards, name the wrapper NormalizeReward."),
+    "normalize": Counterpart(
+        "network.normalize_observations", "For rewards, name the wrapper NormalizeReward."
+    ),
     "num_iterations": Counterpart("run.total_env_steps", "It counts env_steps, not updates."),
-    "num_minibatches": Counterpart("algorithm.minibatch_size", "It is num_steps x num_envs / num_minibatches."),
+    "num_minibatches": Counterpart(
+        "algorithm.minibatch_size", "It is num_steps x num_envs / num_minibatches."
+    ),
     "policy": Counterpart("network.name", "The default fits the observations."),
     "policy_delay": Counterpart("algorithm.policy_delay"),
     "policy_frequency": Counterpart("algorithm.policy_delay"),
-    "policy_kwargs": Counterpart("network.hidden_sizes", "The section [network] has the other settings of the network."),
+    "policy_kwargs": Counterpart(
+        "network.hidden_sizes", "The section [network] has the other settings of the network."
+    ),
     "policy_lr": _ONE_RATE,
     "q_lr": _ONE_RATE,
     "rms_prop_eps": Counterpart("algorithm.optimizer_epsilon"),
@@ -77,10 +99,16 @@ COUNTERPARTS: Mapping[str, Counterpart] = {
     "torch_deterministic": Counterpart("run.deterministic"),
     "total_timesteps": Counterpart("run.total_env_steps"),
     "track": Counterpart("run.wandb", "It is the name of the project."),
-    "train_freq": Counterpart("algorithm.train_frequency", "It is env_steps per optimiser step: train_freq x n_envs / gradient_steps."),
+    "train_freq": Counterpart(
+        "algorithm.train_frequency",
+        "It is env_steps per optimiser step: train_freq x n_envs / gradient_steps.",
+    ),
     "update_epochs": Counterpart("algorithm.epochs"),
     "use_rms_prop": Counterpart("algorithm.optimizer"),
-    "vf_coef": Counterpart("algorithm.value_coefficient", "Halve a value of CleanRL, whose loss is half the squared error."),
+    "vf_coef": Counterpart(
+        "algorithm.value_coefficient",
+        "Halve a value of CleanRL, whose loss is half the squared error.",
+    ),
     "wandb_project_name": Counterpart("run.wandb"),
 }
 

@@ -8,7 +8,8 @@ from typing import NamedTuple
 
 RETURN = "return"
 AT_LEAST, AT_MOST = ">=", "<="
-HIGHER_IS_BETTER = (RETURN, "env/is_success", "env/success")  # by convention, so their targets need no direction
+# by convention, so their targets need no direction
+HIGHER_IS_BETTER = (RETURN, "env/is_success", "env/success")
 
 
 class Measure(NamedTuple):
@@ -41,7 +42,9 @@ def parse_measure(text: str) -> Measure:
     """Parses "max return" or "min env/waiting_time". Raises ValueError."""
     match = re.fullmatch(rf"(min|max)\s+({RETURN}|env/\S+)", text.strip())
     if match is None:
-        raise ValueError("expected min or max, then return or a metric of the environment, such as 'min env/waiting_time'")
+        raise ValueError(
+            "expected min or max, then return or a metric of the environment, such as 'min env/waiting_time'"
+        )
     return Measure(match[2], lower_is_better=match[1] == "min")
 
 

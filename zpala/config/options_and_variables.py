@@ -63,14 +63,18 @@ TABLES: Mapping[str, str] = {
     "run.target": "target",
 }
 
-OTHER_NAMES = {"total_timesteps": "total_env_steps", "env_id": "env"}  # of options, with the same meaning in other libraries
+# of options, with the same meaning in other libraries
+OTHER_NAMES = {"total_timesteps": "total_env_steps", "env_id": "env"}
 
 # Kubernetes sets variables for every service. Those of a service named zpala-node begin with ZPALA_NODE_.
 _KUBERNETES_VARIABLE = re.compile(r"\w*(_SERVICE_|_PORT_\d|_PORT=\w+://)")
 
 
 def command_line_source(overrides: Mapping[str, object]) -> Source:
-    flags = {field: f"--{option.replace('_', '-')} (or --set {field})" for option, field in OPTION_FIELDS.items()}
+    flags = {
+        field: f"--{option.replace('_', '-')} (or --set {field})"
+        for option, field in OPTION_FIELDS.items()
+    }
     flags |= {"environment.wrappers": "--wrapper", "run.callbacks": "--callback"}
     places = {key: flags.get(key, f"--set {key}") for key in overrides}
     for key in overrides:
@@ -81,7 +85,9 @@ def command_line_source(overrides: Mapping[str, object]) -> Source:
 
 def variables_source(environ: Mapping[str, str]) -> Source:
     """The settings in the variables ``ZPALA_<OPTION>``. Logs a warning for a variable that is named after a section's field instead."""
-    field_by_variable = {f"ZPALA_{option.upper()}": field for option, field in OPTION_FIELDS.items()}
+    field_by_variable = {
+        f"ZPALA_{option.upper()}": field for option, field in OPTION_FIELDS.items()
+    }
     section_prefixes = tuple(f"ZPALA_{section.upper()}_" for section in SECTIONS)
     values: dict[str, object] = {}
     places: dict[str, str] = {}
@@ -89,8 +95,13 @@ def variables_source(environ: Mapping[str, str]) -> Source:
         if field := field_by_variable.get(variable):
             values[field] = option_value(field, text)
             places[field] = f"environment variable {variable}"
-        elif variable.startswith(section_prefixes) and not _KUBERNETES_VARIABLE.match(f"{variable}={text}"):
-            _log.warning("environment variable %s is ignored: no option has this name. Use --set section.field=value.", variable)
+        elif variable.startswith(section_prefixes) and not _KUBERNETES_VARIABLE.match(
+            f"{variable}={text}"
+        ):
+            _log.warning(
+                "environment variable %s is ignored: no option has this name. Use --set section.field=value.",
+                variable,
+            )
     return Source("", values, places)
 
 
@@ -98,7 +109,9 @@ def parse_assignment(text: str) -> tuple[str, object]:
     """``section.field=value`` of ``--set`` -> (dotted name, value)."""
     name, separator, value = text.partition("=")
     if not separator or not name.strip():
-        raise ConfigError(f"--set {text!r}: expected section.field=value, for example --set gossip.max_staleness=32.")
+        raise ConfigError(
+            f"--set {text!r}: expected section.field=value, for example --set gossip.max_staleness=32."
+        )
     return name.strip(), _setting_value(name.strip(), value)
 
 
@@ -109,7 +122,9 @@ def parse_argument(table: str, text: str) -> tuple[str, object]:
     name, separator, value = text.partition("=")
     if not separator or not name.strip().isidentifier():
         option = TABLES[table]
-        raise ConfigError(f"--{option} {text!r}: expected key=value with the name of an argument, for example --{option} size=8.")
+        raise ConfigError(
+            f"--{option} {text!r}: expected key=value with the name of an argument, for example --{option} size=8."
+        )
     return f"{table}.{name.strip()}", parse_value(value)
 
 
@@ -122,7 +137,9 @@ def _parse_target(text: str) -> tuple[str, object]:
         )
     name, comparison, value = match.groups()
     if name == RETURN and comparison == AT_MOST:
-        raise ConfigError(f"--target {text!r}: training increases the return. Use 'return>={value}', or a metric of the environment.")
+        raise ConfigError(
+            f"--target {text!r}: training increases the return. Use 'return>={value}', or a metric of the environment."
+        )
     if name == RETURN:
         return "run.target_return", parse_value(value)
     return f"run.target.{name}", parse_value(value) if comparison == "=" else comparison + value
@@ -132,7 +149,9 @@ def option_value(field: str, text: str | Sequence[str]) -> object:
     """Parse the ``text`` of an option or variable for ``field``; of an option that can be repeated, all its texts."""
     if not isinstance(text, str):
         values = [parse_value(each) for each in text]
-        return [entry for value in values for entry in (value if isinstance(value, list) else [value])]
+        return [
+            entry for value in values for entry in (value if isinstance(value, list) else [value])
+        ]
     return text if _is_text(field) else parse_value(text)
 
 
@@ -190,7 +209,13 @@ def _python_values(text: str) -> list[object]:
 
 
 class _Words(ast.NodeTransformer):
-    CONSTANTS: Final = {"true": True, "false": False, "none": None, "inf": math.inf, "nan": math.nan}
+    CONSTANTS: Final = {
+        "true": True,
+        "false": False,
+        "none": None,
+        "inf": math.inf,
+        "nan": math.nan,
+    }
 
     def visit_Name(self, node: ast.Name) -> ast.Constant:
         return ast.Constant(self.CONSTANTS.get(node.id, node.id))

@@ -28,12 +28,20 @@ def as_settings(values: Mapping[str, object]) -> dict[str, object]:
     Raises:
         ConfigError: A value has no such form, or can't be pickled.
     """
-    lists = {field: value for field, value in values.items() if field in _LISTS_OF_CODE and isinstance(value, list | tuple)}
+    lists = {
+        field: value
+        for field, value in values.items()
+        if field in _LISTS_OF_CODE and isinstance(value, list | tuple)
+    }
     entries = {field: _shipped_name(value) for field, value in values.items() if field not in lists}
     for field, value in lists.items():
         entries.update({f"{field}[{index}]": entry for index, entry in enumerate(value)})
 
-    code = {place: found for place, value in entries.items() if (found := _code(place, value)) is not None}
+    code = {
+        place: found
+        for place, value in entries.items()
+        if (found := _code(place, value)) is not None
+    }
     names = names_of(code)
     settings = {place: names.get(place) or plain(place, value) for place, value in entries.items()}
     for field, value in lists.items():
@@ -63,7 +71,9 @@ def plain(place: str, value: object) -> Any:
         return {plain(place, key): plain(f"{place}.{key}", entry) for key, entry in value.items()}
     kind = type(value).__name__
     if place == "environment.id":
-        raise ConfigError(f"env: can't be an object of the type {kind}. Give a function that creates it: env=lambda: {kind}(...).")
+        raise ConfigError(
+            f"env: can't be an object of the type {kind}. Give a function that creates it: env=lambda: {kind}(...)."
+        )
     raise ConfigError(
         f"{place}: can't be a {kind}. Use numbers, strings, lists and dicts, or bind it in your own code: env=lambda: Mine(argument)."
     )

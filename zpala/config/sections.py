@@ -14,7 +14,14 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
-from pydantic import AfterValidator, BeforeValidator, Field, SerializeAsAny, field_validator, model_validator
+from pydantic import (
+    AfterValidator,
+    BeforeValidator,
+    Field,
+    SerializeAsAny,
+    field_validator,
+    model_validator,
+)
 
 from zpala.config.measures import RETURN, Measure, Target, parse_bound, parse_measure, parse_target
 from zpala.config.toml_files import toml_document, toml_source
@@ -47,7 +54,9 @@ Patterns = Annotated[tuple[str, ...], BeforeValidator(_separated)]
 def _metric(name: str) -> str:
     if not name.startswith("env/"):
         raise ValueError(
-            "use target_return" if name == "return" else "expected return or a metric of the environment, such as env/is_success"
+            "use target_return"
+            if name == "return"
+            else "expected return or a metric of the environment, such as env/is_success"
         )
     return name
 
@@ -59,32 +68,46 @@ def _bound(bound: object) -> float | str:
 
 
 class RunConfig(Section):
-    seed: int = Field(1, ge=0, lt=2**31, description="Root seed; nodes, actors and environments derive theirs from it.")
+    seed: int = Field(
+        1,
+        ge=0,
+        lt=2**31,
+        description="Root seed; nodes, actors and environments derive theirs from it.",
+    )
     total_env_steps: int = Field(
         1_000_000,
         ge=1,
         description="Budget of all nodes together, in env_steps (agent decisions, not frames). The last rollouts may exceed it.",
     )
     target_return: float | None = Field(
-        None, description="Stop when the mean raw return of the cluster's last 100 episodes reaches this value."
+        None,
+        description="Stop when the mean raw return of the cluster's last 100 episodes reaches this value.",
     )
-    target: dict[Annotated[str, AfterValidator(_metric)], Annotated[float | str, BeforeValidator(_bound)] | None] = Field(
+    target: dict[
+        Annotated[str, AfterValidator(_metric)],
+        Annotated[float | str, BeforeValidator(_bound)] | None,
+    ] = Field(
         default_factory=dict,
         max_length=METRICS_MAX - 1,  # the return may be another one
         description='Stop when metrics of the environment reach these means, such as "<= 10" or ">= 0.9"; '
         "--target 'env/waiting_time<=10' sets one. With several targets, all must be reached.",
     )
-    directory: Path | None = Field(None, description="Run directory; by default a new one under runs/.")
+    directory: Path | None = Field(
+        None, description="Run directory; by default a new one under runs/."
+    )
     init_from: Path | None = Field(
         None,
         description="Start a new run with the weights and observation statistics of this one: a run directory, a node's folder or a "
         "checkpoint. A run that resumes ignores it.",
     )
     init_parts: Patterns = Field(
-        (), description="Take only these parts of the network from init_from, such as trunk or *.bias; the others start anew."
+        (),
+        description="Take only these parts of the network from init_from, such as trunk or *.bias; the others start anew.",
     )
     eval_every: int | None = Field(
-        None, ge=1, description="Evaluate the model after every so many env_steps of all nodes together, and keep the best one."
+        None,
+        ge=1,
+        description="Evaluate the model after every so many env_steps of all nodes together, and keep the best one.",
     )
     eval_episodes: int = Field(10, ge=1, description="Episodes of each evaluation.")
     eval_envs: int | None = Field(
@@ -98,14 +121,29 @@ class RunConfig(Section):
         description="Arguments of the environment that differ in evaluations; --eval-arg key=value sets one.",
     )
     best_by: Annotated[str, AfterValidator(lambda text: str(parse_measure(text)))] = Field(
-        "max return", description="The measure by which an evaluation is better, such as 'min env/waiting_time'."
+        "max return",
+        description="The measure by which an evaluation is better, such as 'min env/waiting_time'.",
     )
-    eval_patience: int | None = Field(None, ge=1, description="Stop after so many evaluations in a row without a better one.")
-    log_interval_s: float = Field(10.0, gt=0, description="Interval of metrics and progress lines. It is shorter in the first half minute.")
-    wandb: str | None = Field(None, min_length=1, description="Weights & Biases project that gets the metrics; needs the extra wandb.")
-    checkpoint_interval_s: float = Field(300.0, gt=0, description="Interval of checkpoints; the end of a run always writes one.")
+    eval_patience: int | None = Field(
+        None, ge=1, description="Stop after so many evaluations in a row without a better one."
+    )
+    log_interval_s: float = Field(
+        10.0,
+        gt=0,
+        description="Interval of metrics and progress lines. It is shorter in the first half minute.",
+    )
+    wandb: str | None = Field(
+        None,
+        min_length=1,
+        description="Weights & Biases project that gets the metrics; needs the extra wandb.",
+    )
+    checkpoint_interval_s: float = Field(
+        300.0, gt=0, description="Interval of checkpoints; the end of a run always writes one."
+    )
     checkpoint_keep_h: float = Field(
-        6.0, gt=0, description="Keep one older checkpoint per this many hours, besides the last three and the best."
+        6.0,
+        gt=0,
+        description="Keep one older checkpoint per this many hours, besides the last three and the best.",
     )
     deterministic: bool = Field(
         False,
@@ -113,7 +151,9 @@ class RunConfig(Section):
         "Checkpoints follow checkpoint_updates.",
     )
     checkpoint_updates: int = Field(
-        1_000, ge=1, description="With deterministic: updates between checkpoints. Each checkpoint restarts all environments."
+        1_000,
+        ge=1,
+        description="With deterministic: updates between checkpoints. Each checkpoint restarts all environments.",
     )
 
     callbacks: tuple[str, ...] = Field(
@@ -132,16 +172,22 @@ class RunConfig(Section):
 
             for text in callbacks:
                 if ":" not in parse_call(text)[0]:
-                    raise ValueError(f"{text!r} has no colon: write path/to/mine.py:Class or module:Class")
+                    raise ValueError(
+                        f"{text!r} has no colon: write path/to/mine.py:Class or module:Class"
+                    )
         return _absolute_calls(callbacks)
 
     @model_validator(mode="after")
     def _check_evaluation(self) -> RunConfig:
         for name in ("eval_patience", "eval_args"):
             if getattr(self, name) and self.eval_every is None:
-                raise ValueError(f"{name} has no effect without eval_every, the env_steps between two evaluations. Set it, too")
+                raise ValueError(
+                    f"{name} has no effect without eval_every, the env_steps between two evaluations. Set it, too"
+                )
         if self.measure != Measure(RETURN) and self.eval_every is None:
-            raise ValueError("best_by has no effect without eval_every, the env_steps between two evaluations. Set it, too")
+            raise ValueError(
+                "best_by has no effect without eval_every, the env_steps between two evaluations. Set it, too"
+            )
         return self
 
     @model_validator(mode="after")
@@ -169,7 +215,11 @@ class RunConfig(Section):
     @property
     def targets(self) -> list[Target]:
         """All targets, that of the return first."""
-        targets = [parse_target(name, bound, self.measure) for name, bound in self.target.items() if bound is not None]
+        targets = [
+            parse_target(name, bound, self.measure)
+            for name, bound in self.target.items()
+            if bound is not None
+        ]
         if self.target_return is not None:
             targets.insert(0, Target(Measure(RETURN), self.target_return))
         return targets
@@ -177,9 +227,14 @@ class RunConfig(Section):
 
 class EnvironmentConfig(Section):
     id: str = Field(
-        "CartPole-v1", min_length=1, description="Gymnasium id, package:id, Atari id, module:factory or path/to/file.py:factory."
+        "CartPole-v1",
+        min_length=1,
+        description="Gymnasium id, package:id, Atari id, module:factory or path/to/file.py:factory.",
     )
-    args: dict[str, Any] = Field(default_factory=dict, description="Keyword arguments of the environment; --env-arg key=value sets one.")
+    args: dict[str, Any] = Field(
+        default_factory=dict,
+        description="Keyword arguments of the environment; --env-arg key=value sets one.",
+    )
     wrappers: tuple[str, ...] = Field(
         (),
         description="Wrappers of single environments, the innermost first: a name of gymnasium.wrappers, module:Class or "
@@ -187,21 +242,31 @@ class EnvironmentConfig(Section):
         "environment without them.",
     )
     num_envs: int = Field(
-        16, ge=1, le=65_536, description="Number of environments per node. With a2c and nstep_q, nodes divide those that would take turns."
+        16,
+        ge=1,
+        le=65_536,
+        description="Number of environments per node. With a2c and nstep_q, nodes divide those that would take turns.",
     )
     workers: Annotated[int, Field(ge=0, le=1024)] | Literal["auto"] = Field(
         "auto",
         description="Processes that step a node's environments; 0: the node does it; auto: one for each environment if steps are slow.",
     )
-    sticky_action_probability: float = Field(0.0, ge=0, lt=1, description="Atari: probability that the last action is repeated.")
+    sticky_action_probability: float = Field(
+        0.0, ge=0, lt=1, description="Atari: probability that the last action is repeated."
+    )
     life_loss: bool = Field(
-        False, description="Atari: treat a lost life as terminated when learning. Reported returns still cover whole episodes."
+        False,
+        description="Atari: treat a lost life as terminated when learning. Reported returns still cover whole episodes.",
     )
     max_episode_steps: int | None = Field(
-        None, ge=1, description="Truncate episodes after this many env_steps; replaces a registered limit."
+        None,
+        ge=1,
+        description="Truncate episodes after this many env_steps; replaces a registered limit.",
     )
     timeout_s: float = Field(
-        60.0, gt=0, description="Timeout of one step or reset. It adapts to environments that have been slower before."
+        60.0,
+        gt=0,
+        description="Timeout of one step or reset. It adapts to environments that have been slower before.",
     )
     crash_penalty: float | None = Field(
         None,
@@ -256,7 +321,9 @@ class EnvironmentConfig(Section):
         """The Atari settings for ``zpala.rl``."""
         from zpala.rl.environments.atari import AtariSettings
 
-        return AtariSettings(sticky_action_probability=self.sticky_action_probability, life_loss=self.life_loss)
+        return AtariSettings(
+            sticky_action_probability=self.sticky_action_probability, life_loss=self.life_loss
+        )
 
 
 class NetworkConfig(Section):
@@ -265,17 +332,34 @@ class NetworkConfig(Section):
         description="auto (nature_cnn for images, mlp for vectors), mlp, nature_cnn, nips_cnn, impala_resnet, or your own: "
         "path/to/mine.py:Class or module:Class.",
     )
-    args: dict[str, Any] = Field(default_factory=dict, description="Arguments of your own network; --network-arg key=value sets one.")
+    args: dict[str, Any] = Field(
+        default_factory=dict,
+        description="Arguments of your own network; --network-arg key=value sets one.",
+    )
     separate_critic: bool | Literal["auto"] = Field(
-        "auto", description="Separate network trunks for policy and value; auto: only for the mlp without an LSTM."
+        "auto",
+        description="Separate network trunks for policy and value; auto: only for the mlp without an LSTM.",
     )
-    lstm_size: int = Field(0, ge=0, description="Units of an LSTM between trunk and heads, whose state resets with each episode; 0: none.")
-    normalize_observations: bool = Field(False, description="Normalise vector observations with running statistics, which the nodes share.")
+    lstm_size: int = Field(
+        0,
+        ge=0,
+        description="Units of an LSTM between trunk and heads, whose state resets with each episode; 0: none.",
+    )
+    normalize_observations: bool = Field(
+        False,
+        description="Normalise vector observations with running statistics, which the nodes share.",
+    )
     squash_actions: bool = Field(
-        False, description="Box actions: use a tanh-squashed Gaussian instead of clipping a Gaussian; sac always does."
+        False,
+        description="Box actions: use a tanh-squashed Gaussian instead of clipping a Gaussian; sac always does.",
     )
-    dueling: bool = Field(False, description="Q-learning: dueling network (state value plus advantages).")
-    critic_layer_norm: bool = Field(False, description="sac: layer normalisation in the hidden layers of the critics, as in DroQ.")
+    dueling: bool = Field(
+        False, description="Q-learning: dueling network (state value plus advantages)."
+    )
+    critic_layer_norm: bool = Field(
+        False,
+        description="sac: layer normalisation in the hidden layers of the critics, as in DroQ.",
+    )
     hidden_sizes: tuple[Annotated[int, Field(ge=1)], ...] = Field(
         (64, 64), min_length=1, description="Widths of the hidden layers of the mlp."
     )
@@ -285,7 +369,8 @@ class NetworkConfig(Section):
         description="Parts of the network that never change, such as trunk or *.bias. inputs.normalizer: the statistics of observations.",
     )
     initial_weights: Literal["orthogonal", "contrast"] = Field(
-        "orthogonal", description="contrast: zero-mean filters, and a ten times larger first layer; for nature_cnn and nips_cnn."
+        "orthogonal",
+        description="contrast: zero-mean filters, and a ten times larger first layer; for nature_cnn and nips_cnn.",
     )
 
     @field_validator("name")
@@ -311,17 +396,26 @@ class NodeConfig(Section):
         description="Compile the steps of acting and learning on the CPU, with shipped algorithms and the mlp; needs a C++ compiler. "
         "auto: if that shortens the run, and not with run.deterministic.",
     )
-    cuda_graphs: bool = Field(True, description="Use CUDA graphs on a GPU, with shipped algorithms and networks.")
+    cuda_graphs: bool = Field(
+        True, description="Use CUDA graphs on a GPU, with shipped algorithms and networks."
+    )
     threads: Annotated[int, Field(ge=1)] | Literal["auto"] = Field(
-        "auto", description="Threads of PyTorch and ALE; auto: cores (or quota) / nodes here, 1 for vector observations."
+        "auto",
+        description="Threads of PyTorch and ALE; auto: cores (or quota) / nodes here, 1 for vector observations.",
     )
     max_memory_mb: Annotated[int, Field(ge=1)] | Literal["auto"] = Field(
         "auto",
         description="Memory limit in MB; above it the node saves a checkpoint and stops. auto: when all processes together use 90 % of the "
         "memory of the machine or its control group, or all but 2 GB.",
     )
-    key: Path | None = Field(None, description="Secret key file or folder, if hosts.txt has keys; by default ~/.config/zpala.")
-    insecure: bool = Field(False, description="Allow connections from other machines without keys: unencrypted and unauthenticated.")
+    key: Path | None = Field(
+        None,
+        description="Secret key file or folder, if hosts.txt has keys; by default ~/.config/zpala.",
+    )
+    insecure: bool = Field(
+        False,
+        description="Allow connections from other machines without keys: unencrypted and unauthenticated.",
+    )
     metrics_port: int | None = Field(
         None,
         ge=1,
@@ -334,7 +428,8 @@ class NodeConfig(Section):
         description="Address to listen on, host:port; by default all addresses of this machine, or only 127.0.0.1 if hosts.txt has it.",
     )
     name: str | None = Field(
-        None, description="This node's name or host:port in hosts.txt; by default the first with this machine's address and an unused port."
+        None,
+        description="This node's name or host:port in hosts.txt; by default the first with this machine's address and an unused port.",
     )
 
     _home = field_validator("key")(lambda path: None if path is None else user_path(path))
@@ -342,7 +437,10 @@ class NodeConfig(Section):
 
 def _absolute_calls(calls: tuple[str, ...]) -> tuple[str, ...]:
     """``calls``, such as ``path/to/file.py:Class(1)``, with absolute paths."""
-    return tuple(absolute_file(name.strip()) + bracket + rest for name, bracket, rest in (text.partition("(") for text in calls))
+    return tuple(
+        absolute_file(name.strip()) + bracket + rest
+        for name, bracket, rest in (text.partition("(") for text in calls)
+    )
 
 
 def _shipped_or_own(network: str) -> str:
@@ -352,10 +450,14 @@ def _shipped_or_own(network: str) -> str:
     module, _, attribute = network.rpartition(":")
     if not module or not attribute.isidentifier():
         close = (
-            [f"{network}:Class"] if network.endswith(".py") else difflib.get_close_matches(network.lower(), NETWORK_NAMES, n=1, cutoff=0.5)
+            [f"{network}:Class"]
+            if network.endswith(".py")
+            else difflib.get_close_matches(network.lower(), NETWORK_NAMES, n=1, cutoff=0.5)
         )
         hint = f' (did you mean "{close[0]}"?)' if close else ""
-        raise ValueError(f"expected {', '.join(NETWORK_NAMES)}, path/to/mine.py:Class or module:Class{hint}")
+        raise ValueError(
+            f"expected {', '.join(NETWORK_NAMES)}, path/to/mine.py:Class or module:Class{hint}"
+        )
     return absolute_file(network)
 
 
@@ -368,7 +470,10 @@ def _default_algorithm() -> AlgorithmSettings:
 class Config(Section):
     """All settings of one node of one run."""
 
-    preset: str | None = Field(None, description="Name of a preset: settings for one task. zpala config presets lists them.")
+    preset: str | None = Field(
+        None,
+        description="Name of a preset: settings for one task. zpala config presets lists them.",
+    )
     run: RunConfig = RunConfig()
     environment: EnvironmentConfig = EnvironmentConfig()
     network: NetworkConfig = NetworkConfig()
@@ -396,7 +501,10 @@ class Config(Section):
 
     @model_validator(mode="after")
     def _check(self) -> Config:
-        rollout, capacity = self.algorithm.num_steps * self.environment.num_envs, getattr(self.algorithm, "capacity", None)
+        rollout, capacity = (
+            self.algorithm.num_steps * self.environment.num_envs,
+            getattr(self.algorithm, "capacity", None),
+        )
         if capacity is not None and capacity < rollout:
             raise ValueError(
                 f"algorithm.capacity = {capacity} is less than one rollout, algorithm.num_steps x environment.num_envs = {rollout}. "
@@ -406,16 +514,26 @@ class Config(Section):
 
     def with_workers(self, workers: int) -> Config:
         """These settings with a number of workers, such as the decision of "auto"."""
-        return self.model_copy(update={"environment": self.environment.model_copy(update={"workers": workers})})
+        return self.model_copy(
+            update={"environment": self.environment.model_copy(update={"workers": workers})}
+        )
 
     def with_num_envs(self, num_envs: int) -> Config:
         """These settings with another number of environments, such as one node's share."""
-        return self.model_copy(update={"environment": self.environment.model_copy(update={"num_envs": num_envs})})
+        return self.model_copy(
+            update={"environment": self.environment.model_copy(update={"num_envs": num_envs})}
+        )
 
     def own_names(self) -> list[str]:
         """The settings that may name functions or classes of the user."""
-        called = [text.partition("(")[0] for text in (*self.environment.wrappers, *self.run.callbacks)]
-        of_algorithm = [value for value in dict(self.algorithm).values() if isinstance(value, str) and ":" in value]
+        called = [
+            text.partition("(")[0] for text in (*self.environment.wrappers, *self.run.callbacks)
+        ]
+        of_algorithm = [
+            value
+            for value in dict(self.algorithm).values()
+            if isinstance(value, str) and ":" in value
+        ]
         return [self.environment.id, self.network.name, *of_algorithm, *called]
 
     def values(self) -> dict[str, object]:
@@ -433,14 +551,27 @@ class Config(Section):
         for name in SECTIONS:
             section = getattr(self, name)
             if name == "algorithm":
-                values = section.model_dump(mode="json")  # TOML has neither the enumerations nor the sets of the user's own settings
+                # TOML has neither the enumerations nor the sets of the user's own settings
+                values = section.model_dump(mode="json")
             elif everything:
                 values = dict(section)
             else:
-                values = {field: value for field, value in section if field in section.model_fields_set or f"{name}.{field}" in _ALWAYS}
-            if table := {field: value for field, value in values.items() if value is not None or field in section.model_fields_set}:
+                values = {
+                    field: value
+                    for field, value in section
+                    if field in section.model_fields_set or f"{name}.{field}" in _ALWAYS
+                }
+            if table := {
+                field: value
+                for field, value in values.items()
+                if value is not None or field in section.model_fields_set
+            }:
                 tables[name] = table
-        comment = "# All settings of a zpala run." if everything else "# Settings of this run. All others have their defaults."
+        comment = (
+            "# All settings of a zpala run."
+            if everything
+            else "# Settings of this run. All others have their defaults."
+        )
         return f"{comment}\n\n{toml_document(tables)}"
 
 
@@ -452,6 +583,8 @@ def fields(algorithm: type[AlgorithmSettings] = AlgorithmSettings) -> Iterator[t
     """(dotted name, pydantic field) of every setting. ``algorithm``: settings of which one; by default those that all have."""
     yield "preset", Config.model_fields["preset"]
     for section in SECTIONS:
-        model: Any = algorithm if section == "algorithm" else Config.model_fields[section].annotation
+        model: Any = (
+            algorithm if section == "algorithm" else Config.model_fields[section].annotation
+        )
         for name, field in model.model_fields.items():
             yield f"{section}.{name}", field

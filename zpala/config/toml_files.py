@@ -26,7 +26,9 @@ def file_source(path: Path) -> Source:
     try:
         return _read_toml(decode_text(path.read_bytes()), str(path))
     except OSError as error:
-        raise ConfigError(f"{path}: cannot read the run file ({error.strerror}). Name an existing TOML file.") from None
+        raise ConfigError(
+            f"{path}: cannot read the run file ({error.strerror}). Name an existing TOML file."
+        ) from None
     except UnicodeDecodeError:
         raise ConfigError(f"{path}: the run file is not UTF-8 text. Save it as UTF-8.") from None
 
@@ -34,12 +36,20 @@ def file_source(path: Path) -> Source:
 def preset_source(name: object, asked_by: Source) -> Source:
     names = preset_names()
     if name not in names:
-        raise ConfigError(f"{asked_by.place('preset')}: unknown preset {name!r}. {closest(str(name), names)}")
-    return _read_toml(_presets().joinpath(f"{name}.toml").read_text(encoding="utf-8"), f"preset {name}")
+        raise ConfigError(
+            f"{asked_by.place('preset')}: unknown preset {name!r}. {closest(str(name), names)}"
+        )
+    return _read_toml(
+        _presets().joinpath(f"{name}.toml").read_text(encoding="utf-8"), f"preset {name}"
+    )
 
 
 def preset_names() -> list[str]:
-    return sorted(entry.name.removesuffix(".toml") for entry in _presets().iterdir() if entry.name.endswith(".toml"))
+    return sorted(
+        entry.name.removesuffix(".toml")
+        for entry in _presets().iterdir()
+        if entry.name.endswith(".toml")
+    )
 
 
 def toml_source(text: str, name: str) -> Source:
@@ -89,7 +99,11 @@ def restore_none(value: Any) -> Any:
     if isinstance(value, list):
         return [restore_none(entry) for entry in value]
     if isinstance(value, dict):
-        return None if value == {"none": True} else {key: restore_none(entry) for key, entry in value.items()}
+        return (
+            None
+            if value == {"none": True}
+            else {key: restore_none(entry) for key, entry in value.items()}
+        )
     return value
 
 
@@ -101,7 +115,9 @@ def _read_toml(text: str, name: str) -> Source:
     try:
         return toml_source(text, name)
     except ValueError as error:  # TOMLDecodeError, or a number of too many digits
-        raise ConfigError(f"{name}: invalid TOML: {error}. Write strings in quotes and sections in [brackets].") from None
+        raise ConfigError(
+            f"{name}: invalid TOML: {error}. Write strings in quotes and sections in [brackets]."
+        ) from None
 
 
 def _dotted(key: str) -> str:

@@ -29,18 +29,27 @@ def check_keys(source: Source) -> None:
     for key in source.values:
         section, _, field = key.partition(".")
         place = source.place(key)
-        if key in _known() or table_of(key) is not None or (section == "algorithm" and field):  # the algorithm's own: see below
+        # the algorithm's own: see below
+        if key in _known() or table_of(key) is not None or (section == "algorithm" and field):
             continue
         if (field or section) in COUNTERPARTS:
-            raise ConfigError(f"{place}: unknown field {key!r}. {hint_for_option(field or section)}")
+            raise ConfigError(
+                f"{place}: unknown field {key!r}. {hint_for_option(field or section)}"
+            )
         if field and section in SECTIONS:
             names = [name.partition(".")[2] for name in _known() if name.startswith(section + ".")]
-            raise ConfigError(f"{place}: unknown field {field!r} in [{section}]. {closest(field, names)}")
+            raise ConfigError(
+                f"{place}: unknown field {field!r} in [{section}]. {closest(field, names)}"
+            )
         if section in SECTIONS:
-            raise ConfigError(f"{place}: {section} is a section, not a field. Write [{section}] and its fields below it.")
+            raise ConfigError(
+                f"{place}: {section} is a section, not a field. Write [{section}] and its fields below it."
+            )
         elsewhere = _called(field or section, _shipped_settings())
         if elsewhere:
-            raise ConfigError(f"{place}: unknown field {key!r}. Did you mean {' or '.join(elsewhere)}?")
+            raise ConfigError(
+                f"{place}: unknown field {key!r}. Did you mean {' or '.join(elsewhere)}?"
+            )
         what = f"section [{section}]" if field else f"field {key!r}"
         raise ConfigError(f"{place}: unknown {what}. {closest(section, ['preset', *SECTIONS])}")
 
@@ -51,7 +60,9 @@ def check_algorithm_keys(source: Source, name: str, kind: type[Algorithm]) -> No
         section, _, field = key.partition(".")
         if section == "algorithm" and field not in kind.Settings.model_fields:
             hint = _hint_for_algorithm(field, kind.Settings)
-            raise ConfigError(f"{source.place(key)}: unknown field {field!r} in [algorithm] of {name}. {hint}")
+            raise ConfigError(
+                f"{source.place(key)}: unknown field {field!r} in [algorithm] of {name}. {hint}"
+            )
 
 
 def hint_for_option(name: str) -> str:
@@ -71,8 +82,14 @@ def _hint_for_algorithm(field: str, settings: type[AlgorithmSettings]) -> str:
         return hint
     if others := [name for name, kind in ALGORITHMS.items() if field in kind.Settings.model_fields]:
         return f"It is a setting of {', '.join(others)}."
-    close = _called(field, _known()) or difflib.get_close_matches(field, settings.model_fields, n=1, cutoff=0.75)
-    return f"Did you mean {' or '.join(close)}?" if close else f"Known: {', '.join(sorted(settings.model_fields))}."
+    close = _called(field, _known()) or difflib.get_close_matches(
+        field, settings.model_fields, n=1, cutoff=0.75
+    )
+    return (
+        f"Did you mean {' or '.join(close)}?"
+        if close
+        else f"Known: {', '.join(sorted(settings.model_fields))}."
+    )
 
 
 def _called(name: str, settings: Collection[str]) -> list[str]:
@@ -93,23 +110,40 @@ def check_values(source: Source) -> None:
         try:
             toml_value(value)
         except ValueError as error:
-            raise ConfigError(f"{source.place(key)}: {value!r} can't be written in a run file: {error}.") from None
+            raise ConfigError(
+                f"{source.place(key)}: {value!r} can't be written in a run file: {error}."
+            ) from None
 
 
-def explain_invalid_value(error: ValidationError, origin: Mapping[str, Source], algorithm: type[AlgorithmSettings]) -> str:
+def explain_invalid_value(
+    error: ValidationError, origin: Mapping[str, Source], algorithm: type[AlgorithmSettings]
+) -> str:
     """The first invalid value as one paragraph: place, field, value, allowed values."""
     first = error.errors(include_url=False)[0]
     path = [*(["algorithm"] if error.title == algorithm.__name__ else []), *map(str, first["loc"])]
     known = dict(fields(algorithm))
     key = ".".join(path[:2])
-    if first["type"] == "value_error" and len(path) < 2:  # a check of several fields: name the source of each
+    # a check of several fields: name the source of each
+    if first["type"] == "value_error" and len(path) < 2:
         message = str(first["ctx"]["error"])
         section = path[0] if path else ""
-        mentioned = [name for name in known if re.search(rf"\b{name if not section else name.partition('.')[2]}\b", message)]
-        places = [origin[name].place(name) for name in mentioned if name in origin and (not section or name.startswith(section + "."))]
+        mentioned = [
+            name
+            for name in known
+            if re.search(rf"\b{name if not section else name.partition('.')[2]}\b", message)
+        ]
+        places = [
+            origin[name].place(name)
+            for name in mentioned
+            if name in origin and (not section or name.startswith(section + "."))
+        ]
         return f"{'; '.join(dict.fromkeys(places)) or 'configuration'}: {f'[{section}] ' if section else ''}{message}."
-    sources = (".".join(path[:3]), key, *(name for name in origin if name.startswith(f"{key}.")))  # an entry of a table has its own
-    place = next((origin[name].place(name) for name in sources if name in origin), f"default of {algorithm.__name__}")
+    # an entry of a table has its own
+    sources = (".".join(path[:3]), key, *(name for name in origin if name.startswith(f"{key}.")))
+    place = next(
+        (origin[name].place(name) for name in sources if name in origin),
+        f"default of {algorithm.__name__}",
+    )
     if first["type"] == "missing":
         return f"{key} has no default: set it, or give it a default in {algorithm.__name__}."
     description = f" ({known[key].description})" if known[key].description else ""
@@ -132,12 +166,20 @@ def _allowed(field: Any, first: Any) -> str:
         return 'expected "auto", "cpu", "cuda" or "cuda:<number>"'
     if first["type"] == "string_too_short":
         return "expected a non-empty string"
-    if first["type"] in {"greater_than", "greater_than_equal", "less_than", "less_than_equal", "finite_number"}:
+    if first["type"] in {
+        "greater_than",
+        "greater_than_equal",
+        "less_than",
+        "less_than_equal",
+        "finite_number",
+    }:
         limit = str(first["msg"]).removeprefix("Input should be ")
         return f"expected {limit[:1].lower()}{limit[1:]}"
     text = f"expected {' or '.join(dict.fromkeys(words))}" if words else str(first["msg"])
     names = [word.strip('"') for word in words if word.startswith('"')]
-    if isinstance(first["input"], str) and (close := difflib.get_close_matches(first["input"].lower(), names, n=1, cutoff=0.5)):
+    if isinstance(first["input"], str) and (
+        close := difflib.get_close_matches(first["input"].lower(), names, n=1, cutoff=0.5)
+    ):
         text += f' (did you mean "{close[0]}"?)'
     return text
 
@@ -151,6 +193,12 @@ def _type_words(annotation: object) -> list[str]:
         return ["a list of strings" if str in get_args(annotation) else "a list of numbers"]
     if getattr(annotation, "__origin__", None) is dict:
         return ["a table of arguments"]
-    names: dict[object, str] = {int: "a whole number", float: "a number", bool: "true or false", str: "a string in quotes", Path: "a path"}
+    names: dict[object, str] = {
+        int: "a whole number",
+        float: "a number",
+        bool: "true or false",
+        str: "a string in quotes",
+        Path: "a path",
+    }
     word = names.get(annotation)
     return [word] if word is not None else []

@@ -32,7 +32,8 @@ ENDLESS = 10**12  # env_steps
 SHOWN_LINES = 30  # of a node that failed
 BUSY_LOAD_PER_CORE = 0.25
 
-STAGES = {"env_step": "environment", "inference": "inference", "learn": "learning"}  # time/<stage>_ms in a row of metrics
+# time/<stage>_ms in a row of metrics
+STAGES = {"env_step": "environment", "inference": "inference", "learn": "learning"}
 ADVICE = {
     "environment": "more cores or a faster simulator make the node faster.",
     "inference": "larger batches (--num-envs) make the node faster.",
@@ -69,8 +70,20 @@ def bench(config: Config, *, as_json: bool = False) -> str:
     stages = {name: {"share": ms / update_ms, "ms": ms} for name, ms in speed.stages_ms.items()}
     limit = max(speed.stages_ms, key=speed.stages_ms.__getitem__)
     if as_json:
-        settings = {"environment": e.id, "num_envs": e.num_envs, "algorithm": a.label, "num_steps": a.num_steps, "preset": config.preset}
-        found = {"steps_per_second": speed.sps, "limit": limit, "stages": stages, "cores_busy": speed.cores, "machine": facts}
+        settings = {
+            "environment": e.id,
+            "num_envs": e.num_envs,
+            "algorithm": a.label,
+            "num_steps": a.num_steps,
+            "preset": config.preset,
+        }
+        found = {
+            "steps_per_second": speed.sps,
+            "limit": limit,
+            "stages": stages,
+            "cores_busy": speed.cores,
+            "machine": facts,
+        }
         return json.dumps({**settings, **found})
     return "\n".join(
         [
@@ -79,7 +92,10 @@ def bench(config: Config, *, as_json: bool = False) -> str:
             f"{speed.sps:,.0f} env_steps/s, {speed.cores:.1f} cores busy, {speed.rss_mb:,.0f} MB",
             "",
             f"{'':<12}{'time':>7}{'ms/update':>12}",
-            *(f"{name:<12}{stage['share']:>7.0%}{stage['ms']:>12.2f}" for name, stage in stages.items()),
+            *(
+                f"{name:<12}{stage['share']:>7.0%}{stage['ms']:>12.2f}"
+                for name, stage in stages.items()
+            ),
             "",
             f"Limited by {limit}: {ADVICE[limit]}",
             machine_text(facts),
@@ -97,7 +113,13 @@ def measure(config: Config) -> NodeSpeed:
         arguments = ["node", "--peers", str(hosts), str(run_file), "--run-dir", str(folder / "run")]
         with (
             errors.open("wb") as stderr,
-            ChildProcess(run_command, arguments, stdout=subprocess.DEVNULL, stderr=stderr.fileno(), grace_s=STOP_LIMIT_S) as node,
+            ChildProcess(
+                run_command,
+                arguments,
+                stdout=subprocess.DEVNULL,
+                stderr=stderr.fileno(),
+                grace_s=STOP_LIMIT_S,
+            ) as node,
         ):
             try:
                 return speed_of(_rows(node, folder / "run/nodes/n0/metrics.jsonl", errors))
@@ -117,10 +139,17 @@ def _rows(node: ChildProcess, metrics: Path, errors: Path) -> Sequence[Row]:
                 return interval
             if ended is not None:
                 status = ended or int(ExitCode.UNEXPECTED)
-                last = "\n".join(errors.read_text(encoding="utf-8", errors="replace").splitlines()[-SHOWN_LINES:])
-                raise Error(f"the node ended with exit status {status} ({describe_status(status)}). Its last output:\n{last}", status)
+                last = "\n".join(
+                    errors.read_text(encoding="utf-8", errors="replace").splitlines()[-SHOWN_LINES:]
+                )
+                raise Error(
+                    f"the node ended with exit status {status} ({describe_status(status)}). Its last output:\n{last}",
+                    status,
+                )
             if time.monotonic() > deadline:
-                raise Error(f"the node was not measured within {LIMIT_S:g} s: it hangs, or an update takes too long. Lower --num-envs.")
+                raise Error(
+                    f"the node was not measured within {LIMIT_S:g} s: it hangs, or an update takes too long. Lower --num-envs."
+                )
             if rows:
                 advance(min(rows[-1]["time_s"] / (WARMUP_S + SECONDS), 1.0))
             time.sleep(ROW_INTERVAL_S / 2)
@@ -162,13 +191,21 @@ def speed_of(rows: Sequence[Row]) -> NodeSpeed:
     seconds: float = last["time_s"] - first["time_s"]
     updates = np.diff([row["updates"] for row in rows])
     stages = {
-        name: float(np.average([row.get(f"time/{stage}_ms", 0.0) for row in rows[1:]], weights=updates)) for stage, name in STAGES.items()
+        name: float(
+            np.average([row.get(f"time/{stage}_ms", 0.0) for row in rows[1:]], weights=updates)
+        )
+        for stage, name in STAGES.items()
     }
     stages["other"] = max(0.0, 1000 * seconds / float(updates.sum()) - sum(stages.values()))
     return NodeSpeed(
         sps=(last["env_steps"] - first["env_steps"]) / seconds,
         stages_ms=stages,
-        cores=float(np.average([row["system/cpu_share"] for row in rows[1:]], weights=np.diff([row["time_s"] for row in rows]))),
+        cores=float(
+            np.average(
+                [row["system/cpu_share"] for row in rows[1:]],
+                weights=np.diff([row["time_s"] for row in rows]),
+            )
+        ),
         rss_mb=last["system/rss_mb"],
     )
 
@@ -177,7 +214,13 @@ def machine() -> dict[str, Any]:
     """Facts about this machine and the code, with which measurements can be compared."""
     facts = process_facts()
     load = round(os.getloadavg()[0], 2)
-    return {"cpu": cpu_name(), "cores": available_cores(), "load": load, "commit": facts["commit"], "versions": facts["versions"]}
+    return {
+        "cpu": cpu_name(),
+        "cores": available_cores(),
+        "load": load,
+        "commit": facts["commit"],
+        "versions": facts["versions"],
+    }
 
 
 def machine_text(facts: Mapping[str, Any]) -> str:

@@ -59,11 +59,14 @@ STEPS = 4_000  # of all environments together
 LIMIT_S = 5.0  # slow environments take fewer steps within this time
 LARGE_OBSERVATION = 100.0
 LARGE_IMAGE = 160 * 160  # pixels
-MARGIN_S = 10.0  # beyond environment.timeout_s, after which the child itself names the call that hangs
+# beyond environment.timeout_s, after which the child itself names the call that hangs
+MARGIN_S = 10.0
 ADVICE_LIMIT_S = 20.0  # for the search for wrappers and options that help, when there is an error
 _FIRST_SEED = 1_000
 # Warnings of Gymnasium's checker that don't matter here.
-_HARMLESS = re.compile(r"infinity|symmetric|unwrapped|render|passive|deprecat|out of date|not having a spec|cannot be recreated")
+_HARMLESS = re.compile(
+    r"infinity|symmetric|unwrapped|render|passive|deprecat|out of date|not having a spec|cannot be recreated"
+)
 
 
 class Stage(StrEnum):
@@ -111,11 +114,14 @@ class Played:
     largest: dict[str, float] = field(default_factory=dict)  # absolute values of vectors, by part
     global_random: bool = False  # whether Python's or NumPy's global random numbers were used
     seconds: float = 0.0
-    step_s: float = 0.0  # the median of one environment's step: on a busy machine much less than the mean
+    # the median of one environment's step: on a busy machine much less than the mean
+    step_s: float = 0.0
 
 
 def examine(
-    config: EnvironmentConfig, steps: int = STEPS, reached: Callable[[Stage, Examination], None] = lambda stage, found: None
+    config: EnvironmentConfig,
+    steps: int = STEPS,
+    reached: Callable[[Stage, Examination], None] = lambda stage, found: None,
 ) -> Examination:
     """Checks the environment that ``config`` names.
 
@@ -139,7 +145,9 @@ def examine(
             check_parts(Config(environment=config), spec)
             stage = Stage.STEPPING
             reached(Stage.STEPPING, found)
-            played = _play(config, spec, config.num_envs, max(2, steps // spec.node_columns(config.num_envs)))
+            played = _play(
+                config, spec, config.num_envs, max(2, steps // spec.node_columns(config.num_envs))
+            )
             _summarise(config, spec, played, found)
             found.warnings += [
                 f"{part.name!r} is no action mask: the agent may take any action. Return one number for each action as info['action_mask']"
@@ -149,14 +157,17 @@ def examine(
             reached(Stage.REPEATING, found)
             _repeat(config, spec, played, found)
         except Exception as error:  # of the environment
-            cause = error.__cause__ if stage == Stage.CREATING else None  # ``specification`` has added the setting's name to it
+            # ``specification`` has added the setting's name to it
+            cause = error.__cause__ if stage == Stage.CREATING else None
             if type(cause) is ConfigError:  # the name is unknown, so there is nothing to report on
                 raise
             found.errors.append(describe(error))
             reached(stage, found)
             if isinstance(cause, UnsupportedEnvironment):
                 found.use = _find_wrappers(config)
-            elif not isinstance(cause, TimeoutError | ImportError) and not isinstance(error, TimeoutError):
+            elif not isinstance(cause, TimeoutError | ImportError) and not isinstance(
+                error, TimeoutError
+            ):
                 found.use = _find_workers(config, max(2, steps // config.num_envs))
         if not found.errors and not masked:  # it takes any action
             reached(Stage.CHECKING, found)
@@ -179,21 +190,39 @@ def _play(config: EnvironmentConfig, spec: EnvironmentSpec, n: int, steps: int) 
         return progress
 
     with temporary_instances(n) as instances:
-        return call_in_thread(lambda: _steps(config, spec, instances, steps, returned.set), config.timeout_s, progress)
+        return call_in_thread(
+            lambda: _steps(config, spec, instances, steps, returned.set), config.timeout_s, progress
+        )
 
 
-def _steps(config: EnvironmentConfig, spec: EnvironmentSpec, instances: list[Instance], steps: int, alive: Callable[[], None]) -> Played:
+def _steps(
+    config: EnvironmentConfig,
+    spec: EnvironmentSpec,
+    instances: list[Instance],
+    steps: int,
+    alive: Callable[[], None],
+) -> Played:
     n = len(instances)
     seeds = [_FIRST_SEED + i for i in range(n)]
     masked = spec.masked is not None
-    environments = make_environments(  # without a monitor, so a crash is reported and not hidden by a replacement
-        config.id, n, seeds=seeds, instances=instances, action_masks=masked, timeout_s=config.timeout_s, alive=alive, **config.options()
+    # without a monitor, so a crash is reported and not hidden by a replacement
+    environments = make_environments(
+        config.id,
+        n,
+        seeds=seeds,
+        instances=instances,
+        action_masks=masked,
+        timeout_s=config.timeout_s,
+        alive=alive,
+        **config.options(),
     )
     try:
         columns = spec.columns(environments.num_envs)
         rollout = Rollout(spec, 1, columns)
         row = rollout.row(0, 0, columns)
-        actions = np.stack([spec.actions.sample(np.random.default_rng(i), steps) for i in range(columns)], axis=1)
+        actions = np.stack(
+            [spec.actions.sample(np.random.default_rng(i), steps) for i in range(columns)], axis=1
+        )
         played = Played(isinstance(environments, VectorEnvironments) or spec.own_size > 0)
         random_before = _global_random()
         environments.reset(rollout.observation(0, 0, columns))
@@ -201,19 +230,34 @@ def _steps(config: EnvironmentConfig, spec: EnvironmentSpec, instances: list[Ins
         for t in range(steps):
             if spec.masked is not None:
                 masks = unpack(spec.masked, rollout.observation(min(t, 1), 0, columns))[MASK]
-                actions[t] = [legal_action(action, mask, spec.actions) for action, mask in zip(actions[t], masks, strict=True)]
+                actions[t] = [
+                    legal_action(action, mask, spec.actions)
+                    for action, mask in zip(actions[t], masks, strict=True)
+                ]
             before = time.perf_counter()
             played.episodes += environments.step(actions[t], row)
             taken.append((time.perf_counter() - before) / n)
             played.rewards += row.reward[row.valid].tolist()
             ended = bool(row.terminated[0] or row.truncated[0])
-            seen = [row.next_observation, row.reward, row.terminated, row.truncated, *([row.final_observation] if ended else [])]
+            seen = [
+                row.next_observation,
+                row.reward,
+                row.terminated,
+                row.truncated,
+                *([row.final_observation] if ended else []),
+            ]
             played.first.append(zlib.crc32(b"".join(array[0].tobytes() for array in seen)))
-            shown = row.next_observation if spec.masked is None else unpack(spec.masked[:1], row.next_observation)["observation"]
+            shown = (
+                row.next_observation
+                if spec.masked is None
+                else unpack(spec.masked[:1], row.next_observation)["observation"]
+            )
             parts = unpack(spec.parts, shown) if spec.parts else {"": shown}
             for name, array in parts.items():
                 if array.dtype != np.uint8:
-                    played.largest[name] = max(played.largest.get(name, 0.0), float(np.abs(array).max()))
+                    played.largest[name] = max(
+                        played.largest.get(name, 0.0), float(np.abs(array).max())
+                    )
             if time.perf_counter() - begin > LIMIT_S:
                 break
         played.global_random = _global_random() != random_before
@@ -236,7 +280,9 @@ def _has_limit(config: EnvironmentConfig) -> bool:
     return config.max_episode_steps is not None or registered is not None
 
 
-def _summarise(config: EnvironmentConfig, spec: EnvironmentSpec, played: Played, found: Examination) -> None:
+def _summarise(
+    config: EnvironmentConfig, spec: EnvironmentSpec, played: Played, found: Examination
+) -> None:
     found.steps, found.episodes = len(played.rewards), len(played.episodes)
     found.reward_min, found.reward_max = min(played.rewards), max(played.rewards)
     found.steps_per_s = found.steps / played.seconds
@@ -255,18 +301,33 @@ def _summarise(config: EnvironmentConfig, spec: EnvironmentSpec, played: Played,
                 "Use --set network.normalize_observations=true"
             )
     seen = spec.without_masks()
-    resizable = not (spec.parts or played.vector or spec.parallel) and seen.observation_dtype == np.uint8
-    resize = 'for example with --wrapper "ResizeObservation((84, 84))"' if resizable else "in the environment or in a wrapper of your own"
+    resizable = (
+        not (spec.parts or played.vector or spec.parallel) and seen.observation_dtype == np.uint8
+    )
+    resize = (
+        'for example with --wrapper "ResizeObservation((84, 84))"'
+        if resizable
+        else "in the environment or in a wrapper of your own"
+    )
     for shape in [part.shape for part in spec.parts] or [seen.observation_shape]:
         if is_image(shape) and math.prod(shape[1:]) > LARGE_IMAGE:
             found.warnings.append(
                 f"images of {shape[1]} x {shape[2]} pixels need a large, slow network. Shrink them to about 84 x 84, {resize}"
             )
-    if played.step_s > SLOW_STEP_S and not played.vector and not config.worker_count and available_cores() > 1:
-        found.warnings.append(f"a step takes {1000 * played.step_s:.1f} ms. --workers N steps the environments in N processes")
+    if (
+        played.step_s > SLOW_STEP_S
+        and not played.vector
+        and not config.worker_count
+        and available_cores() > 1
+    ):
+        found.warnings.append(
+            f"a step takes {1000 * played.step_s:.1f} ms. --workers N steps the environments in N processes"
+        )
 
 
-def _repeat(config: EnvironmentConfig, spec: EnvironmentSpec, played: Played, found: Examination) -> None:
+def _repeat(
+    config: EnvironmentConfig, spec: EnvironmentSpec, played: Played, found: Examination
+) -> None:
     """Repeats environment 0 with the same seed and actions; alone, unless a vector environment shares its random numbers."""
 
     def first_steps(config: EnvironmentConfig, n: int) -> list[int]:
@@ -281,10 +342,14 @@ def _repeat(config: EnvironmentConfig, spec: EnvironmentSpec, played: Played, fo
     differs = first_difference(together, alone)
     if differs is None:
         return
-    if not played.vector and not (played.global_random and spec.parallel):  # Gymnasium's wrappers can't separate those
+    # Gymnasium's wrappers can't separate those
+    if not played.vector and not (played.global_random and spec.parallel):
         apart = config
-        if played.global_random:  # which differ because others draw them, too, but may hide that they share more
-            apart = config.model_copy(update={"wrappers": (*config.wrappers, f"{__name__}:{OwnRandomNumbers.__name__}")})
+        # which differ because others draw them, too, but may hide that they share more
+        if played.global_random:
+            apart = config.model_copy(
+                update={"wrappers": (*config.wrappers, f"{__name__}:{OwnRandomNumbers.__name__}")}
+            )
             together, alone = first_steps(apart, config.num_envs), first_steps(apart, 1)
         influenced = first_difference(together, alone)
         if influenced is not None and first_difference(alone, first_steps(apart, 1)) is None:
@@ -332,7 +397,9 @@ def _find_wrappers(config: EnvironmentConfig) -> list[str]:
     """Options for wrappers with which the environment works."""
     try:
         with temporary_instances(1) as (instance,):
-            env = plain_environment(config.id, config.args, config.max_episode_steps, config.wrappers, instance)
+            env = plain_environment(
+                config.id, config.args, config.max_episode_steps, config.wrappers, instance
+            )
             if env is None:
                 return []
             candidates = helpful_wrappers(env.observation_space)
@@ -357,32 +424,43 @@ def _find_workers(config: EnvironmentConfig, steps: int) -> list[str]:
         with suppress(Exception):  # then it doesn't help
             with_workers = config.model_copy(update={"workers": n})
             _play(with_workers, specification(with_workers), n, steps)
-            return [f"--num-envs {n} --set environment.workers={n}: as many processes as environments"]
+            return [
+                f"--num-envs {n} --set environment.workers={n}: as many processes as environments"
+            ]
     return []
 
 
 def _warnings_alone(config: EnvironmentConfig, instance: Instance) -> list[str]:
     """Warnings about a single environment: ignored action masks, and those of Gymnasium's checker."""
-    env = plain_environment(config.id, config.args, config.max_episode_steps, config.wrappers, instance)
+    env = plain_environment(
+        config.id, config.args, config.max_episode_steps, config.wrappers, instance
+    )
     if env is None:
         return []
     if isinstance(env, Simulation | VectorEnv):
         env.close()
         return []
     found = []
-    if isinstance(env.action_space, gymnasium.spaces.Box) and mask_of(env, *env.reset(seed=_FIRST_SEED)) is not None:
+    if (
+        isinstance(env.action_space, gymnasium.spaces.Box)
+        and mask_of(env, *env.reset(seed=_FIRST_SEED)) is not None
+    ):
         found.append("action masks are ignored: zpala uses them only for discrete actions")
     with warnings.catch_warnings(record=True) as warned:
         warnings.simplefilter("always")
         refusal: list[BaseException] = []
         try:
-            check_env(env, skip_render_check=True, skip_close_check=True)  # that would create a second one
-        except (Exception, SystemExit) as error:  # AssertionError and whatever the environment raises
+            # that would create a second one
+            check_env(env, skip_render_check=True, skip_close_check=True)
+        except (Exception, SystemExit) as error:
+            # AssertionError and whatever the environment raises
             refusal = [error]
         finally:
             with suppress(Exception):
                 env.close()
-    texts = dict.fromkeys(_plain_text(text) for text in (*refusal, *(warning.message for warning in warned)))
+    texts = dict.fromkeys(
+        _plain_text(text) for text in (*refusal, *(warning.message for warning in warned))
+    )
     return found + [f"Gymnasium's checker: {text}" for text in texts if not _HARMLESS.search(text)]
 
 
@@ -405,11 +483,17 @@ def examine_in_child(config: EnvironmentConfig, steps: int) -> Examination:
         with suppress(ConfigError):  # the check explains it
             probe = probe_environment(Config(environment=config), FIRST_OF_COMMANDS)
             if not probe.failed:  # workers would hide the failure that the check is to report
-                config = config.model_copy(update={"workers": probe.workers(config.num_envs, free_bytes())})
+                config = config.model_copy(
+                    update={"workers": probe.workers(config.num_envs, free_bytes())}
+                )
                 decision = f"{config.workers}, because {probe.reason}"
     output: deque[str] = deque(maxlen=KEPT_LINES)
-    last = Reached(Stage.CREATING, Examination(config.id, config.wrappers, num_envs=config.num_envs))
-    with ChildProcess(_examine_for_parent, config, steps, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE) as child:
+    last = Reached(
+        Stage.CREATING, Examination(config.id, config.wrappers, num_envs=config.num_envs)
+    )
+    with ChildProcess(
+        _examine_for_parent, config, steps, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE
+    ) as child:
         for message in _messages(child, config.timeout_s + MARGIN_S, output):
             if isinstance(message, Rejected):
                 raise message.error
@@ -417,7 +501,8 @@ def examine_in_child(config: EnvironmentConfig, steps: int) -> Examination:
         status = child.poll()
     stage, findings = last.stage, last.findings
     findings.workers = decision
-    if stage is Stage.DONE or not findings.errors:  # otherwise the output is that of a failed search for advice
+    # otherwise the output is that of a failed search for advice
+    if stage is Stage.DONE or not findings.errors:
         for line in output:
             print_error(line)
     if stage is not Stage.DONE and not findings.errors:
@@ -426,7 +511,9 @@ def examine_in_child(config: EnvironmentConfig, steps: int) -> Examination:
     return findings
 
 
-def _messages(child: ChildProcess, limit_s: float, output: deque[str]) -> Iterator[Reached | Rejected]:
+def _messages(
+    child: ChildProcess, limit_s: float, output: deque[str]
+) -> Iterator[Reached | Rejected]:
     """Yields the child's messages until it ends or is silent for ``limit_s`` seconds. Appends the lines of its stderr to ``output``."""
     assert child.stderr is not None  # noqa: S101  # it is a pipe
     sources: list[Any] = [child.connection, child.stderr]
@@ -449,7 +536,8 @@ def _messages(child: ChildProcess, limit_s: float, output: deque[str]) -> Iterat
                 sources.remove(child.connection)
                 continue
             deadline = time.monotonic() + limit_s
-            if isinstance(message, Reached) and message.findings.errors:  # the child now looks for wrappers and options that help
+            # the child now looks for wrappers and options that help
+            if isinstance(message, Reached) and message.findings.errors:
                 advice_deadline = min(advice_deadline, time.monotonic() + ADVICE_LIMIT_S)
             if not isinstance(message, Alive):
                 yield message
@@ -474,7 +562,8 @@ def _examine_for_parent(parent: Connection, config: EnvironmentConfig, steps: in
     def reached(stage: Stage, findings: Examination) -> None:
         parent.send(Reached(stage, findings))
 
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # so that the report names the signal, and not the exit status of a stopped node
+    # so that the report names the signal, and not the exit status of a stopped node
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
     separate_output()
     _alive = partial(parent.send, Alive())
     _alive()

@@ -49,18 +49,37 @@ class Listing:
         """One line per environment, in three groups."""
         lines = []
         if self.atari:
-            lines += ["Atari: all names of a game mean the same; frame skip and sticky actions are settings", ""]
-            lines += [f"  {game.id:<20} {game.names[0] if game.names else ''}".rstrip() for game in self.atari] + [""]
+            lines += [
+                "Atari: all names of a game mean the same; frame skip and sticky actions are settings",
+                "",
+            ]
+            lines += [
+                f"  {game.id:<20} {game.names[0] if game.names else ''}".rstrip()
+                for game in self.atari
+            ] + [""]
         if self.gymnasium:
             lines += ["Gymnasium", ""]
             width = max(len(entry.id) for entry in self.gymnasium)
             for entry in self.gymnasium:
-                use = f"observation {entry.observation}, action {entry.action}" if not entry.problem else f"not supported: {entry.problem}"
+                use = (
+                    f"observation {entry.observation}, action {entry.action}"
+                    if not entry.problem
+                    else f"not supported: {entry.problem}"
+                )
                 lines.append(f"  {entry.id:<{width}} {use}")
             lines.append("")
         if self.not_installed:
-            lines += [f"{self.not_installed} more Gymnasium ids need packages that are not installed.", ""]
-        return "\n".join([*lines, f"Environments of other packages: package:ID, such as {PACKAGE_EXAMPLE}.", f"Your own: {CUSTOM}."])
+            lines += [
+                f"{self.not_installed} more Gymnasium ids need packages that are not installed.",
+                "",
+            ]
+        return "\n".join(
+            [
+                *lines,
+                f"Environments of other packages: package:ID, such as {PACKAGE_EXAMPLE}.",
+                f"Your own: {CUSTOM}.",
+            ]
+        )
 
     def json(self) -> str:
         """The same as one JSON document."""
@@ -73,14 +92,26 @@ def listing(word: str = "") -> Listing:
     Raises:
         ConfigError: no name contains it, or none of those environments can be created.
     """
-    games = tuple(game for game in _games() if any(word.lower() in name.lower() for name in (game.id, *game.names)))
-    ids = [name for name, spec in gymnasium.registry.items() if not str(spec.entry_point).startswith(ale_py.__name__)]
+    games = tuple(
+        game
+        for game in _games()
+        if any(word.lower() in name.lower() for name in (game.id, *game.names))
+    )
+    ids = [
+        name
+        for name, spec in gymnasium.registry.items()
+        if not str(spec.entry_point).startswith(ale_py.__name__)
+    ]
     named = [name for name in ids if word.lower() in name.lower()]
     found = [entry for entry in map(_look_at, named) if entry is not None]
     if named and not games and not found:
-        raise ConfigError(f"{', '.join(named)}: can't be created here. 'zpala env check {named[0]}' tells why, such as a missing package.")
+        raise ConfigError(
+            f"{', '.join(named)}: can't be created here. 'zpala env check {named[0]}' tells why, such as a missing package."
+        )
     if not games and not found:
-        raise ConfigError(f"no installed environment has {word!r} in its name. {closest(word, [*roms.get_all_rom_ids(), *ids])}")
+        raise ConfigError(
+            f"no installed environment has {word!r} in its name. {closest(word, [*roms.get_all_rom_ids(), *ids])}"
+        )
     missing = 0 if word else len(ids) - len(found)
     return Listing(games, tuple(found), missing)
 
@@ -88,9 +119,15 @@ def listing(word: str = "") -> Listing:
 def _games() -> Sequence[Game]:
     names: dict[str, list[str]] = {rom: [] for rom in roms.get_all_rom_ids()}
     for name, spec in gymnasium.registry.items():
-        if str(spec.entry_point).startswith(ale_py.__name__) and spec.kwargs.get("obs_type", "rgb") != "ram":
+        if (
+            str(spec.entry_point).startswith(ale_py.__name__)
+            and spec.kwargs.get("obs_type", "rgb") != "ram"
+        ):
             names[str(spec.kwargs["game"])].append(name)
-    return [Game(rom, tuple(sorted(names[rom], key=lambda name: (not name.startswith("ALE/"), name)))) for rom in sorted(names)]
+    return [
+        Game(rom, tuple(sorted(names[rom], key=lambda name: (not name.startswith("ALE/"), name))))
+        for rom in sorted(names)
+    ]
 
 
 def _look_at(name: str) -> Registered | None:
@@ -108,5 +145,7 @@ def _look_at(name: str) -> Registered | None:
         try:
             spec = environment_spec(name)
         except UnsupportedEnvironment as error:
-            return Registered(name, observation, action, str(error).partition(": ")[2].partition(". ")[0])
+            return Registered(
+                name, observation, action, str(error).partition(": ")[2].partition(". ")[0]
+            )
         return Registered(name, spec.observation(), spec.actions.describe(), "")

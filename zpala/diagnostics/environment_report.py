@@ -46,7 +46,10 @@ class Examination:
         rows: list[tuple[str, str | None]] = [
             ("environment", " in ".join([self.id, *self.wrappers])),
             ("usable", "yes" if self.usable else "no"),
-            ("agents", f"{self.agents} in each environment, with one policy" if self.agents > 1 else None),
+            (
+                "agents",
+                f"{self.agents} in each environment, with one policy" if self.agents > 1 else None,
+            ),
             ("observation", self.observation),
             ("action", self.action),
             ("reward", rewards),

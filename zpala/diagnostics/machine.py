@@ -38,17 +38,29 @@ def examine(root: Path = Path("/")) -> list[Finding]:
     files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     disk = shutil.disk_usage(Path.cwd()).free
     devices = [torch.cuda.get_device_name(i) for i in range(torch.cuda.device_count())]
-    limit = "" if quota is None else f", because the quota of this container or batch job is {quota:g}"
+    limit = (
+        "" if quota is None else f", because the quota of this container or batch job is {quota:g}"
+    )
     return [
         Finding("zpala", __version__),
         Finding("Python, PyTorch", f"{platform.python_version()}, {torch.__version__}"),
         Finding("cores", f"{cores}{limit}"),
-        Finding("memory", _gigabytes(memory), "" if memory >= MEMORY_MIN_BYTES else "a node for images needs about 0.6 GB"),
+        Finding(
+            "memory",
+            _gigabytes(memory),
+            "" if memory >= MEMORY_MIN_BYTES else "a node for images needs about 0.6 GB",
+        ),
         Finding("CUDA devices", ", ".join(devices) or "none, nodes use the CPU"),
         Finding("Atari games", str(len(listing("").atari))),
-        Finding("open files", f"{files:,}", "" if files >= FILES_MIN else f"raise the limit for many nodes: ulimit -n {FILES_MIN}"),
         Finding(
-            "disk", f"{_gigabytes(disk)} free here", "" if disk >= DISK_MIN_BYTES else "checkpoints may not fit; give another --run-dir"
+            "open files",
+            f"{files:,}",
+            "" if files >= FILES_MIN else f"raise the limit for many nodes: ulimit -n {FILES_MIN}",
+        ),
+        Finding(
+            "disk",
+            f"{_gigabytes(disk)} free here",
+            "" if disk >= DISK_MIN_BYTES else "checkpoints may not fit; give another --run-dir",
         ),
     ]
 

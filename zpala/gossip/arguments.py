@@ -12,7 +12,8 @@ from zpala.gossip.settings import GossipSettings
 from zpala.gossip.snapshots import Vector
 from zpala.gossip.topology import Topology
 
-BUFFERS_MIN = 6  # the learner's next snapshot, the shadow, its frozen predecessor, two deltas, and one that is being sent
+# the learner's next snapshot, the shadow, its frozen predecessor, two deltas, and one that is being sent
+BUFFERS_MIN = 6
 
 
 @dataclass(frozen=True, slots=True)

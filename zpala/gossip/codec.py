@@ -69,17 +69,26 @@ def decode_down(frame: bytes | memoryview) -> m.DownMessage:
 
 def _decode(frame: bytes | memoryview, limit: int, types: dict[int, type]) -> Any:
     if not HEADER_BYTES < len(frame) <= limit:
-        raise ProtocolError("limit", f"a header of {len(frame)} bytes; it has {HEADER_BYTES + 1} to {limit}")
+        raise ProtocolError(
+            "limit", f"a header of {len(frame)} bytes; it has {HEADER_BYTES + 1} to {limit}"
+        )
     magic, version, number = bytes(frame[: len(MAGIC)]), frame[len(MAGIC)], frame[len(MAGIC) + 1]
     if magic != MAGIC:
         raise ProtocolError("magic", f"the frame starts with {magic!r}, not with {MAGIC!r}")
     if version != VERSION:
-        raise ProtocolError("version", f"the sender speaks version {version}, this node version {VERSION}; install the same zpala on both")
+        raise ProtocolError(
+            "version",
+            f"the sender speaks version {version}, this node version {VERSION}; install the same zpala on both",
+        )
     cls = types.get(number)
     if cls is None:
         raise ProtocolError("type", f"type {number} does not travel in this direction")
     try:
-        fields = msgpack.unpackb(memoryview(frame)[HEADER_BYTES:], max_array_len=m.ENTRIES_SENT_MAX, max_map_len=m.ENTRIES_SENT_MAX)
+        fields = msgpack.unpackb(
+            memoryview(frame)[HEADER_BYTES:],
+            max_array_len=m.ENTRIES_SENT_MAX,
+            max_map_len=m.ENTRIES_SENT_MAX,
+        )
     except Exception as error:  # msgpack raises a dozen types, which all mean the same here
         raise ProtocolError("msgpack", f"{cls.__name__}: {type(error).__name__}: {error}") from None
     try:
@@ -92,7 +101,9 @@ def _decode(frame: bytes | memoryview, limit: int, types: dict[int, type]) -> An
 
 def clip(sentence: str, max_bytes: int = TEXT_MAX_BYTES) -> str:
     """``sentence`` shortened to a text field's limit, with blanks for control characters. For error texts only."""
-    printable = "".join(letter if letter.isprintable() else " " for letter in sentence).encode(errors="replace")
+    printable = "".join(letter if letter.isprintable() else " " for letter in sentence).encode(
+        errors="replace"
+    )
     if len(printable) <= max_bytes:
         return printable.decode()
     return printable[: max_bytes - 3].decode(errors="ignore") + "..."

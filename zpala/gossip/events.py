@@ -16,7 +16,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from zpala.gossip.messages import RETURNS, UNDECIDED, Decision, DownMessage, MetricMean, Round, UpMessage
+from zpala.gossip.messages import (
+    RETURNS,
+    UNDECIDED,
+    Decision,
+    DownMessage,
+    MetricMean,
+    Round,
+    UpMessage,
+)
 
 # ---- to the learner -----------------------------------------------------------------------------------------------------------------
 
@@ -61,7 +69,8 @@ class View:
     """State of the cluster for the learner; sent when ``eligible``, ``rounds`` or ``finish_reason`` changes, and at every heartbeat."""
 
     eligible: tuple[int, ...] = ()  # ranks that may hold the gate
-    rounds: tuple[tuple[int, Round], ...] = ()  # rank and round of every healthy neighbour that learns in rounds
+    # rank and round of every healthy neighbour that learns in rounds
+    rounds: tuple[tuple[int, Round], ...] = ()
     live: int = 0  # live nodes of this run beside this one
     joining: int = 0  # live neighbours that don't learn yet
     preferring_whole: int = 0  # live neighbours that vote against dividing the batch
@@ -76,13 +85,16 @@ class View:
     rejected: int = 0
     distance: float = 0.0  # relative distance at the last exchange
     exchange_p50_s: float = 0.0  # from freezing to queueing the delta, last 64 exchanges
-    exchange_min_s: float = 0.0  # the shortest of these, which depends on the network and not on the machine's load
-    unknown: bool = False  # a peer's hosts.txt doesn't have this node's line yet, so this node waits
+    # the shortest of these, which depends on the network and not on the machine's load
+    exchange_min_s: float = 0.0
+    # a peer's hosts.txt doesn't have this node's line yet, so this node waits
+    unknown: bool = False
     return_mean: float = 0.0  # of about the last 100 episodes of all live nodes
     return_count: int = 0  # so many episodes
     crashed_share: float = 0.0  # share of these episodes that a crash of the simulator has ended
     return_share: int = RETURNS  # the learner reports the mean of so many episodes
-    decides: bool = True  # of all live nodes, also those that are about to join, this one has the lowest rank: its callbacks decide
+    # of all live nodes, also those that are about to join, this one has the lowest rank: its callbacks decide
+    decides: bool = True
     decision: Decision = UNDECIDED  # the newest known one
     finish_reason: str = ""  # "" during the run; else stop learning, publish, and report "finished"
 
@@ -150,7 +162,17 @@ class StateCaptured:
     optimizer_steps: int
 
 
-ToLearnerEvent = Start | AdoptState | SnapshotLent | DeltaQueued | View | RunRecord | CaptureState | Drained | Fatal
+ToLearnerEvent = (
+    Start
+    | AdoptState
+    | SnapshotLent
+    | DeltaQueued
+    | View
+    | RunRecord
+    | CaptureState
+    | Drained
+    | Fatal
+)
 
 
 # ---- for the proxy ------------------------------------------------------------------------------------------------------------------

@@ -114,21 +114,44 @@ class Exchanges:
         """Starts an exchange; ``can_start`` must hold."""
         self._number += 1
         self._counters["offers"] += 1
-        exchange = self._begin(ExchangeId(self._node.rank, self._node.incarnation, self._number), member, State.OFFERED, final, now)
-        self._node.send(member, Offer(session=member.session_out, xid=exchange.xid, version=exchange.version))
+        exchange = self._begin(
+            ExchangeId(self._node.rank, self._node.incarnation, self._number),
+            member,
+            State.OFFERED,
+            final,
+            now,
+        )
+        self._node.send(
+            member, Offer(session=member.session_out, xid=exchange.xid, version=exchange.version)
+        )
 
-    def _begin(self, xid: ExchangeId, member: Member, state: State, final: bool, now: float) -> Exchange:
+    def _begin(
+        self, xid: ExchangeId, member: Member, state: State, final: bool, now: float
+    ) -> Exchange:
         delta = self._pool.take()
         if delta is None:
             raise ValueError("no buffers: can_start was not asked")
-        self.current = Exchange(xid, member, state, delta, final, now, now + self._timeout_s, member.link, self._shadow.version)
+        self.current = Exchange(
+            xid,
+            member,
+            state,
+            delta,
+            final,
+            now,
+            now + self._timeout_s,
+            member.link,
+            self._shadow.version,
+        )
         return self.current
 
     # ---- B --------------------------------------------------------------------------------------------------------------------------
 
-    def on_offer(self, member: Member, message: Offer, refusal: str | None, final: bool, now: float) -> None:
+    def on_offer(
+        self, member: Member, message: Offer, refusal: str | None, final: bool, now: float
+    ) -> None:
         """``refusal``: the protocol's own reason to decline, if it has one."""
-        if self._find(member, message.xid) is not None:  # a copy of the message must not end the exchange
+        # a copy of the message must not end the exchange
+        if self._find(member, message.xid) is not None:
             return
         refusal = refusal or ("not_running" if not member.session_out else None)
         refusal = refusal or ("busy" if self.current is not None else self._unready)
@@ -152,13 +175,17 @@ class Exchanges:
             return own
         self._counters["own_nonfinite"] += 1
         if self._counters["own_nonfinite"] == 1:
-            self._node.out.log("warning", "this node's parameters are not finite, so it doesn't average")
+            self._node.out.log(
+                "warning", "this node's parameters are not finite, so it doesn't average"
+            )
         self._refuse(exchange, "not_running", now)
         return None
 
     # ---- both -------------------------------------------------------------------------------------------------------------------------
 
-    def on_data(self, member: Member, message: Data, payload: memoryview | None, now: float) -> None:
+    def on_data(
+        self, member: Member, message: Data, payload: memoryview | None, now: float
+    ) -> None:
         """``payload``: the bytes that came with it; they are not kept."""
         exchange = self._find(member, message.xid)
         if exchange is None or exchange.state is State.SENT:
@@ -173,7 +200,9 @@ class Exchanges:
         if own is None:
             return
         exchange.peer_version = message.version
-        exchange.distance, problem = self._snapshots.compare(own, payload, message.checksum, exchange.delta)
+        exchange.distance, problem = self._snapshots.compare(
+            own, payload, message.checksum, exchange.delta
+        )
         if problem is not None:
             self._counters[f"rejected_{problem}"] += 1
             self._refuse(exchange, problem, now)
@@ -181,7 +210,8 @@ class Exchanges:
             exchange.state = State.SENT
             exchange.deadline = now + 2 * self._timeout_s
             self._send_data(exchange, own)
-        elif member.link != exchange.link:  # the connection that would confirm to A has been replaced
+        elif member.link != exchange.link:
+            # the connection that would confirm to A has been replaced
             self._refuse(exchange, CONNECTION, now)
         else:
             self._done(member, exchange.xid, "")
@@ -199,7 +229,11 @@ class Exchanges:
 
     def _find(self, member: Member, xid: ExchangeId) -> Exchange | None:
         current = self.current
-        return current if current is not None and current.xid == xid and current.peer is member else None
+        return (
+            current
+            if current is not None and current.xid == xid and current.peer is member
+            else None
+        )
 
     # ---- time and loss ----------------------------------------------------------------------------------------------------------------
 
@@ -218,7 +252,11 @@ class Exchanges:
 
     def silent(self, member: Member, now: float) -> None:
         """The peer is suspected: frees this node for others before the timeout, unless the peer may have added."""
-        if self.current is not None and self.current.peer is member and self.current.state is not State.SENT:
+        if (
+            self.current is not None
+            and self.current.peer is member
+            and self.current.state is not State.SENT
+        ):
             self._refuse(self.current, TIMEOUT, now)
 
     def disconnected(self, member: Member, now: float) -> None:
@@ -276,7 +314,12 @@ class Exchanges:
         self._node.answer(member, Done(session=member.session_in, xid=xid, reason=reason))
 
     def _send_data(self, exchange: Exchange, own: Snapshot) -> None:
-        data = Data(session=exchange.peer.session_in, xid=exchange.xid, version=own.version, checksum=own.checksum)
+        data = Data(
+            session=exchange.peer.session_in,
+            xid=exchange.xid,
+            version=own.version,
+            checksum=own.checksum,
+        )
         if self._node.answer(exchange.peer, data, Payload("buffer", own.buffer)):
             self._pool.share(own.buffer)
             self._counters["bytes_sent"] += self._nbytes

@@ -35,7 +35,8 @@ from typing import Literal
 
 AUTO_UPDATES = 16  # the limit of "auto" outside of rounds
 ROUND_STEPS_MIN = 2  # averaging after every optimiser step gains nothing
-EXCHANGE_SHARE = 0.05  # of a round's time, for exchanges of the shortest duration; a usual wait takes two or three times as long
+# of a round's time, for exchanges of the shortest duration; a usual wait takes two or three times as long
+EXCHANGE_SHARE = 0.05
 
 
 def affordable_staleness(steps: int, working_s: float, exchange_s: float) -> int:

@@ -37,10 +37,12 @@ from zpala.gossip.messages import (
 from zpala.gossip.returns import ClusterEpisodes
 
 FRESH_S = 30.0
-ENTRIES_MAX = 4096  # counted processes, or two per node if that is more; limits the memory when a node restarts in a loop
+# counted processes, or two per node if that is more; limits the memory when a node restarts in a loop
+ENTRIES_MAX = 4096
 ENV_STEPS_MAX = 2**50  # of one process; the sum of ENTRIES_MAX such entries still fits 64 bits
 RATE_WINDOW_S = 5.0
-RATE_WINDOW_UPDATES = 4  # if they take longer: env_steps are counted once per update, so a shorter window sees none or too many
+# if they take longer: env_steps are counted once per update, so a shorter window sees none or too many
+RATE_WINDOW_UPDATES = 4
 RATE_SAMPLE_S = 0.1
 END_IS_NEAR_S = 2.0  # of work left at the cluster's rate: heartbeats come every NEAR_END_S
 NEAR_END_S = 0.1
@@ -74,7 +76,8 @@ class KnownProcesses:
         self.budget = budget
         self.decision = UNDECIDED  # the newest of this run
         self.total = 0  # known env_steps of the cluster; never more than were really done
-        self.has_predecessor = False  # an earlier process of this node's line has trained in the run
+        # an earlier process of this node's line has trained in the run
+        self.has_predecessor = False
         self._node = node
         self._resumed = resumed
         self._nonce = node.nonce  # of the run that the counts are about
@@ -83,7 +86,8 @@ class KnownProcesses:
         self._cursor = 0  # of the next heartbeat's entries
         self._grown = 0
         self._samples: deque[tuple[float, int]] = deque()
-        self._updated: tuple[float, int] | None = None  # when ``rate`` last saw the own env_steps change, and their number
+        # when ``rate`` last saw the own env_steps change, and their number
+        self._updated: tuple[float, int] | None = None
         self._window_s = RATE_WINDOW_S
 
     @property
@@ -133,18 +137,33 @@ class KnownProcesses:
                 continue
             if same_run:
                 self._count(key, entry.env_steps)
-            if entry.age < AGE_UNKNOWN and entry.phase in PHASES and entry.rank != own[0] and (same_run or entry.phase in OF_NO_RUN):
+            if (
+                entry.age < AGE_UNKNOWN
+                and entry.phase in PHASES
+                and entry.rank != own[0]
+                and (same_run or entry.phase in OF_NO_RUN)
+            ):
                 self._hear(entry, now - entry.age / _TENTHS)
 
     def met(self, member: Member, now: float, phase: Phase | None = None) -> None:
         """Takes the progress that ``member`` reports of itself; ``phase``: it has left."""
         condition = member.condition
         version = condition.version if not member.nonce else 0
-        entry = ProcessEntry(member.rank, member.incarnation, condition.env_steps, 0, phase or condition.phase, version, condition.episodes)
+        entry = ProcessEntry(
+            member.rank,
+            member.incarnation,
+            condition.env_steps,
+            0,
+            phase or condition.phase,
+            version,
+            condition.episodes,
+        )
         self.merge([entry], member.nonce, now)
 
     def _known(self, key: tuple[int, int]) -> Process | None:
-        if key not in self._processes and len(self._processes) >= max(ENTRIES_MAX, 2 * len(self._node.hosts)):
+        if key not in self._processes and len(self._processes) >= max(
+            ENTRIES_MAX, 2 * len(self._node.hosts)
+        ):
             self._node.counters["counters_refused"] += 1
             return None
         return self._processes.setdefault(key, Process())
@@ -165,7 +184,11 @@ class KnownProcesses:
 
     def _hear(self, entry: ProcessEntry, heard_at: float) -> None:
         process = self._known((entry.rank, entry.incarnation))
-        if process is None or entry.incarnation < self._newest.get(entry.rank, 0) or heard_at < process.heard_at:
+        if (
+            process is None
+            or entry.incarnation < self._newest.get(entry.rank, 0)
+            or heard_at < process.heard_at
+        ):
             return
         self._newest[entry.rank] = entry.incarnation
         process.phase = entry.phase
@@ -184,25 +207,53 @@ class KnownProcesses:
         first = self._cursor % max(1, len(others))
         told = (others[first:] + others[:first])[: ENTRIES_SENT_MAX - 1]
         self._cursor = first + len(told)
-        own = ProcessEntry(*self._own, self._processes[self._own].env_steps, 0, phase, version, self._node.condition().episodes)
+        own = ProcessEntry(
+            *self._own,
+            self._processes[self._own].env_steps,
+            0,
+            phase,
+            version,
+            self._node.condition().episodes,
+        )
         return own, *(self._entry(key, now) for key in told)
 
     def _entry(self, key: tuple[int, int], now: float) -> ProcessEntry:
         process = self._processes[key]
         age = min(now - process.heard_at, AGE_UNKNOWN / _TENTHS)
-        return ProcessEntry(*key, process.env_steps, math.ceil(max(0.0, age) * _TENTHS), process.phase, process.version, process.episodes)
+        return ProcessEntry(
+            *key,
+            process.env_steps,
+            math.ceil(max(0.0, age) * _TENTHS),
+            process.phase,
+            process.version,
+            process.episodes,
+        )
 
     def counts(self) -> tuple[tuple[int, int, int], ...]:
         """(rank, incarnation, env_steps) of every process, for a checkpoint."""
-        return tuple([(*key, process.env_steps) for key, process in self._processes.items() if process.counted])
+        return tuple(
+            [
+                (*key, process.env_steps)
+                for key, process in self._processes.items()
+                if process.counted
+            ]
+        )
 
     # ---- for this node ----------------------------------------------------------------------------------------------------------------
 
     def others(self, now: float) -> list[tuple[int, Process]]:
         """Live nodes that are not neighbours, from the entries of peers."""
         since, near = now - FRESH_S, self._node.members
-        newest = [(rank, self._processes[rank, incarnation]) for rank, incarnation in self._newest.items() if rank not in near]
-        return [(rank, process) for rank, process in newest if process.heard_at >= since and process.phase != Phase.LEAVING]
+        newest = [
+            (rank, self._processes[rank, incarnation])
+            for rank, incarnation in self._newest.items()
+            if rank not in near
+        ]
+        return [
+            (rank, process)
+            for rank, process in newest
+            if process.heard_at >= since and process.phase != Phase.LEAVING
+        ]
 
     def episodes(self, now: float) -> ClusterEpisodes:
         """The last episodes of all live nodes that learn or have finished, neighbours or not."""
@@ -214,11 +265,15 @@ class KnownProcesses:
         """Whether every live node is known to have ended an episode. Those that are about to join count, too."""
         near = [member.condition.episodes for member in self._node.members if member.live]
         far = [process.episodes for _, process in self.others(now)]
-        return all(episodes.return_count for episodes in (self._node.condition().episodes, *near, *far))
+        return all(
+            episodes.return_count for episodes in (self._node.condition().episodes, *near, *far)
+        )
 
     def decides(self, now: float) -> bool:
         """Whether this node has the lowest rank of all live ones. Those that are about to join count, too."""
-        others = [member.rank for member in self._node.members if member.live] + [rank for rank, _ in self.others(now)]
+        others = [member.rank for member in self._node.members if member.live] + [
+            rank for rank, _ in self.others(now)
+        ]
         return self._node.rank < min(others, default=math.inf)
 
     def rate(self, now: float) -> float:
@@ -226,7 +281,10 @@ class KnownProcesses:
         own = self._processes.get(self._own, Process()).env_steps
         updated_at, before = self._updated or (now, -1)
         if own != before:
-            self._updated, self._window_s = (now, own), max(RATE_WINDOW_S, RATE_WINDOW_UPDATES * (now - updated_at))
+            self._updated, self._window_s = (
+                (now, own),
+                max(RATE_WINDOW_S, RATE_WINDOW_UPDATES * (now - updated_at)),
+            )
         if not self._samples or now - self._samples[-1][0] >= RATE_SAMPLE_S:
             self._samples.append((now, self._grown))
         while len(self._samples) > 2 and now - self._samples[1][0] >= self._window_s:
@@ -238,7 +296,9 @@ class KnownProcesses:
 class Heartbeats:
     """Sends a heartbeat to every peer with a session, every ``heartbeat_s`` and when the run's state changes."""
 
-    def __init__(self, node: NodeState, known: KnownProcesses, exchanges: Exchanges, now: float) -> None:
+    def __init__(
+        self, node: NodeState, known: KnownProcesses, exchanges: Exchanges, now: float
+    ) -> None:
         self.due_at = now
         self.eligible: tuple[int, ...] = ()  # as in the last ``View``
         self.rounds: tuple[tuple[int, Round], ...] = ()  # the same
@@ -255,10 +315,20 @@ class Heartbeats:
         condition, entries = node.condition(), known.entries(now)
         for member in node.members:
             heartbeat = Heartbeat(
-                session=member.session_out, nonce=node.nonce, condition=condition, processes=entries, decision=known.decision
+                session=member.session_out,
+                nonce=node.nonce,
+                condition=condition,
+                processes=entries,
+                decision=known.decision,
             )
             node.send(member, heartbeat)
-        record = RunRecord(nonce=node.nonce, rank=node.rank, incarnation=node.incarnation, counts=known.counts(), decision=known.decision)
+        record = RunRecord(
+            nonce=node.nonce,
+            rank=node.rank,
+            incarnation=node.incarnation,
+            counts=known.counts(),
+            decision=known.decision,
+        )
         node.out.learner(record)
         self.send_view(now)  # last: a learner that has a view knows the run
 
@@ -268,13 +338,22 @@ class Heartbeats:
         self.eligible = node.eligible(now)
         self.rounds = node.peer_rounds(now)
         near = node.live()
-        live = [*(member.rank for member in near), *(rank for rank, process in known.others(now) if process.phase in ACTIVE)]
+        live = [
+            *(member.rank for member in near),
+            *(rank for rank, process in known.others(now) if process.phase in ACTIVE),
+        ]
         episodes = known.episodes(now)
         view = View(
             eligible=self.eligible,
             rounds=self.rounds,
             live=len(live),
-            joining=len([member for member in node.members if member.live and member.condition.phase in STARTING]),
+            joining=len(
+                [
+                    member
+                    for member in node.members
+                    if member.live and member.condition.phase in STARTING
+                ]
+            ),
             preferring_whole=len([member for member in near if member.condition.prefers_whole]),
             first=all(rank > node.rank for rank in live),
             neighbours_live=len(near),

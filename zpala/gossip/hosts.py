@@ -48,7 +48,11 @@ class Host:
     @property
     def host_port(self) -> str:
         """``host:port`` with IPv6 in brackets, as in the file."""
-        return f"[{self.address}]:{self.port}" if ":" in self.address else f"{self.address}:{self.port}"
+        return (
+            f"[{self.address}]:{self.port}"
+            if ":" in self.address
+            else f"{self.address}:{self.port}"
+        )
 
     @property
     def line(self) -> str:
@@ -90,7 +94,11 @@ class HostList:
         """
         for before, after in zip(self.hosts, later.hosts, strict=False):
             if before.identity != after.identity:
-                change = f"was {before.name} and is now {after.name}" if before.name != after.name else f"({after.name}) has another key"
+                change = (
+                    f"was {before.name} and is now {after.name}"
+                    if before.name != after.name
+                    else f"({after.name}) has another key"
+                )
                 text = f"{source}:{after.source_line}: rank {after.rank} {change}"
                 break
         else:
@@ -134,20 +142,30 @@ def parse_hosts(text: str, source: str) -> HostList:
             for what, value, shown in _unique_values(host):
                 before = seen.setdefault((what, value), host)
                 if before is not host:
-                    spelled = f" as {before.host_port}" if what == "address" and before.host_port != shown else ""
+                    spelled = (
+                        f" as {before.host_port}"
+                        if what == "address" and before.host_port != shown
+                        else ""
+                    )
                     raise ConfigError(
                         f"the {what} {shown} is already on line {before.source_line}{spelled}; give every node its own {what}"
                     )
             if hosts and (hosts[0].key is None) != (host.key is None):
                 has, has_not = ("no key", "one") if host.key is None else ("a key", "none")
-                raise ConfigError(f"{host.name} has {has}, and line {hosts[0].source_line} has {has_not}; give every node a key or none")
+                raise ConfigError(
+                    f"{host.name} has {has}, and line {hosts[0].source_line} has {has_not}; give every node a key or none"
+                )
         except ConfigError as error:
             raise ConfigError(f"{source}:{source_line}: {error}") from None
         hosts.append(host)
     if not hosts:
-        raise ConfigError(f"{source}:1: no node in the file; write one 'host:port' per line, for example '127.0.0.1:5670'")
+        raise ConfigError(
+            f"{source}:1: no node in the file; write one 'host:port' per line, for example '127.0.0.1:5670'"
+        )
     if len(hosts) > LINES_MAX:
-        raise ConfigError(f"{source}:{hosts[LINES_MAX].source_line}: too many nodes; a run has at most {LINES_MAX} nodes")
+        raise ConfigError(
+            f"{source}:{hosts[LINES_MAX].source_line}: too many nodes; a run has at most {LINES_MAX} nodes"
+        )
     return HostList(tuple(hosts))
 
 
@@ -171,13 +189,19 @@ def _parse_line(words: list[str], rank: int, source_line: int) -> Host:
     rest = list(words)
     name = rest.pop(0) if len(rest) > 1 and ":" not in rest[0] else None
     if name is not None and not _NAME.fullmatch(name):
-        raise ConfigError(f"the name {name!r} cannot be used; use 1 to 64 letters, digits, '.', '_', '-', the first a letter or digit")
+        raise ConfigError(
+            f"the name {name!r} cannot be used; use 1 to 64 letters, digits, '.', '_', '-', the first a letter or digit"
+        )
     address, port = _parse_address(rest.pop(0))
     key = rest.pop(0) if rest else None
     if rest:
-        raise ConfigError(f"the line has {len(words)} words; write '[name] host:port [key]', and '#' before a comment")
+        raise ConfigError(
+            f"the line has {len(words)} words; write '[name] host:port [key]', and '#' before a comment"
+        )
     if key is not None and not _KEY.fullmatch(key):
-        raise ConfigError(f"{_shortened(key)!r} is not a key; a key has 64 hex digits, and a name comes before the address")
+        raise ConfigError(
+            f"{_shortened(key)!r} is not a key; a key has 64 hex digits, and a name comes before the address"
+        )
     host = Host(rank, name or "", address, port, key.lower() if key else None, source_line)
     return host if name else Host(rank, host.host_port, address, port, host.key, source_line)
 
@@ -186,9 +210,15 @@ def _parse_address(word: str) -> tuple[str, int]:
     host, colon, digits = word.rpartition(":")
     if not colon or not host or (word.startswith("[") and word.endswith("]")):
         missing = "host" if colon and not host else "port"
-        raise ConfigError(f"{_shortened(word)!r} has no {missing}; write host:port, for example node1:5670")
-    if not (digits.isascii() and digits.isdigit() and len(digits) <= 5 and 1 <= int(digits) <= 65535):
-        raise ConfigError(f"port {_shortened(digits)!r} is not between 1 and 65535; write host:port, for example node1:5670")
+        raise ConfigError(
+            f"{_shortened(word)!r} has no {missing}; write host:port, for example node1:5670"
+        )
+    if not (
+        digits.isascii() and digits.isdigit() and len(digits) <= 5 and 1 <= int(digits) <= 65535
+    ):
+        raise ConfigError(
+            f"port {_shortened(digits)!r} is not between 1 and 65535; write host:port, for example node1:5670"
+        )
     return _canonical_address(host), int(digits)
 
 
@@ -204,13 +234,21 @@ def _canonical_address(host: str) -> str:
             )
         return host
     try:
-        address = ipaddress.IPv6Address(numeric) if bracketed or ":" in host else ipaddress.IPv4Address(numeric)
+        address = (
+            ipaddress.IPv6Address(numeric)
+            if bracketed or ":" in host
+            else ipaddress.IPv4Address(numeric)
+        )
     except ValueError:
-        raise ConfigError(f"{_shortened(host)!r} is not an IP address; write it as 192.168.0.7:5670 or [2001:db8::7]:5670") from None
+        raise ConfigError(
+            f"{_shortened(host)!r} is not an IP address; write it as 192.168.0.7:5670 or [2001:db8::7]:5670"
+        ) from None
     if address.version == 6 and not bracketed:
         raise ConfigError(f"the IPv6 address {host} has no brackets; write [{host}]:port")
     if address.is_unspecified or address.is_multicast:
-        raise ConfigError(f"{address} is not an address that peers can connect to; write the one at which other nodes reach this machine")
+        raise ConfigError(
+            f"{address} is not an address that peers can connect to; write the one at which other nodes reach this machine"
+        )
     return str(address)
 
 

@@ -18,11 +18,14 @@ from zpala.gossip.hosts import HostList
 from zpala.gossip.messages import NO_ROUND, Condition, DownMessage, Leave, Round, UpMessage
 from zpala.gossip.settings import GossipSettings
 
-WARM_UPDATES = 10  # the first updates may take long (compilation): until then a learner neither stalls nor is waited for
+# the first updates may take long (compilation): until then a learner neither stalls nor is waited for
+WARM_UPDATES = 10
 UNANSWERED_MAX = 3  # unanswered offers in a row; then the learner doesn't wait for the peer
 STALL_PERIODS = 20  # a learner that makes no update for so many of its update periods has stalled
-AVERAGED_WITHIN_S = 30.0  # "averaged with 3/3" looks back that far, or three updates of the peer if they take longer
-PERIOD_GROWTH = 4.0  # upper bound on one measured update period, as a multiple of the peer's mean period
+# "averaged with 3/3" looks back that far, or three updates of the peer if they take longer
+AVERAGED_WITHIN_S = 30.0
+# upper bound on one measured update period, as a multiple of the peer's mean period
+PERIOD_GROWTH = 4.0
 QUARANTINE_S = 1.0  # after a bad snapshot; doubles with each one until the next good one
 
 
@@ -175,7 +178,9 @@ class Membership:
                 period = (now - member.progress_at) / gained
                 if member.update_period_s:  # one long hang must not inflate the mean
                     period = min(period, PERIOD_GROWTH * member.update_period_s)
-                member.update_period_s += (0.2 if member.update_period_s else 1.0) * (period - member.update_period_s)
+                member.update_period_s += (0.2 if member.update_period_s else 1.0) * (
+                    period - member.update_period_s
+                )
             member.progress_at = now
         member.condition, member.nonce = condition, nonce
 
@@ -220,7 +225,11 @@ class Membership:
 
     def partner(self, member: Member, now: float) -> bool:
         """Whether an exchange can be offered to it. The caller checks the run and open exchanges."""
-        return self._reachable(member, now) and member.condition.phase in ACTIVE and now >= member.avoid_until
+        return (
+            self._reachable(member, now)
+            and member.condition.phase in ACTIVE
+            and now >= member.avoid_until
+        )
 
     def holds_gate(self, member: Member, now: float) -> bool:
         """Whether this node's learner may wait for it outside of rounds. The caller checks the run."""
@@ -237,7 +246,11 @@ class Membership:
         )
 
     def _reachable(self, member: Member, now: float) -> bool:
-        return member.liveness is Liveness.ALIVE and member.established and now >= member.quarantined_until
+        return (
+            member.liveness is Liveness.ALIVE
+            and member.established
+            and now >= member.quarantined_until
+        )
 
 
 @dataclass(slots=True, kw_only=True)
@@ -259,8 +272,10 @@ class NodeState:
     finish_reason: str = ""
     gate_closed: bool = False  # the learner waits for new parameters
     round: Round = NO_ROUND  # the learner's newest
-    unknown_until: float = float("-inf")  # a peer's hosts.txt lacks this node: no run is started before
-    rejoining: bool = False  # JOINING again, to replace diverged parameters, while the learner continues
+    # a peer's hosts.txt lacks this node: no run is started before
+    unknown_until: float = float("-inf")
+    # JOINING again, to replace diverged parameters, while the learner continues
+    rejoining: bool = False
     announce: bool = False  # send the state to peers and learner at once, not at the next heartbeat
     changed: bool = True  # the eligible neighbours or the run's end may have changed
     halted: bool = False  # stopped by ``fail``
@@ -310,7 +325,9 @@ class NodeState:
         """This node's progress, for HELLO, WELCOME and HEARTBEAT."""
         published = self.published
         if published is None:
-            return Condition(phase=self.phase.value, version=self.version, finish_reason=self.finish_reason)
+            return Condition(
+                phase=self.phase.value, version=self.version, finish_reason=self.finish_reason
+            )
         return Condition(
             phase=self.phase.value,
             updates=published.updates,
@@ -328,18 +345,38 @@ class NodeState:
     def live(self) -> list[Member]:
         """Live peers of this run that learn or have finished."""
         nonce = self.nonce
-        return [member for member in self.members if member.nonce == nonce and member.live and member.condition.phase in ACTIVE]
+        return [
+            member
+            for member in self.members
+            if member.nonce == nonce and member.live and member.condition.phase in ACTIVE
+        ]
 
     def eligible(self, now: float) -> tuple[int, ...]:
         """Lines of the peers that this node's learner may wait for."""
         if self.phase is not Phase.RUNNING or not self.settings.enabled:
             return ()
         nonce, holds_gate = self.nonce, self.members.holds_gate
-        return tuple([member.rank for member in self.members if member.nonce == nonce and holds_gate(member, now)])
+        return tuple(
+            [
+                member.rank
+                for member in self.members
+                if member.nonce == nonce and holds_gate(member, now)
+            ]
+        )
 
     def peer_rounds(self, now: float) -> tuple[tuple[int, Round], ...]:
         """Returns the rank and the round of every healthy peer of this run that learns in rounds."""
         if self.phase is not Phase.RUNNING:
             return ()
-        in_rounds = [member for member in self.members if member.condition.round != NO_ROUND and member.nonce == self.nonce]
-        return tuple([(member.rank, member.condition.round) for member in in_rounds if self.members.is_healthy(member, now)])
+        in_rounds = [
+            member
+            for member in self.members
+            if member.condition.round != NO_ROUND and member.nonce == self.nonce
+        ]
+        return tuple(
+            [
+                (member.rank, member.condition.round)
+                for member in in_rounds
+                if self.members.is_healthy(member, now)
+            ]
+        )

@@ -229,7 +229,8 @@ class Welcome:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reject:
-    code: Word  # of a HELLO: key | agreement | nonce | stale_incarnation | duplicate | unknown_line | self; else no_session | bad_message
+    # of a HELLO: key | agreement | nonce | stale_incarnation | duplicate | unknown_line | self; else no_session | bad_message
+    code: Word
     field: Word = ""
     mine: Text = ""
     yours: Text = ""

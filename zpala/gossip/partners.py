@@ -16,7 +16,8 @@ from zpala.gossip.settings import DRAIN_DISTANCE
 BURST_S = 1.0  # unused CPU share is kept for at most this time
 DEBT_S = 30.0  # answers and urgent offers delay own offers by at most this time
 NOT_NOW_S = 0.1  # pause for a peer whose learner is behind or has not started
-NO_NEWS_FIRST_S = 0.002  # urgent offers to a peer without new parameters: back-off, doubled each time ...
+# urgent offers to a peer without new parameters: back-off, doubled each time ...
+NO_NEWS_FIRST_S = 0.002
 NO_NEWS_MAX_S = 0.05  # ... up to this
 AVOID_S = 1.0  # pause for a peer that doesn't answer in time, doubled each time ...
 AVOID_MAX_S = 30.0  # ... up to this
@@ -42,7 +43,9 @@ class Pacing:
         self._saved_s = max(self._saved_s - seconds, -self._max_share * DEBT_S)
 
     def _refill(self, now: float) -> None:
-        self._saved_s = min(self._max_share * BURST_S, self._saved_s + self._max_share * (now - self._saved_at))
+        self._saved_s = min(
+            self._max_share * BURST_S, self._saved_s + self._max_share * (now - self._saved_at)
+        )
         self._saved_at = now
 
     def allows(self, urgent: bool, now: float) -> bool:
@@ -88,9 +91,15 @@ class Divergence:
         live = {member.rank, *(peer.rank for peer in node.live())}
         far, near = len(self._far & live), 1 + len(live - self._far)
         behind = (exchange.version, -node.rank) < (exchange.peer_version, -member.rank)
-        text = f"the parameters of {node.name(member)} are too different from this node's to average"
+        text = (
+            f"the parameters of {node.name(member)} are too different from this node's to average"
+        )
         learning = node.phase is Phase.RUNNING and not node.finish_reason
-        if (far > near or (far == near and behind)) and learning and member.condition.phase in ACTIVE:
+        if (
+            (far > near or (far == near and behind))
+            and learning
+            and member.condition.phase in ACTIVE
+        ):
             node.out.log("warning", f"{text}: this node continues from that one's state")
             node.counters["rejoins"] += 1
             self._far.clear()
@@ -125,7 +134,9 @@ class Drain:
 
     def close(self, neighbours: Collection[Member]) -> bool:
         """Whether all live neighbours have finished and are known to be close."""
-        return all(member.condition.phase in ENDED for member in neighbours) and not self.far({member.rank for member in neighbours})
+        return all(member.condition.phase in ENDED for member in neighbours) and not self.far(
+            {member.rank for member in neighbours}
+        )
 
 
 class Partners:
@@ -134,7 +145,13 @@ class Partners:
     Offers are urgent while the learner waits for new parameters, and at the end of the run to neighbours that are not close yet.
     """
 
-    def __init__(self, node: NodeState, exchanges: Exchanges, rejoin: Callable[[Member, float], None], now: float) -> None:
+    def __init__(
+        self,
+        node: NodeState,
+        exchanges: Exchanges,
+        rejoin: Callable[[Member, float], None],
+        now: float,
+    ) -> None:
         self.due_at = math.inf  # when to call ``offer`` again if there is no event before
         self.pacing = Pacing(node.settings.max_share, now)
         self.divergence = Divergence(node, rejoin)
@@ -159,7 +176,9 @@ class Partners:
         urgent = self._urgent(possible, draining)
         candidates = urgent or possible
         if not candidates:
-            self.due_at = min((m.avoid_until for m in of_run if m.avoid_until > now), default=math.inf)
+            self.due_at = min(
+                (m.avoid_until for m in of_run if m.avoid_until > now), default=math.inf
+            )
             return
         if not pacing.allows(bool(urgent), now):
             self.due_at = max(now, pacing.wake_at(bool(urgent)))
@@ -172,12 +191,18 @@ class Partners:
         """The members of ``possible`` that ``Pacing`` doesn't delay."""
         if draining:
             far = self.drain.far({member.rank for member in possible})
-            return [member for member in possible if member.rank in far and member.condition.phase in ENDED]
+            return [
+                member
+                for member in possible
+                if member.rank in far and member.condition.phase in ENDED
+            ]
         if not self._node.gate_closed:
             return []
         if self._node.round.learning:
             return [member for member in possible if member.condition.round == self._node.round]
-        return [member for member in possible if member.condition.version > member.mixed_version] or possible
+        return [
+            member for member in possible if member.condition.version > member.mixed_version
+        ] or possible
 
     # ---- after an exchange ------------------------------------------------------------------------------------------------------------
 
@@ -193,18 +218,24 @@ class Partners:
         elif reason in BAD_DATA and not exchange.refused_by_peer:
             node.members.strike(member, now)
             ignored_s = member.quarantined_until - now
-            node.out.log("warning", f"rejected parameters of {node.name(member)}: {reason}; ignoring it for {ignored_s:.0f} s")
+            node.out.log(
+                "warning",
+                f"rejected parameters of {node.name(member)}: {reason}; ignoring it for {ignored_s:.0f} s",
+            )
         elif own:
             self.pacing.news = True
             if reason != CONNECTION:
                 self.pacing.not_before = now + node.rng.uniform(1.0, 3.0) * self._exchanges.median_s
             if reason in ("deltas", "not_running", "leaving"):
                 member.avoid_until = now + NOT_NOW_S
-            if reason in (TIMEOUT, "late", "not_running"):  # this node must not wait for a peer that doesn't answer
+            # this node must not wait for a peer that doesn't answer
+            if reason in (TIMEOUT, "late", "not_running"):
                 member.unanswered += 1
                 node.changed = True
             if reason in (TIMEOUT, "late"):
-                member.avoid_until = now + min(AVOID_MAX_S, AVOID_S * 2 ** min(member.unanswered, 10))
+                member.avoid_until = now + min(
+                    AVOID_MAX_S, AVOID_S * 2 ** min(member.unanswered, 10)
+                )
 
     def _averaged(self, exchange: Exchange, own: bool, now: float) -> None:
         member = exchange.peer
@@ -218,5 +249,7 @@ class Partners:
             member.mixed_version = exchange.peer_version
             member.no_news_wait_s = 0.0
         elif own and self._node.gate_closed:
-            member.no_news_wait_s = min(max(2 * member.no_news_wait_s, NO_NEWS_FIRST_S), NO_NEWS_MAX_S)
+            member.no_news_wait_s = min(
+                max(2 * member.no_news_wait_s, NO_NEWS_FIRST_S), NO_NEWS_MAX_S
+            )
             member.avoid_until = now + member.no_news_wait_s

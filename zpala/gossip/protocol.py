@@ -23,11 +23,29 @@ from collections.abc import Mapping, Sequence
 from zpala.gossip import messages as m
 from zpala.gossip.arguments import Cluster, Goal, History, Identity, ModelMemory
 from zpala.gossip.codec import clip
-from zpala.gossip.events import Action, Hangup, Payload, Published, SendDown, SnapshotLent, StateCaptured, Terminate
+from zpala.gossip.events import (
+    Action,
+    Hangup,
+    Payload,
+    Published,
+    SendDown,
+    SnapshotLent,
+    StateCaptured,
+    Terminate,
+)
 from zpala.gossip.exchange import Exchanges
 from zpala.gossip.heartbeats import Heartbeats, KnownProcesses
 from zpala.gossip.hosts import HostList
-from zpala.gossip.membership import AVERAGED_WITHIN_S, ENDED, WARM_UPDATES, Liveness, Member, Membership, NodeState, Phase
+from zpala.gossip.membership import (
+    AVERAGED_WITHIN_S,
+    ENDED,
+    WARM_UPDATES,
+    Liveness,
+    Member,
+    Membership,
+    NodeState,
+    Phase,
+)
 from zpala.gossip.partners import Partners
 from zpala.gossip.sessions import Sessions
 from zpala.gossip.shutdown import Shutdown
@@ -75,7 +93,8 @@ class Protocol:
         self._name = cluster.hosts[identity.rank].name
         self._stoppable = stoppable
         self._alone = False  # it has been logged that no peer averages with this node
-        self._met_at = now  # the last time when a peer connected, or this process continued after a long pause
+        # the last time when a peer connected, or this process continued after a long pause
+        self._met_at = now
         self._topology_name = cluster.topology.name
         self._sessions = Sessions(
             self._node,
@@ -95,8 +114,18 @@ class Protocol:
         self._donor = Donor(self._node, memory.state_parts, self._known.entries)
         resumed = history.resumed
         own_nonce = identity.nonce if resumed is None else resumed.nonce
-        self._startup = Startup(self._node, self._known, self._joiner, self._donor, own_nonce, resumed is not None, history.starts_anew)
-        self._shutdown = Shutdown(self._node, self._known, self._exchanges, self._shadow, self._partners.drain, goal)
+        self._startup = Startup(
+            self._node,
+            self._known,
+            self._joiner,
+            self._donor,
+            own_nonce,
+            resumed is not None,
+            history.starts_anew,
+        )
+        self._shutdown = Shutdown(
+            self._node, self._known, self._exchanges, self._shadow, self._partners.drain, goal
+        )
         self._heartbeats = Heartbeats(self._node, self._known, self._exchanges, now)
         self._counters = self._node.counters
         self._now = now
@@ -117,7 +146,11 @@ class Protocol:
 
     def payload_array(self, payload: Payload) -> Vector:
         """The array that ``payload`` names."""
-        return self._pool[payload.index] if payload.kind == "buffer" else self._donor.array(payload.index)
+        return (
+            self._pool[payload.index]
+            if payload.kind == "buffer"
+            else self._donor.array(payload.index)
+        )
 
     # ---- time -------------------------------------------------------------------------------------------------------------------------
 
@@ -127,7 +160,10 @@ class Protocol:
         self._lend()
         node.enter(Phase.WAITING, now)
         if self._topology_name == "full" and len(node.members) < len(node.hosts) - 1:
-            node.out.log("info", f"topology full: of {len(node.hosts)} nodes each averages with {len(node.members)}, not with all")
+            node.out.log(
+                "info",
+                f"topology full: of {len(node.hosts)} nodes each averages with {len(node.members)}, not with all",
+            )
         self._sessions.start(now)
         self._heartbeats.due_at = now + node.settings.heartbeat_s
         return self._settle(now)
@@ -164,8 +200,11 @@ class Protocol:
         if self._node.members.observe(now):
             self._exchanges.woke(now)
             self._counters["pauses"] += 1
-            if _shown(self._counters["pauses"]):  # an environment that doesn't release the GIL pauses the proxy at every step
-                self._node.out.log("warning", "this process was paused or very slow: peer timeouts were reset")
+            # an environment that doesn't release the GIL pauses the proxy at every step
+            if _shown(self._counters["pauses"]):
+                self._node.out.log(
+                    "warning", "this process was paused or very slow: peer timeouts were reset"
+                )
             self._node.changed = True
         return True
 
@@ -192,7 +231,10 @@ class Protocol:
                 self._beat(now)
             elif node.changed:
                 node.changed = False
-                if node.eligible(now) != self._heartbeats.eligible or node.peer_rounds(now) != self._heartbeats.rounds:
+                if (
+                    node.eligible(now) != self._heartbeats.eligible
+                    or node.peer_rounds(now) != self._heartbeats.rounds
+                ):
                     self._heartbeats.send_view(now)
         return node.out.take()
 
@@ -203,7 +245,9 @@ class Protocol:
             name = self._node.name(member)
             if member.liveness is Liveness.DEAD:
                 self._counters["dead"] += 1
-                self._node.out.log("warning", f"{name} is dead: nothing heard for {self._node.settings.dead_s:g} s")
+                self._node.out.log(
+                    "warning", f"{name} is dead: nothing heard for {self._node.settings.dead_s:g} s"
+                )
                 self._sessions.redial(member, now)
                 self._exchanges.disconnected(member, now)
             else:
@@ -211,22 +255,34 @@ class Protocol:
                 self._node.out.log("info", f"{name} is silent")
                 self._exchanges.silent(member, now)
         self._heartbeats.send(now)
-        warm = self._node.phase is Phase.RUNNING and self._node.condition().updates >= WARM_UPDATES and self._node.settings.enabled
+        warm = (
+            self._node.phase is Phase.RUNNING
+            and self._node.condition().updates >= WARM_UPDATES
+            and self._node.settings.enabled
+        )
         peers = [member for member in self._node.members if member.liveness is not Liveness.LEFT]
         waited_s = now - max(self._node.since, self._met_at)
-        alone = warm and waited_s > AVERAGED_WITHIN_S and bool(peers) and not any(peer.averaged(now) for peer in peers)
+        alone = (
+            warm
+            and waited_s > AVERAGED_WITHIN_S
+            and bool(peers)
+            and not any(peer.averaged(now) for peer in peers)
+        )
         if alone and not self._alone:
             reason = "'zpala status HOSTS.txt' names the reason"
             if self._counters["timeouts"] and self._node.live():
-                reason = (
-                    f"if sending the model twice takes {self._node.settings.exchange_timeout_s:g} s, increase gossip.exchange_timeout_s"
-                )
-            self._node.out.log("warning", f"this node has not averaged with any peer for {AVERAGED_WITHIN_S:g} s; {reason}")
+                reason = f"if sending the model twice takes {self._node.settings.exchange_timeout_s:g} s, increase gossip.exchange_timeout_s"
+            self._node.out.log(
+                "warning",
+                f"this node has not averaged with any peer for {AVERAGED_WITHIN_S:g} s; {reason}",
+            )
         self._alone = alone
 
     # ---- from the network -------------------------------------------------------------------------------------------------------------
 
-    def on_up(self, link: bytes, message: m.UpMessage, now: float, key: str | None = None) -> list[Action]:
+    def on_up(
+        self, link: bytes, message: m.UpMessage, now: float, key: str | None = None
+    ) -> list[Action]:
         """A message arrived on this node's ROUTER from the DEALER with routing id ``link``.
 
         ``key``: public key, 64 hex digits, that authenticated the sender's connection; None without one. If hosts.txt has keys, every
@@ -244,7 +300,11 @@ class Protocol:
                 self._on_stop_message(link, message, key, now)
             else:
                 member = self._node.members.of_link(link)
-                if member is None or member.session_in != message.session or not self._sessions.speaks_for(key, member.rank):
+                if (
+                    member is None
+                    or member.session_in != message.session
+                    or not self._sessions.speaks_for(key, member.rank)
+                ):
                     self._counters["no_session"] += 1
                     self._node.out.append(SendDown(link, m.Reject(code="no_session")))
                 else:
@@ -271,12 +331,17 @@ class Protocol:
         if self._node.phase not in ENDED and self._node.phase is not Phase.LEAVING:
             self._counters["stops"] += 1
             if self._counters["stops"] == 1:
-                self._node.out.log("warning", f"zpala stop{' with the key of ' * bool(sender)}{sender} ends this node")
+                self._node.out.log(
+                    "warning",
+                    f"zpala stop{' with the key of ' * bool(sender)}{sender} ends this node",
+                )
                 self._node.out.append(Terminate())
 
     def _status(self, now: float) -> m.Status:
         node = self._node
-        peers = [m.PeerStatus(peer.rank, peer.liveness, peer.averaged(now)) for peer in node.members]
+        peers = [
+            m.PeerStatus(peer.rank, peer.liveness, peer.averaged(now)) for peer in node.members
+        ]
         return m.Status(
             node=self._name,
             rank=node.rank,
@@ -323,30 +388,42 @@ class Protocol:
         """Why an offer of ``member`` is declined before any check of exchanges; None: it isn't."""
         if self._node.phase is Phase.LEAVING or self._shutdown.stopping:
             return "leaving"
-        same_run = self._node.active and member.nonce == self._node.nonce and self._node.settings.enabled
+        same_run = (
+            self._node.active and member.nonce == self._node.nonce and self._node.settings.enabled
+        )
         return None if same_run and now >= member.quarantined_until else "not_running"
 
-    def on_down(self, rank: int, message: m.DownMessage, payload: memoryview | None, now: float) -> list[Action]:
+    def on_down(
+        self, rank: int, message: m.DownMessage, payload: memoryview | None, now: float
+    ) -> list[Action]:
         """A message arrived on this node's DEALER to ``rank``. ``payload``: its payload frame, if any; not used after the return."""
         member = self._node.members.get(rank)
         if self._begin(now) and member is not None:
             if isinstance(message, m.Welcome):
                 if self._sessions.on_welcome(member, message, now):
                     self._hear(member, now)
-                    if message.nonce or not member.nonce:  # else a newer HEARTBEAT has overtaken it on the other connection
+                    # else a newer HEARTBEAT has overtaken it on the other connection
+                    if message.nonce or not member.nonce:
                         self._learn(member, message.condition, message.nonce, now)
             elif isinstance(message, m.Reject):
                 self._sessions.on_reject(member, message, now)
-                if not member.session_out:  # the connection has been replaced, and what was on its way is lost
+                # the connection has been replaced, and what was on its way is lost
+                if not member.session_out:
                     self._exchanges.disconnected(member, now)
-            elif isinstance(message, m.Status) or not member.session_out or message.session != member.session_out:
+            elif (
+                isinstance(message, m.Status)
+                or not member.session_out
+                or message.session != member.session_out
+            ):
                 self._counters["stale_session"] += 1
             else:
                 self._hear(member, now)
                 self._on_answer(member, message, payload, now)
         return self._settle(now)
 
-    def _on_answer(self, member: Member, message: m.DownMessage, payload: memoryview | None, now: float) -> None:
+    def _on_answer(
+        self, member: Member, message: m.DownMessage, payload: memoryview | None, now: float
+    ) -> None:
         match message:
             case m.Data():
                 self._exchanges.on_data(member, message, payload, now)
@@ -357,16 +434,22 @@ class Protocol:
             case m.Leave() if member.liveness is not Liveness.LEFT:
                 self._on_leave(member, message.reason, now)
 
-    def on_bad_frame(self, rank: int | None, link: bytes | None, error: Exception, now: float) -> list[Action]:
+    def on_bad_frame(
+        self, rank: int | None, link: bytes | None, error: Exception, now: float
+    ) -> list[Action]:
         """The codec rejected a frame from this node's DEALER to ``rank``, or from ``link`` on its ROUTER."""
         if self._begin(now):
             self._counters["bad_frames"] += 1
             count = self._counters["bad_frames"]
             if _shown(count):
                 source = "an unknown sender" if rank is None else self._node.hosts[rank].name
-                self._node.out.log("warning", f"invalid message number {count}, from {source}: {clip(str(error))}")
+                self._node.out.log(
+                    "warning", f"invalid message number {count}, from {source}: {clip(str(error))}"
+                )
             if link is not None:
-                self._node.out.append(SendDown(link, m.Reject(code="bad_message", mine=clip(str(error)))))
+                self._node.out.append(
+                    SendDown(link, m.Reject(code="bad_message", mine=clip(str(error))))
+                )
         return self._settle(now)
 
     def on_link_lost(self, link: bytes | None, rank: int | None, now: float) -> list[Action]:
@@ -393,7 +476,8 @@ class Protocol:
 
     def on_cost(self, seconds: float, now: float) -> list[Action]:
         """The proxy spent ``seconds`` of CPU time on gossip since the last call; own offers pause above ``max_share``."""
-        if not self._node.round.learning:  # a round has its own bound on the cost; see ``affordable_staleness``
+        # a round has its own bound on the cost; see ``affordable_staleness``
+        if not self._node.round.learning:
             self._partners.pacing.cost(seconds, now)
         return []
 
@@ -457,12 +541,18 @@ class Protocol:
             ValueError: it was not lent.
         """
         if buffer not in self._lent:
-            raise ValueError(f"the learner has published from buffer {buffer}, which was not lent to it")
+            raise ValueError(
+                f"the learner has published from buffer {buffer}, which was not lent to it"
+            )
         self._lent.remove(buffer)
         node = self._node
         if self._begin(now):
             # A learner that waits publishes what it has mixed in: no reason for an offer, or two that wait would exchange without end.
-            mixed_only = published.waiting and published.version <= node.version and node.phase is Phase.RUNNING
+            mixed_only = (
+                published.waiting
+                and published.version <= node.version
+                and node.phase is Phase.RUNNING
+            )
             self._shadow.publish(buffer, published.version, published.applied_through)
             node.published = published
             node.version = published.version
@@ -536,7 +626,9 @@ class Protocol:
         if self._begin(now) and self._joiner.installing:
             self._shadow.retire()
             state = self._joiner.finish()
-            held = StateCaptured(state_id=0, version=state.version, optimizer_steps=state.optimizer_steps)
+            held = StateCaptured(
+                state_id=0, version=state.version, optimizer_steps=state.optimizer_steps
+            )
             self._donor.hold(held, now)
             self._known.merge(state.processes, state.nonce, now)
             self._startup.adopted(state.version, now)

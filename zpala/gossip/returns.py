@@ -7,7 +7,8 @@ from math import ceil
 
 from zpala.gossip.messages import RETURNS, EpisodeMeans
 
-CRASHED_MAX = 0.1  # with a larger share of crashed episodes, the others say too little about a model
+# with a larger share of crashed episodes, the others say too little about a model
+CRASHED_MAX = 0.1
 
 
 class ClusterEpisodes:
@@ -23,7 +24,9 @@ class ClusterEpisodes:
         with_enough = [node for node in nodes if node.return_count * len(nodes) >= RETURNS]
         self.share = ceil(RETURNS / max(len(with_enough), 1))
         # A node that doesn't know the share yet reports more episodes. It must not outweigh the others.
-        self._counted = [(node, min(node.return_count, self.share)) for node in nodes if node.return_count]
+        self._counted = [
+            (node, min(node.return_count, self.share)) for node in nodes if node.return_count
+        ]
         self.count = sum(count for _, count in self._counted)
 
     def return_mean(self) -> float:
@@ -32,7 +35,9 @@ class ClusterEpisodes:
 
     def crashed_share(self) -> float:
         """The share of crashed episodes; 0.0 without episodes."""
-        return sum(node.crashes * count / node.return_count for node, count in self._counted) / max(self.count, 1)
+        return sum(node.crashes * count / node.return_count for node, count in self._counted) / max(
+            self.count, 1
+        )
 
     def metric_mean(self, index: int) -> float | None:
         """The mean of the metric of target ``index`` over the episodes that have it; None if there are none."""

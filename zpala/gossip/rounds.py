@@ -15,9 +15,11 @@ from collections.abc import Mapping
 
 from zpala.gossip.messages import COUNT_MAX, NO_ROUND, Round
 
-SHARE_PARTS = 8  # a node tells its neighbours whenever it has collected another such part of its share
+# a node tells its neighbours whenever it has collected another such part of its share
+SHARE_PARTS = 8
 JOINING_PARTS = 2  # that a node needs to join a round; shorter rollouts have poor advantages
-LATE_SHARE = 0.05  # of a rollout's time, for which a node waits until its neighbours have joined its round
+# of a rollout's time, for which a node waits until its neighbours have joined its round
+LATE_SHARE = 0.05
 
 
 def joining_limit_s(rollout_s: float, num_steps: int) -> float:
@@ -72,7 +74,8 @@ class Rounds:
 
     def end(self, now: float) -> None:
         """This node has made the optimiser steps of its round, or doesn't wait for its partners any longer."""
-        if not self.own.learning:  # the wait for partners that hang must not count as part of the round's duration
+        # the wait for partners that hang must not count as part of the round's duration
+        if not self.own.learning:
             self._began = self._ended
         self.own = self.own._replace(learning=False)
         self._ended = now
@@ -83,12 +86,24 @@ class Rounds:
 
     def late(self) -> list[int]:
         """Returns the ranks of the neighbours that were in the last round and will join this one, but haven't yet."""
-        behind = {rank: known for rank, known in self._peers.items() if known.number == self.own.number - 1}
+        behind = {
+            rank: known
+            for rank, known in self._peers.items()
+            if known.number == self.own.number - 1
+        }
         return [rank for rank, known in behind.items() if known.collected >= JOINING_PARTS]
 
     def partners(self) -> list[int]:
         """Returns the ranks of the neighbours that learn in this node's newest round."""
-        return [rank for rank, known in self._peers.items() if known.learning and known.number == self.own.number]
+        return [
+            rank
+            for rank, known in self._peers.items()
+            if known.learning and known.number == self.own.number
+        ]
 
     def _calls(self) -> list[int]:
-        return [known.number for known in self._peers.values() if known.learning and known.number > self.own.number]
+        return [
+            known.number
+            for known in self._peers.values()
+            if known.learning and known.number > self.own.number
+        ]

@@ -39,4 +39,6 @@ class Schema:
     @property
     def fingerprint(self) -> str:
         """32 hex digits, equal on two nodes exactly when names, order, shapes, offsets and length are equal, whatever their devices."""
-        return hashlib.blake2b(msgpack.packb([self.entries, self.numel]), digest_size=FINGERPRINT_BYTES).hexdigest()
+        return hashlib.blake2b(
+            msgpack.packb([self.entries, self.numel]), digest_size=FINGERPRINT_BYTES
+        ).hexdigest()

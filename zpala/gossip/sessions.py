@@ -23,12 +23,15 @@ from zpala.gossip.settings import HELLO_S
 
 HELLO_FIRST_S = 0.1
 HELLO_MOST_OFTEN_S = 0.05
-REDIAL_AFTER_S = 1.0  # a connection that hasn't worked for this time is replaced when the peer is known to be live
+# a connection that hasn't worked for this time is replaced when the peer is known to be live
+REDIAL_AFTER_S = 1.0
 INCARNATION_MAX = 2**63 - 1
-UNKNOWN_HELLOS = 3  # intervals without an answer; then this node no longer waits for a peer whose hosts.txt lacked it
+# intervals without an answer; then this node no longer waits for a peer whose hosts.txt lacked it
+UNKNOWN_HELLOS = 3
 SAID_MAX = 16  # different log lines about one line of hosts.txt, because a peer can cause them
 HOSTS = "hosts"  # field of the agreement: ``HostList.agreed``
-GRAPH = "topology graph"  # field of the agreement: the topology's digest, which depends on the number of lines
+# field of the agreement: the topology's digest, which depends on the number of lines
+GRAPH = "topology graph"
 
 
 class Sessions:
@@ -90,12 +93,20 @@ class Sessions:
 
     def on_timer(self, now: float) -> None:
         for member in self._members:
-            if not member.session_out and member.liveness is not Liveness.LEFT and now >= member.hello_at:
+            if (
+                not member.session_out
+                and member.liveness is not Liveness.LEFT
+                and now >= member.hello_at
+            ):
                 self.hello(member, now)
 
     def deadline(self) -> float:
         """When the next HELLO is due, in monotonic seconds."""
-        asking = (member for member in self._members if not member.session_out and member.liveness is not Liveness.LEFT)
+        asking = (
+            member
+            for member in self._members
+            if not member.session_out and member.liveness is not Liveness.LEFT
+        )
         return min((member.hello_at for member in asking), default=math.inf)
 
     def hello(self, member: Member, now: float) -> None:
@@ -131,21 +142,28 @@ class Sessions:
         hosts = self._node.hosts
         self._rank_of_key = _by_key(hosts)
         news = {HOSTS: hosts.agreed(len(hosts)), GRAPH: graph}
-        self.agreement.update({field: value for field, value in news.items() if field in self.agreement})
+        self.agreement.update(
+            {field: value for field, value in news.items() if field in self.agreement}
+        )
         for member in self._members:
             if member.dialled_at == -math.inf:
                 self.call(member, now)
             elif member.session_out:
                 member.hello_sent_at = -math.inf
                 self.hello(member, now)
-            elif before[member.rank].host_port != hosts[member.rank].host_port and member.liveness is not Liveness.LEFT:
+            elif (
+                before[member.rank].host_port != hosts[member.rank].host_port
+                and member.liveness is not Liveness.LEFT
+            ):
                 self.redial(member, now)
 
     # ---- HELLO from a peer ------------------------------------------------------------------------------------------------------------
 
     def speaks_for(self, key: str | None, rank: int) -> bool:
         """Whether the owner of ``key`` (64 hex digits; None: not authenticated) may be the node of ``rank``, which may be any number."""
-        return not self._node.hosts.keyed or (key is not None and self._rank_of_key.get(key) == rank)
+        return not self._node.hosts.keyed or (
+            key is not None and self._rank_of_key.get(key) == rank
+        )
 
     def speaker(self, key: str | None) -> str | None:
         """The name of the node whose key is ``key``; None: no node has it. Without keys, anyone speaks, and the name is unknown: ""."""
@@ -164,7 +182,15 @@ class Sessions:
             return None
         member = self._members.get(hello.rank) or Member(rank=hello.rank)
         if hello.incarnation < member.incarnation:
-            self._reject(link, "stale_incarnation", "incarnation", "", "", fatal=False, known=member.incarnation)
+            self._reject(
+                link,
+                "stale_incarnation",
+                "incarnation",
+                "",
+                "",
+                fatal=False,
+                known=member.incarnation,
+            )
             return None
         difference = self._first_difference(hello.agreement)
         if difference is not None:
@@ -176,13 +202,17 @@ class Sessions:
             return None
         if hello.versions != self._versions:
             text = f"{self._host(member.rank)} has other versions ({hello.versions}) than this node ({self._versions})"
-            self._once(member.rank, "versions", f"{text}, so its environments may behave differently")
+            self._once(
+                member.rank, "versions", f"{text}, so its environments may behave differently"
+            )
         self._hear_of_longer(hello)
         if self.of_another_run(hello.condition.phase, hello.nonce, now):
             mine, theirs = self._node.nonce.hex(), hello.nonce.hex()
             self._reject(link, "nonce", "run", mine, theirs, fatal=self._has_company())
             self._once(
-                member.rank, "nonce", f"rejected {self._host(member.rank)}: it belongs to another run ({theirs}) than this node ({mine})"
+                member.rank,
+                "nonce",
+                f"rejected {self._host(member.rank)}: it belongs to another run ({theirs}) than this node ({mine})",
             )
             return None
         member = self._members.add(member.rank)
@@ -218,10 +248,14 @@ class Sessions:
             code = "self" if hello.incarnation == self._node.incarnation else "duplicate"
             self._reject(link, code, "rank", str(self._node.rank), str(hello.rank), fatal=True)
         elif hello.rank < agreed_lines(theirs):
-            self._reject(link, "unknown_line", HOSTS, self.agreement.get(HOSTS, ""), theirs, fatal=False)
+            self._reject(
+                link, "unknown_line", HOSTS, self.agreement.get(HOSTS, ""), theirs, fatal=False
+            )
             self._hear_of_longer(hello)
         else:
-            self._reject(link, "unknown_line", "rank", str(self._node.rank), str(hello.rank), fatal=True)
+            self._reject(
+                link, "unknown_line", "rank", str(self._node.rank), str(hello.rank), fatal=True
+            )
 
     def _hear_of_longer(self, hello: Hello) -> None:
         theirs, mine = agreed_lines(hello.agreement.get(HOSTS, "")), len(self._node.hosts)
@@ -233,9 +267,20 @@ class Sessions:
         """Rejects a HELLO for a line with another key: an impostor, or different copies of hosts.txt."""
         self._counters["forged"] += 1
         claimed = self._node.hosts[hello.rank] if 0 <= hello.rank < len(self._node.hosts) else None
-        self._reject(link, "key", "key", claimed.key or "" if claimed else "(no such line)", key or "(none)", fatal=True)
+        self._reject(
+            link,
+            "key",
+            "key",
+            claimed.key or "" if claimed else "(no such line)",
+            key or "(none)",
+            fatal=True,
+        )
         sender = self._rank_of_key.get(key) if key is not None else None
-        who = "a node without a key" if sender is None else f"the node with the key of {self._host(sender)}"
+        who = (
+            "a node without a key"
+            if sender is None
+            else f"the node with the key of {self._host(sender)}"
+        )
         whom = self._host(claimed.rank) if claimed else "on a line that hosts.txt doesn't have"
         text = f"{who} claims to be {whom} and was rejected: it pretends to be that node, or the copies of hosts.txt differ"
         self._once(claimed.rank if claimed else -1, f"key {sender}", text)
@@ -259,7 +304,9 @@ class Sessions:
         mine = dict(self.agreement)
         lines = agreed_lines(theirs.get(HOSTS, "")) if HOSTS in mine else 0
         if lines and lines != len(self._node.hosts):
-            mine[HOSTS] = self._node.hosts.agreed(lines) if lines < len(self._node.hosts) else theirs[HOSTS]
+            mine[HOSTS] = (
+                self._node.hosts.agreed(lines) if lines < len(self._node.hosts) else theirs[HOSTS]
+            )
             if GRAPH in mine and GRAPH in theirs:
                 mine[GRAPH] = theirs[GRAPH]
         if mine == theirs:
@@ -270,11 +317,27 @@ class Sessions:
                 return field, own, their
         return None
 
-    def _reject(self, link: bytes, code: str, field: str, mine: str, yours: str, *, fatal: bool, known: int = 0) -> None:
+    def _reject(
+        self,
+        link: bytes,
+        code: str,
+        field: str,
+        mine: str,
+        yours: str,
+        *,
+        fatal: bool,
+        known: int = 0,
+    ) -> None:
         self._counters["rejects_sent"] += 1
         version = self._node.condition().version
         reject = Reject(
-            code=code, field=clip(field, 32), mine=clip(mine), yours=clip(yours), fatal=fatal, known_incarnation=known, version=version
+            code=code,
+            field=clip(field, 32),
+            mine=clip(mine),
+            yours=clip(yours),
+            fatal=fatal,
+            known_incarnation=known,
+            version=version,
         )
         self._node.out.append(SendDown(link, reject))
 
@@ -300,7 +363,11 @@ class Sessions:
         """``reject.mine`` is the peer's value, ``reject.yours`` this node's."""
         self._counters["rejects_received"] += 1
         if reject.code == "bad_message":
-            self._once(member.rank, reject.code, f"{self._host(member.rank)} rejected a message of this node: {reject.mine}")
+            self._once(
+                member.rank,
+                reject.code,
+                f"{self._host(member.rank)} rejected a message of this node: {reject.mine}",
+            )
             return
         member.session_out = 0
         if reject.code == "no_session":
@@ -321,14 +388,20 @@ class Sessions:
             if not self._gives_way(reject.mine, now):
                 self._foreign_run(member, reject)
         elif reject.code == "self":
-            line, own = (self._node.hosts[rank].source_line for rank in (member.rank, self._node.rank))
+            line, own = (
+                self._node.hosts[rank].source_line for rank in (member.rank, self._node.rank)
+            )
             text = f"{host}, line {line} of hosts.txt, has the address of this node, line {own}; give every node its own address"
             self._object(member, "self", text, ExitCode.NETWORK)
         else:
-            values = f"the {reject.field} of {self._name} is {reject.mine}, here it is {reject.yours}"
+            values = (
+                f"the {reject.field} of {self._name} is {reject.mine}, here it is {reject.yours}"
+            )
             text = f"{host} rejected this node: in its hosts.txt {values}"
             exit_code = ExitCode.SECURITY if reject.code == "key" else ExitCode.NETWORK
-            self._object(member, reject.code, f"{text}; use the same hosts.txt on all machines", exit_code)
+            self._object(
+                member, reject.code, f"{text}; use the same hosts.txt on all machines", exit_code
+            )
 
     def _raise_incarnation(self, member: Member, known: int, now: float) -> None:
         """A peer knows a process of this rank with a higher incarnation.
@@ -341,14 +414,19 @@ class Sessions:
             self.hello(member, now)
             return
         if known >= INCARNATION_MAX:  # no clock gives this number
-            text = (
-                f"{self._host(member.rank)} has an impossible restart number for this node: another program has pretended to be this node"
-            )
+            text = f"{self._host(member.rank)} has an impossible restart number for this node: another program has pretended to be this node"
             self._once(member.rank, "incarnation", text)
             return
-        if member.rank in self._welcomed or self._raised or (self._welcomed and self._node.committed):
+        if (
+            member.rank in self._welcomed
+            or self._raised
+            or (self._welcomed and self._node.committed)
+        ):
             line = self._node.hosts[self._node.rank].source_line
-            self._node.fail(ExitCode.DUPLICATE, f"another process runs as line {line} of hosts.txt and started later: this one stops")
+            self._node.fail(
+                ExitCode.DUPLICATE,
+                f"another process runs as line {line} of hosts.txt and started later: this one stops",
+            )
             return
         self._raised = True
         self._node.incarnation = known + 1
@@ -360,7 +438,11 @@ class Sessions:
 
     def _disagree(self, member: Member, field: str, mine: str, theirs: str) -> None:
         peer = f"{self._host(member.rank)}, line {self._node.hosts[member.rank].source_line} of hosts.txt,"
-        advice = "copy the same version of the file to both" if field.endswith(".py") else "start both with the same settings"
+        advice = (
+            "copy the same version of the file to both"
+            if field.endswith(".py")
+            else "start both with the same settings"
+        )
         text = f'{peer} and this node do not agree on "{field}": here it is {mine}, there {theirs}; {advice}'
         self._object(member, f"agreement {field}", text, ExitCode.USAGE)
 
@@ -368,14 +450,17 @@ class Sessions:
         """The peer's hosts.txt ends before this node's line. If the lines before are equal, this node waits for the others."""
         lines, hosts = agreed_lines(reject.mine), self._node.hosts
         if not 0 < lines <= self._node.rank or reject.mine != hosts.agreed(lines):
-            self._disagree(member, HOSTS, hosts.agreed(lines) if 0 < lines <= len(hosts) else reject.yours, reject.mine)
+            self._disagree(
+                member,
+                HOSTS,
+                hosts.agreed(lines) if 0 < lines <= len(hosts) else reject.yours,
+                reject.mine,
+            )
             return
         self._node.unknown_until = max(self._node.unknown_until, now + UNKNOWN_HELLOS * HELLO_S)
         line = self._node.hosts[self._node.rank].source_line
         waits = "" if self._node.committed else "; waiting for that"
-        text = (
-            f"{self._host(member.rank)} does not know this node yet: its hosts.txt has {lines} nodes; append line {line} there, too{waits}"
-        )
+        text = f"{self._host(member.rank)} does not know this node yet: its hosts.txt has {lines} nodes; append line {line} there, too{waits}"
         self._once(member.rank, "unknown_line", text)
 
     def _foreign_run(self, member: Member, reject: Reject) -> None:
@@ -406,7 +491,9 @@ class Sessions:
             self._node.fail(exit_code, text)
 
     def _once(self, rank: int, what: str, text: str) -> None:
-        if (rank, what) not in self._said and sum(other == rank for other, _ in self._said) < SAID_MAX:
+        if (rank, what) not in self._said and sum(
+            other == rank for other, _ in self._said
+        ) < SAID_MAX:
             self._said.add((rank, what))
             self._node.out.log("warning", text)
 

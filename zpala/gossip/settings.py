@@ -6,7 +6,8 @@ from typing import Annotated, Literal
 
 from pydantic import BaseModel, ConfigDict, Field
 
-MIXING_WEIGHT = 0.5  # w of one exchange, x += w (peer - own): both nodes end in the middle, the fastest way to agree
+# w of one exchange, x += w (peer - own): both nodes end in the middle, the fastest way to agree
+MIXING_WEIGHT = 0.5
 HELLO_S = 1.0  # longest interval of connection attempts
 DRAIN_S = 10.0  # longest time that finished nodes continue to average
 DRAIN_DISTANCE = 1e-3  # relative distance at which finished nodes stop averaging
@@ -15,21 +16,41 @@ DRAIN_DISTANCE = 1e-3  # relative distance at which finished nodes stop averagin
 class GossipSettings(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True, allow_inf_nan=False)
 
-    enabled: bool = Field(True, description="Average parameters with peers. Without it the nodes still share one budget.")
-    topology: str = Field("full", min_length=1, description="Name of a topology, or path to a .py file or an edge list.")
+    enabled: bool = Field(
+        True,
+        description="Average parameters with peers. Without it the nodes still share one budget.",
+    )
+    topology: str = Field(
+        "full",
+        min_length=1,
+        description="Name of a topology, or path to a .py file or an edge list.",
+    )
     max_staleness: Annotated[int, Field(ge=1)] | Literal["auto"] = Field(
         "auto",
         description="Optimiser steps that a node may make without new parameters from a peer; then it waits. "
         "auto: 16 updates, or in rounds as few steps as the network allows.",
     )
-    wait_for: Annotated[int, Field(ge=1)] | Literal["all"] = Field("all", description="Number of nodes to wait for before training starts.")
-    start_timeout_s: float = Field(60.0, ge=0, description="Longest wait at the start; then the connected nodes begin.")
-    exchange_timeout_s: float = Field(
-        5.0, gt=0, description="Timeout of averaging with a peer; must exceed the time to send the model twice."
+    wait_for: Annotated[int, Field(ge=1)] | Literal["all"] = Field(
+        "all", description="Number of nodes to wait for before training starts."
     )
-    dead_s: float = Field(5.0, gt=0, description="Silence after which a peer counts as dead. Increase it for networks that often pause.")
+    start_timeout_s: float = Field(
+        60.0, ge=0, description="Longest wait at the start; then the connected nodes begin."
+    )
+    exchange_timeout_s: float = Field(
+        5.0,
+        gt=0,
+        description="Timeout of averaging with a peer; must exceed the time to send the model twice.",
+    )
+    dead_s: float = Field(
+        5.0,
+        gt=0,
+        description="Silence after which a peer counts as dead. Increase it for networks that often pause.",
+    )
     max_share: float = Field(
-        0.05, gt=0, le=1, description="Fraction of one CPU core that averaging may use, unless a node waits for new parameters."
+        0.05,
+        gt=0,
+        le=1,
+        description="Fraction of one CPU core that averaging may use, unless a node waits for new parameters.",
     )
 
     @property

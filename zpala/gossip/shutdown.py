@@ -25,7 +25,15 @@ STOP_S = 1.0  # time for a node that leaves to complete its exchange
 class Shutdown:
     """Decides when the run has reached ``goal``, and when this node leaves."""
 
-    def __init__(self, node: NodeState, known: KnownProcesses, exchanges: Exchanges, shadow: Shadow, drain: Drain, goal: Goal) -> None:
+    def __init__(
+        self,
+        node: NodeState,
+        known: KnownProcesses,
+        exchanges: Exchanges,
+        shadow: Shadow,
+        drain: Drain,
+        goal: Goal,
+    ) -> None:
         self._node = node
         self._known = known
         self._exchanges = exchanges
@@ -49,7 +57,11 @@ class Shutdown:
         node, known = self._node, self._known
         if node.finish_reason or not node.changed:
             return
-        reasons = [member.condition.finish_reason for member in node.live() if member.condition.finish_reason]
+        reasons = [
+            member.condition.finish_reason
+            for member in node.live()
+            if member.condition.finish_reason
+        ]
         if known.total >= known.budget:
             reasons.append(EndReason.BUDGET)
         elif self._reached(now):
@@ -68,7 +80,10 @@ class Shutdown:
         episodes = self._known.episodes(now)
         if episodes.count < RETURNS or episodes.crashed_share() > CRASHED_MAX:
             return False
-        return all(_reaches(episodes.metric_mean(index), target) for index, target in enumerate(self._goal.targets))
+        return all(
+            _reaches(episodes.metric_mean(index), target)
+            for index, target in enumerate(self._goal.targets)
+        )
 
     def finish(self, now: float) -> None:
         """The learner has stopped: averages until the neighbours are close."""
@@ -92,7 +107,8 @@ class Shutdown:
             self.stop("timeout", now)
             return
         close = not node.settings.enabled or self._drain.close(node.live())
-        settled = self._exchanges.current is None and not self._shadow.queued  # the last snapshot contains every delta
+        # the last snapshot contains every delta
+        settled = self._exchanges.current is None and not self._shadow.queued
         if node.phase is Phase.DRAINED and not close:
             node.enter(Phase.FINISHED, now)
         elif node.phase is Phase.FINISHED and close and settled:
@@ -105,13 +121,22 @@ class Shutdown:
         near = self._node.live()
         if not near:
             return True
-        if self._node.settings.enabled and not all(member.condition.phase == Phase.DRAINED for member in near):
+        if self._node.settings.enabled and not all(
+            member.condition.phase == Phase.DRAINED for member in near
+        ):
             return False
         others = self._known.others(now)
-        return all(process.phase == Phase.DRAINED for _, process in others) or now - self._node.since > self._node.settings.dead_s
+        return (
+            all(process.phase == Phase.DRAINED for _, process in others)
+            or now - self._node.since > self._node.settings.dead_s
+        )
 
     def check_stop(self, now: float) -> None:
-        if self.stopping and self._node.phase is not Phase.LEAVING and (self._exchanges.current is None or now >= self._stop_at):
+        if (
+            self.stopping
+            and self._node.phase is not Phase.LEAVING
+            and (self._exchanges.current is None or now >= self._stop_at)
+        ):
             self.leave(self._reason, now)
 
     def leave(self, reason: str, now: float) -> None:

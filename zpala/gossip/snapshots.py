@@ -27,7 +27,8 @@ from zpala.gossip.settings import MIXING_WEIGHT
 Vector = npt.NDArray[np.float32]
 
 MAX_QUEUED = 2  # deltas that the learner has not applied; with as many, no new exchange starts
-MAX_DISTANCE = 1.0  # relative; above it, two models have so little in common that their average is worse than both
+# relative; above it, two models have so little in common that their average is worse than both
+MAX_DISTANCE = 1.0
 MAX_NORM_RATIO = 10.0  # between the norms of two models; above it, one of them is broken
 ROW_ELEMENTS = 8192  # one dot product; below the 10,000 from which OpenBLAS may use its pool
 BLOCK_ELEMENTS = 16 * ROW_ELEMENTS  # 512 KiB, half of a usual L2 cache
@@ -41,11 +42,16 @@ class BufferPool:
     """
 
     def __init__(self, buffers: Sequence[Vector]) -> None:
-        if len({(buffer.shape, buffer.dtype.str) for buffer in buffers}) != 1 or buffers[0].dtype != np.float32 or buffers[0].ndim != 1:
+        if (
+            len({(buffer.shape, buffer.dtype.str) for buffer in buffers}) != 1
+            or buffers[0].dtype != np.float32
+            or buffers[0].ndim != 1
+        ):
             raise ValueError("the pool needs float32 vectors of one length")
         self.buffers = tuple(buffers)
         self._holders = [0] * len(buffers)
-        self._free = list(range(len(buffers) - 1, -1, -1))  # a stack: the buffer that is still in the cache goes out first
+        # a stack: the buffer that is still in the cache goes out first
+        self._free = list(range(len(buffers) - 1, -1, -1))
 
     def __getitem__(self, index: int) -> Vector:
         return self.buffers[index]
@@ -91,12 +97,14 @@ class Shadow:
 
     def __init__(self, pool: BufferPool) -> None:
         self.version = 0
-        self.ready = False  # False until the first snapshot, and after ``retire``: nothing to freeze
+        # False until the first snapshot, and after ``retire``: nothing to freeze
+        self.ready = False
         self.revision = 0  # changes whenever the shadow's content may have changed
         self.sequence = 0  # number of the newest delta, 0 before the first
         self._pool = pool
         self._buffer = -1
-        self._deltas: deque[int] = deque()  # buffers of the newest, which the last published snapshot does not contain
+        # buffers of the newest, which the last published snapshot does not contain
+        self._deltas: deque[int] = deque()
         self._missing = 0  # number of them that the shadow's buffer does not contain yet
 
     @property
@@ -119,7 +127,9 @@ class Shadow:
         It contains the deltas up to ``applied_through``; their buffers are released. Raises ValueError if there are no such deltas.
         """
         if applied_through > self.sequence:
-            raise ValueError(f"the learner says it applied delta {applied_through}, but only {self.sequence} exist")
+            raise ValueError(
+                f"the learner says it applied delta {applied_through}, but only {self.sequence} exist"
+            )
         while len(self._deltas) > self.sequence - applied_through:
             self._pool.release(self._deltas.popleft())
         if self._buffer >= 0:
@@ -152,7 +162,11 @@ class Shadow:
                     raise ValueError("the shadow has no free buffer to move to")
                 self._buffer = moved
                 self._pool.release(before)
-            np.add(self._pool[before], self._pool[self._deltas[-self._missing]], out=self._pool[self._buffer])
+            np.add(
+                self._pool[before],
+                self._pool[self._deltas[-self._missing]],
+                out=self._pool[self._buffer],
+            )
             self._missing -= 1
         self._pool.share(self._buffer)
         return self._buffer
@@ -168,7 +182,9 @@ class Squares(NamedTuple):
     distance: float  # (peer - own).(peer - own)
 
 
-def delta_into(peer: Vector, own: Vector, out: Vector, digest: xxhash.xxh3_64 | None = None) -> Squares:
+def delta_into(
+    peer: Vector, own: Vector, out: Vector, digest: xxhash.xxh3_64 | None = None
+) -> Squares:
     """out = ``MIXING_WEIGHT`` * (peer - own), and the squares for ``refusal``, in one pass; ``out`` may be ``peer`` or ``own`` itself.
 
     The peer's delta is exactly the negative of this one, because rounding is symmetric in sign. So an exchange adds zero to the sum over
@@ -216,7 +232,9 @@ def square_norm(buffer: Vector, digest: xxhash.xxh3_64 | None = None) -> float:
     return norm
 
 
-def relative_distance(own_square_norm: float, peer_square_norm: float, square_distance: float) -> float:
+def relative_distance(
+    own_square_norm: float, peer_square_norm: float, square_distance: float
+) -> float:
     """||peer - own|| / max(||own||, ||peer||), from the squares: 0.0 for two zero vectors, inf when anything is not finite.
 
     At most 2. Both nodes of an exchange compute it from the same two snapshots.
@@ -231,7 +249,9 @@ def refusal(own_square_norm: float, peer_square_norm: float, distance: float) ->
     """Why a peer's snapshot is rejected: "nonfinite", "norm" or "diverged"; None: it is accepted. ``distance``: relative."""
     if not math.isfinite(distance):
         return "nonfinite"
-    if max(own_square_norm, peer_square_norm) > MAX_NORM_RATIO**2 * min(own_square_norm, peer_square_norm):
+    if max(own_square_norm, peer_square_norm) > MAX_NORM_RATIO**2 * min(
+        own_square_norm, peer_square_norm
+    ):
         return "norm"
     return "diverged" if distance > MAX_DISTANCE else None
 
@@ -262,7 +282,8 @@ class Snapshots:
         self._nbytes, self._learnt_from = schema.nbytes, schema.learnt_from
         self._pool = pool
         self._shadow = shadow
-        self._last: tuple[int, Snapshot] | None = None  # of a shadow revision: it is often frozen again unchanged
+        # of a shadow revision: it is often frozen again unchanged
+        self._last: tuple[int, Snapshot] | None = None
 
     def freeze(self) -> Snapshot:
         """The shadow at this moment. The caller must release its buffer."""
@@ -271,11 +292,17 @@ class Snapshots:
             vector, k, digest = self._pool[buffer], self._learnt_from, xxhash.xxh3_64()
             digest.update(vector[:k].data)
             norm = square_norm(vector[k:], digest)
-            finite = math.isfinite(norm) and bool(np.isfinite(vector[:k]).all())  # squares of large statistics may be infinite
-            self._last = self._shadow.revision, Snapshot(buffer, self._shadow.version, digest.intdigest(), norm, finite)
+            # squares of large statistics may be infinite
+            finite = math.isfinite(norm) and bool(np.isfinite(vector[:k]).all())
+            self._last = (
+                self._shadow.revision,
+                Snapshot(buffer, self._shadow.version, digest.intdigest(), norm, finite),
+            )
         return self._last[1]._replace(buffer=buffer)
 
-    def compare(self, own: Snapshot, payload: memoryview | None, checksum: int, out: int) -> tuple[float, str | None]:
+    def compare(
+        self, own: Snapshot, payload: memoryview | None, checksum: int, out: int
+    ) -> tuple[float, str | None]:
         """Writes w (peer - own) to pool buffer ``out``.
 
         Returns: the relative distance, and None or the reason why the peer's copy in ``payload`` can't be used.
@@ -283,7 +310,11 @@ class Snapshots:
         if payload is None or payload.nbytes != self._nbytes:
             return math.inf, "size"
         mine, delta = self._pool[own.buffer], self._pool[out]
-        peer, k, digest = np.frombuffer(payload, dtype=np.float32), self._learnt_from, xxhash.xxh3_64()
+        peer, k, digest = (
+            np.frombuffer(payload, dtype=np.float32),
+            self._learnt_from,
+            xxhash.xxh3_64(),
+        )
         delta_into(peer[:k], mine[:k], delta[:k], digest)
         parameters = delta_into(peer[k:], mine[k:], delta[k:], digest)
         if digest.intdigest() != checksum:

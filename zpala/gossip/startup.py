@@ -23,7 +23,8 @@ from zpala.gossip.heartbeats import KnownProcesses
 from zpala.gossip.membership import ACTIVE, Member, NodeState, Phase
 from zpala.gossip.state_transfer import Donor, Joiner
 
-DISCOVER_S = 1.5  # shortest time that a node looks for a running cluster if it doesn't wait for all nodes
+# shortest time that a node looks for a running cluster if it doesn't wait for all nodes
+DISCOVER_S = 1.5
 MISSING_SHOWN = 10  # names in a log line
 REJOIN_FAILURES = 3  # failed transfers; then a node that joins again keeps its own state
 NONCE = re.compile("[0-9a-f]{16}")
@@ -47,7 +48,10 @@ def run_to_join(seen: Sequence[Seen]) -> bytes:
 
 def leads(rank: int, version: int, seen: Sequence[Seen]) -> bool:
     """Whether this node starts the run: all others wait, it has the highest version, and of equals the lowest rank."""
-    return all(node.phase == Phase.WAITING and (-version, rank) < (-node.version, node.rank) for node in seen)
+    return all(
+        node.phase == Phase.WAITING and (-version, rank) < (-node.version, node.rank)
+        for node in seen
+    )
 
 
 class Startup:
@@ -58,7 +62,14 @@ class Startup:
     """
 
     def __init__(
-        self, node: NodeState, known: KnownProcesses, joiner: Joiner, donor: Donor, nonce: bytes, resumed: bool, starts_anew: bool
+        self,
+        node: NodeState,
+        known: KnownProcesses,
+        joiner: Joiner,
+        donor: Donor,
+        nonce: bytes,
+        resumed: bool,
+        starts_anew: bool,
     ) -> None:
         self._node = node
         self._settings = node.settings
@@ -76,8 +87,13 @@ class Startup:
         """When the next timeout ends, in monotonic seconds; inf once this node learns."""
         if self._node.phase is Phase.JOINING:
             return self._joiner.deadline()
-        ends = (self._node.since + limit_s for limit_s in (DISCOVER_S, self._settings.start_timeout_s))
-        return min((end for end in ends if end > now and self._node.phase is Phase.WAITING), default=math.inf)
+        ends = (
+            self._node.since + limit_s for limit_s in (DISCOVER_S, self._settings.start_timeout_s)
+        )
+        return min(
+            (end for end in ends if end > now and self._node.phase is Phase.WAITING),
+            default=math.inf,
+        )
 
     def step(self, now: float) -> None:
         """Starts or joins a run if it is time, unless the learner is busy with a state."""
@@ -109,21 +125,32 @@ class Startup:
             self._joiner.begin()
             node.enter(Phase.JOINING, now)
         elif self._enough(len(seen) + 1, now) and leads(node.rank, node.version, seen):
-            missing = [host.name for host in node.hosts if host.rank not in {node.rank, *(peer.rank for peer in seen)}]
-            more = f" and {len(missing) - MISSING_SHOWN} more" if len(missing) > MISSING_SHOWN else ""
+            missing = [
+                host.name
+                for host in node.hosts
+                if host.rank not in {node.rank, *(peer.rank for peer in seen)}
+            ]
+            more = (
+                f" and {len(missing) - MISSING_SHOWN} more" if len(missing) > MISSING_SHOWN else ""
+            )
             without = f" without {missing[:MISSING_SHOWN]}{more}" if missing else ""
             node.out.log(
-                "warning" if missing and self._settings.wait_for == "all" else "info", f"starting run {self._own_nonce.hex()}{without}"
+                "warning" if missing and self._settings.wait_for == "all" else "info",
+                f"starting run {self._own_nonce.hex()}{without}",
             )
             self._donor.capture()  # the others get this state even if the first update takes long
 
     def _seen(self, now: float) -> list[Seen]:
         """All live nodes: neighbours with a session each way, and others known from heartbeats, which wait, too."""
         near = [member for member in self._node.members if member.live and member.established]
-        far = [Seen(rank, process.phase, b"", process.version) for rank, process in self._known.others(now)]
-        return [Seen(peer.rank, peer.condition.phase, peer.nonce, peer.condition.version) for peer in near] + [
-            node for node in far if node.phase == Phase.WAITING
+        far = [
+            Seen(rank, process.phase, b"", process.version)
+            for rank, process in self._known.others(now)
         ]
+        return [
+            Seen(peer.rank, peer.condition.phase, peer.nonce, peer.condition.version)
+            for peer in near
+        ] + [node for node in far if node.phase == Phase.WAITING]
 
     def _enough(self, connected: int, now: float) -> bool:
         """Whether the run can start with ``connected`` nodes, this one included."""
@@ -133,7 +160,9 @@ class Startup:
         if now < max(node.since + DISCOVER_S, node.unknown_until):  # a run may be under way
             return False
         wait_for = self._settings.wait_for
-        return (wait_for != "all" and connected >= wait_for) or now >= node.since + self._settings.start_timeout_s
+        return (
+            wait_for != "all" and connected >= wait_for
+        ) or now >= node.since + self._settings.start_timeout_s
 
     def captured(self, version: int, now: float) -> None:
         """The learner has copied its state for the donor."""
@@ -165,20 +194,37 @@ class Startup:
     def _notice_predecessor(self) -> None:
         """Refuses or warns, once, if this node's line has trained before in a run that this process doesn't resume."""
         node = self._node
-        if self._predecessor_noticed or not self._known.has_predecessor or node.nonce in (b"", self._own_nonce):
+        if (
+            self._predecessor_noticed
+            or not self._known.has_predecessor
+            or node.nonce in (b"", self._own_nonce)
+        ):
             return
         self._predecessor_noticed = True
-        names = ", ".join(node.name(member) for member in self._donors()[:MISSING_SHOWN]) or "other nodes"
+        names = (
+            ", ".join(node.name(member) for member in self._donors()[:MISSING_SHOWN])
+            or "other nodes"
+        )
         fact = f"run {node.nonce.hex()}, in which this node has trained before, is still running on {names}"
         advice = "For a new run, stop all nodes (zpala stop HOSTS.txt), and start them with --resume never"
         if self._starts_anew:
-            node.fail(ExitCode.NETWORK, f"{fact}. {advice}. To rejoin the old run, add --run-dir with its directory, and --resume auto.")
+            node.fail(
+                ExitCode.NETWORK,
+                f"{fact}. {advice}. To rejoin the old run, add --run-dir with its directory, and --resume auto.",
+            )
         else:
-            node.out.log("warning", f"{fact}: this node continues with the model and the env_steps of that run. {advice}")
+            node.out.log(
+                "warning",
+                f"{fact}: this node continues with the model and the env_steps of that run. {advice}",
+            )
 
     def _donors(self) -> list[Member]:
         nonce = self._node.nonce
-        of_run = [member for member in self._node.members if member.nonce == nonce and member.condition.phase in ACTIVE]
+        of_run = [
+            member
+            for member in self._node.members
+            if member.nonce == nonce and member.condition.phase in ACTIVE
+        ]
         return [member for member in of_run if member.live and member.established]
 
     def adopted(self, version: int, now: float) -> None:
@@ -187,7 +233,8 @@ class Startup:
         if self._node.halted:
             return
         if self._node.rejoining:
-            self._node.version = max(self._node.version, version)  # a version never falls while a process learns
+            # a version never falls while a process learns
+            self._node.version = max(self._node.version, version)
             self._continue(now)
         else:
             self._node.version = version
@@ -226,8 +273,14 @@ class Startup:
         failures = self._node.counters["adoption_failures"] - self._failures
         if failures < REJOIN_FAILURES and donors:
             self._joiner.on_timer(donors, now)
-        elif failures >= REJOIN_FAILURES or self._source is not None or now > self._node.since + self._settings.dead_s:
-            self._node.out.log("warning", "no other node can send its state: keeping this node's own")
+        elif (
+            failures >= REJOIN_FAILURES
+            or self._source is not None
+            or now > self._node.since + self._settings.dead_s
+        ):
+            self._node.out.log(
+                "warning", "no other node can send its state: keeping this node's own"
+            )
             self.stay(now)
 
     def stay(self, now: float) -> None:

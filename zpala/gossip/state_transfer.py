@@ -21,7 +21,8 @@ from zpala.gossip.membership import Member, NodeState
 from zpala.gossip.messages import ProcessEntry, StateData, StateRequest
 from zpala.gossip.snapshots import Vector, checksum
 
-FRESH_S = 1.0  # a captured state is sent to all nodes that ask within this time, and until the learner's next update
+# a captured state is sent to all nodes that ask within this time, and until the learner's next update
+FRESH_S = 1.0
 PAUSE_S = 0.4  # after a failed transfer
 
 
@@ -76,7 +77,10 @@ class Joiner:
         donor = self._donor
         if donor is not None and self._stage is _Stage.FETCHING:
             if now >= self._give_up_at or self._is_gone(donor, donors):
-                self._fail(f"{self._node.name(donor)} did not answer within 2 x gossip.exchange_timeout_s, or has left", now)
+                self._fail(
+                    f"{self._node.name(donor)} did not answer within 2 x gossip.exchange_timeout_s, or has left",
+                    now,
+                )
             elif donor.session_out not in (0, self._asked_in):
                 self._ask(donor)
         if self._stage is _Stage.SEARCHING and donors and now >= self._search_at:
@@ -84,11 +88,17 @@ class Joiner:
 
     def _is_gone(self, donor: Member, donors: Collection[Member]) -> bool:
         """Whether the donor has died or left. After a mere reset of the connection, the missing part is requested again."""
-        return donor.incarnation != self._donor_incarnation or not donor.live or (donor.established and donor not in donors)
+        return (
+            donor.incarnation != self._donor_incarnation
+            or not donor.live
+            or (donor.established and donor not in donors)
+        )
 
     def _choose(self, donors: Collection[Member], now: float) -> None:
         others = [member for member in donors if member.rank != self._failed]
-        donor = self._donor = self._node.rng.choice(sorted(others or donors, key=lambda member: member.rank))
+        donor = self._donor = self._node.rng.choice(
+            sorted(others or donors, key=lambda member: member.rank)
+        )
         self._donor_incarnation = donor.incarnation
         self._stage = _Stage.FETCHING
         self._state_id = self._part = 0
@@ -100,13 +110,17 @@ class Joiner:
 
     def _ask(self, donor: Member) -> None:
         self._asked_in = donor.session_out
-        self._node.send(donor, StateRequest(session=donor.session_out, state_id=self._state_id, part=self._part))
+        self._node.send(
+            donor, StateRequest(session=donor.session_out, state_id=self._state_id, part=self._part)
+        )
 
     def _fail(self, why: str, now: float) -> None:
         self._node.counters["adoption_failures"] += 1
         if self._donor is not None:
             self._failed = self._donor.rank
-        self._node.out.log("warning", f"copying the state of a running node failed: {why}; trying the next one")
+        self._node.out.log(
+            "warning", f"copying the state of a running node failed: {why}; trying the next one"
+        )
         self._search_at = now + PAUSE_S
         self._stop(_Stage.SEARCHING)
 
@@ -115,20 +129,34 @@ class Joiner:
         self._donor = None
         self._give_up_at = math.inf
 
-    def on_data(self, member: Member, message: StateData, payload: memoryview | None, now: float) -> None:
+    def on_data(
+        self, member: Member, message: StateData, payload: memoryview | None, now: float
+    ) -> None:
         """``payload``: the bytes of the part. After the last one, the learner gets ``AdoptState``."""
         if member is not self._donor or self._stage is not _Stage.FETCHING:
             return
-        if message.part == 0 and message.state_id != self._state_id:  # the first answer, or the state that was asked for is gone
+        # the first answer, or the state that was asked for is gone
+        if message.part == 0 and message.state_id != self._state_id:
             self._state_id, self._part = message.state_id, 0
         if (message.state_id, message.part) != (self._state_id, self._part):
             return
         name, array = list(self._parts.items())[self._part]
-        received = np.frombuffer(payload, dtype=np.float32) if payload is not None and payload.nbytes == array.nbytes else None
-        damaged = received is None or checksum(received) != message.checksum or not np.isfinite(received).all()
+        received = (
+            np.frombuffer(payload, dtype=np.float32)
+            if payload is not None and payload.nbytes == array.nbytes
+            else None
+        )
+        damaged = (
+            received is None
+            or checksum(received) != message.checksum
+            or not np.isfinite(received).all()
+        )
         if received is None or damaged or message.nonce != self._node.nonce:
             self._node.counters["adoption_rejected"] += 1
-            self._fail(f"{name} of {self._node.name(member)} are {'damaged' if damaged else 'of another run'}", now)
+            self._fail(
+                f"{name} of {self._node.name(member)} are {'damaged' if damaged else 'of another run'}",
+                now,
+            )
             return
         np.copyto(array, received)
         self._part += 1
@@ -137,13 +165,20 @@ class Joiner:
             return
         self._adopted = message
         self._stop(_Stage.INSTALLING)
-        self._node.out.learner(AdoptState(version=message.version, optimizer_steps=message.optimizer_steps))
+        self._node.out.learner(
+            AdoptState(version=message.version, optimizer_steps=message.optimizer_steps)
+        )
 
 
 class Donor:
     """Sends this node's state to any number of joiners."""
 
-    def __init__(self, node: NodeState, parts: Mapping[str, Vector], known: Callable[[float], tuple[ProcessEntry, ...]]) -> None:
+    def __init__(
+        self,
+        node: NodeState,
+        parts: Mapping[str, Vector],
+        known: Callable[[float], tuple[ProcessEntry, ...]],
+    ) -> None:
         self.capturing = False  # the learner has the parts
         self._node = node
         self._known = known  # what a joiner must know of the cluster
@@ -153,7 +188,8 @@ class Donor:
         self._held: StateCaptured | None = None  # the state in the parts
         self._held_since = -math.inf
         self._waiting: dict[int, Member] = {}  # rank -> peer that waits for a newer state
-        self._transfers: dict[tuple[int, int], float] = {}  # (rank, incarnation) -> last request of an active transfer
+        # (rank, incarnation) -> last request of an active transfer
+        self._transfers: dict[tuple[int, int], float] = {}
 
     def array(self, part: int) -> Vector:
         return self._arrays[part]
@@ -163,10 +199,13 @@ class Donor:
         held = self._held
         if held is not None and request.state_id == self._state_id:
             self._send(member, request.part, now)
-        elif held is not None and (held.version == self._node.version or now - self._held_since < FRESH_S):
+        elif held is not None and (
+            held.version == self._node.version or now - self._held_since < FRESH_S
+        ):
             self._send(member, 0, now)
         else:
-            self._transfers.pop((member.rank, member.incarnation), None)  # it starts over, so its old transfer must not delay the capture
+            # it starts over, so its old transfer must not delay the capture
+            self._transfers.pop((member.rank, member.incarnation), None)
             self._waiting[member.rank] = member
             self.on_timer(now)
 
@@ -174,7 +213,9 @@ class Donor:
         """Asks the learner for a newer state if a peer waits for one and no transfer is active."""
         if self._waiting and not self.capturing:
             timeout_s = self._node.settings.exchange_timeout_s
-            self._transfers = {process: at for process, at in self._transfers.items() if now - at < timeout_s}
+            self._transfers = {
+                process: at for process, at in self._transfers.items() if now - at < timeout_s
+            }
             if not self._transfers:
                 self.capture()
 

@@ -68,7 +68,11 @@ class StepFactor:
         self._updates = 0
         if self._square_moved > 0.0:
             w, share = MIXING_WEIGHT, live / (live - 1)
-            repeated = self._momentum * max(0.0, 1.0 - w * share * self._exchanges / self._updates_each)
+            repeated = self._momentum * max(
+                0.0, 1.0 - w * share * self._exchanges / self._updates_each
+            )
             accumulated = (1.0 + repeated) / (1.0 - repeated)
-            found = w * (1.0 - w) * share * self._square_distance / (self._square_moved * accumulated)
+            found = (
+                w * (1.0 - w) * share * self._square_distance / (self._square_moved * accumulated)
+            )
             self._independence += SMOOTHING * (min(found, 1.0) - self._independence)

@@ -42,7 +42,11 @@ class Gatekeeper:
     """
 
     def __init__(
-        self, context: sockets.Context, poller: zmq.Poller, rejections: Rejections, allowed: Collection[str | None] | None
+        self,
+        context: sockets.Context,
+        poller: zmq.Poller,
+        rejections: Rejections,
+        allowed: Collection[str | None] | None,
     ) -> None:
         self.allowed: Collection[str | None] = allowed or ()
         self.monitor_address = sockets.monitor_address()
@@ -64,7 +68,9 @@ class Gatekeeper:
                     continue
                 self._rejections.handshakes_failed += 1
                 if event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
-                    self._rejections.log(f"a connection to this node was rejected: {reason(value, self._keyed)}")
+                    self._rejections.log(
+                        f"a connection to this node was rejected: {reason(value, self._keyed)}"
+                    )
 
     def close(self) -> None:
         self._monitor.close()
@@ -101,4 +107,6 @@ def reason(value: int, keyed: bool) -> str:
         return "the peer does not speak this protocol"
     if keyed:
         return "the peer doesn't use keys. Check its copy of hosts.txt"
-    return "the peer uses keys, but this node's hosts.txt has none. Give every node the same hosts.txt"
+    return (
+        "the peer uses keys, but this node's hosts.txt has none. Give every node the same hosts.txt"
+    )

@@ -44,7 +44,9 @@ class Claim:
 def is_own_address(address: str) -> bool:
     """Whether a numeric address belongs to this machine, that is, whether a socket can be bound to it."""
     try:
-        family, _, _, _, target = socket.getaddrinfo(address, 0, type=socket.SOCK_DGRAM, flags=socket.AI_NUMERICHOST)[0]
+        family, _, _, _, target = socket.getaddrinfo(
+            address, 0, type=socket.SOCK_DGRAM, flags=socket.AI_NUMERICHOST
+        )[0]
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.bind(target)
     except OSError:
@@ -58,12 +60,17 @@ class Machine:
 
     hostname: str = field(default_factory=socket.gethostname)
     is_own: Callable[[str], bool] = is_own_address
-    look_up: Callable[[tuple[str, ...]], dict[str, tuple[str, ...]]] = field(default_factory=lambda: cache(look_up_all))
+    look_up: Callable[[tuple[str, ...]], dict[str, tuple[str, ...]]] = field(
+        default_factory=lambda: cache(look_up_all)
+    )
 
     def own_addresses(self, hosts: HostList) -> dict[Host, list[str]]:
         """The addresses of every line that belong to this machine. Names are resolved only once."""
         addresses = self.look_up(tuple(host.address for host in hosts))
-        return {host: [address for address in addresses.get(host.address, ()) if self.is_own(address)] for host in hosts}
+        return {
+            host: [address for address in addresses.get(host.address, ()) if self.is_own(address)]
+            for host in hosts
+        }
 
 
 def claim_line(
@@ -110,8 +117,12 @@ def claim_line(
             )
     for host, address in sorted(candidates, key=lambda candidate: candidate[0].name not in resumed):
         if (listener := _listen(host, address)) is not None:
-            return Claim(host.rank, listener, next((key for key in keys if key.public == host.key), None))
-    used = "; ".join(f"line {host.source_line} ({host.name}, port {host.port})" for host, _ in candidates)
+            return Claim(
+                host.rank, listener, next((key for key in keys if key.public == host.key), None)
+            )
+    used = "; ".join(
+        f"line {host.source_line} ({host.name}, port {host.port})" for host, _ in candidates
+    )
     raise PortInUse(
         f"all lines of the hosts file for this node are in use: {used}. Stop the node or program that uses the port ('ss -ltnp' shows it), "
         "or add a line for another node."
@@ -128,7 +139,9 @@ def _named(hosts: HostList, name: str, machine: Machine) -> tuple[Host, str]:
 def _matching(hosts: HostList, machine: Machine) -> list[tuple[Host, str]]:
     """The lines of this machine, each with the address to listen on: several loopback lines, or one other."""
     own = machine.own_addresses(hosts)
-    matching = [host for host in hosts if own[host]] or [host for host in hosts if _is_own_name(host.address, machine.hostname)]
+    matching = [host for host in hosts if own[host]] or [
+        host for host in hosts if _is_own_name(host.address, machine.hostname)
+    ]
     if not matching:
         addresses = machine.look_up(tuple(host.address for host in hosts))
         unknown = [host.address for host in hosts if not addresses.get(host.address)]
@@ -145,9 +158,15 @@ def _matching(hosts: HostList, machine: Machine) -> list[tuple[Host, str]]:
     return candidates
 
 
-def _with_key(candidates: list[tuple[Host, str]], keys: Sequence[SecretKey]) -> list[tuple[Host, str]]:
+def _with_key(
+    candidates: list[tuple[Host, str]], keys: Sequence[SecretKey]
+) -> list[tuple[Host, str]]:
     """The candidates whose secret key is among ``keys``. Raises SecurityError if there is none."""
-    if found := [(host, address) for host, address in candidates if any(key.public == host.key for key in keys)]:
+    if found := [
+        (host, address)
+        for host, address in candidates
+        if any(key.public == host.key for key in keys)
+    ]:
         return found
     if any(key.secret.hex() == host.key for host, _ in candidates for key in keys):
         raise SecurityError(
@@ -155,7 +174,8 @@ def _with_key(candidates: list[tuple[Host, str]], keys: Sequence[SecretKey]) -> 
             "It is not secret any more: delete its file, run 'zpala keys new' and put the public key that it prints on the line."
         )
     wanted = "; ".join(
-        f"line {host.source_line} of the hosts file ({host.name}) has the public key {host.key}" for host, _ in candidates[:4]
+        f"line {host.source_line} of the hosts file ({host.name}) has the public key {host.key}"
+        for host, _ in candidates[:4]
     )
     if not keys:
         raise SecurityError(
@@ -178,7 +198,9 @@ def _listening_address(host: Host, own: list[str], machine: Machine) -> str:
 def _listening(candidates: list[tuple[Host, str]], listen: str) -> tuple[Host, str]:
     """The candidate for ``--listen``, with its address and port."""
     address, port = _parse_listen(listen)
-    chosen = [host for host, _ in candidates if host.port == port] or [host for host, _ in candidates]
+    chosen = [host for host, _ in candidates if host.port == port] or [
+        host for host, _ in candidates
+    ]
     if len(chosen) > 1:
         raise NetworkError(f"--listen {listen} matches {_listed(chosen)}. Choose one with --name.")
     return replace(chosen[0], port=port or chosen[0].port), address
@@ -190,13 +212,17 @@ def _parse_listen(listen: str) -> tuple[str, int | None]:
     if not is_numeric(listen.strip("[]")) and ":" in listen:
         host, _, digits = listen.rpartition(":")
         if not (digits.isascii() and digits.isdigit() and 0 < int(digits) < 65536):
-            raise ConfigError(f"--listen {listen}: {digits!r} is not a port. Write HOST:PORT with a port from 1 to 65535.")
+            raise ConfigError(
+                f"--listen {listen}: {digits!r} is not a port. Write HOST:PORT with a port from 1 to 65535."
+            )
         port = int(digits)
     host = "127.0.0.1" if host == "localhost" else host.strip("[]")
     if host in ("", WILDCARD) or (is_numeric(host) and ipaddress.ip_address(host).is_unspecified):
         return WILDCARD, port
     if not is_numeric(host):
-        raise ConfigError(f"--listen {listen}: {host!r} is not an IP address. Write one of this machine's, or * for all of them.")
+        raise ConfigError(
+            f"--listen {listen}: {host!r} is not an IP address. Write one of this machine's, or * for all of them."
+        )
     return host, port
 
 
@@ -211,7 +237,9 @@ def _listen(host: Host, address: str) -> socket.socket | None:
         if error.errno == errno.EACCES:
             raise NetworkError(f"this user may not use {where}. Use a port above 1023.") from None
         if error.errno == errno.EADDRNOTAVAIL:
-            raise ConfigError(f"{where} can't listen on {address}, which is not an address of this machine.") from error
+            raise ConfigError(
+                f"{where} can't listen on {address}, which is not an address of this machine."
+            ) from error
         raise
 
 
@@ -220,7 +248,9 @@ def _is_own_name(host: str, hostname: str) -> bool:
     host, hostname = host.lower(), hostname.lower()
     if is_numeric(host) or host.split(".")[0] == "localhost":
         return False
-    return host == hostname or (host.split(".")[0] == hostname.split(".")[0] and ("." not in host or "." not in hostname))
+    return host == hostname or (
+        host.split(".")[0] == hostname.split(".")[0] and ("." not in host or "." not in hostname)
+    )
 
 
 def _is_loopback(address: str) -> bool:
@@ -244,4 +274,6 @@ def free_ports(count: int) -> list[int]:
         found.append(port)
         if len(found) == count:
             return found
-    raise ConfigError(f"no {count} free ports between {PORTS.start} and {PORTS.stop - 1} on this machine. Start fewer nodes (-n).")
+    raise ConfigError(
+        f"no {count} free ports between {PORTS.start} and {PORTS.stop - 1} on this machine. Start fewer nodes (-n)."
+    )

@@ -45,12 +45,17 @@ def read_hosts(peers: Path, environ: Mapping[str, str] = os.environ) -> tuple[st
             text = decode_text(peers.read_bytes())
         except (OSError, UnicodeDecodeError) as error:
             reason = error.strerror if isinstance(error, OSError) else "it is not UTF-8 text"
-            raise ConfigError(f"{peers}: cannot read hosts.txt ({reason}). Name a file of host:port lines.") from None
+            raise ConfigError(
+                f"{peers}: cannot read hosts.txt ({reason}). Name a file of host:port lines."
+            ) from None
     return text, parse_hosts(text, str(peers))
 
 
 def hosts_at_start(
-    peers: Path, wait_for: int | Literal["all"], limit_s: float, environ: Mapping[str, str] = os.environ
+    peers: Path,
+    wait_for: int | Literal["all"],
+    limit_s: float,
+    environ: Mapping[str, str] = os.environ,
 ) -> tuple[str, HostList]:
     """``read_hosts`` for a new node: waits until the name of ``dns:NAME:PORT`` has ``wait_for`` addresses, at most ``limit_s`` seconds.
 
@@ -64,7 +69,9 @@ def hosts_at_start(
 
     name, port = _name_and_port(str(peers))
     if wait_for == "all":
-        raise ConfigError(f"--peers {peers}: {name} may not have the addresses of all nodes yet. Give the number of nodes: --wait-for N.")
+        raise ConfigError(
+            f"--peers {peers}: {name} may not have the addresses of all nodes yet. Give the number of nodes: --wait-for N."
+        )
     deadline, before = time.monotonic() + limit_s, -1
     while True:
         text = hosts_text(_addresses(name) or (), port)
@@ -97,7 +104,9 @@ def hosts_of_name(peers: str) -> str:
     addresses = _addresses(name)
     if not addresses:
         reason = "the name server does not answer" if addresses is None else "unknown name"
-        raise ConfigError(f"--peers {peers}: {name} has no address ({reason}). Ask for a name that stands for all nodes.")
+        raise ConfigError(
+            f"--peers {peers}: {name} has no address ({reason}). Ask for a name that stands for all nodes."
+        )
     return hosts_text(addresses, port)
 
 
@@ -132,23 +141,45 @@ def hosts_of_job(peers: str, environ: Mapping[str, str]) -> str:
     """
     given = peers.removeprefix(SLURM)
     if given and not (given.isdecimal() and 1 <= int(given) <= 65_535):
-        raise ConfigError(f"--peers {peers}: write slurm: or slurm:PORT, with a port from 1 to 65535.")
+        raise ConfigError(
+            f"--peers {peers}: write slurm: or slurm:PORT, with a port from 1 to 65535."
+        )
     machines, tasks = environ.get("SLURM_STEP_NODELIST"), environ.get("SLURM_STEP_TASKS_PER_NODE")
     if machines is None or tasks is None:
-        raise ConfigError(f"--peers {peers}: this process is no task of a Slurm job. Start it with srun, as examples/slurm.sbatch does.")
+        raise ConfigError(
+            f"--peers {peers}: this process is no task of a Slurm job. Start it with srun, as examples/slurm.sbatch does."
+        )
     try:
         done = subprocess.run(
-            [shutil.which("scontrol") or "scontrol", "show", "hostnames", machines], capture_output=True, text=True, timeout=30, check=True
+            [shutil.which("scontrol") or "scontrol", "show", "hostnames", machines],
+            capture_output=True,
+            text=True,
+            timeout=30,
+            check=True,
         )
     except (OSError, subprocess.SubprocessError) as error:
-        raise ConfigError(f"--peers {peers}: scontrol can't list the job's machines ({error}).") from None
-    counts = [int(count) for count, times in re.findall(r"(\d+)(?:\(x(\d+)\))?", tasks) for _ in range(int(times or 1))]
+        raise ConfigError(
+            f"--peers {peers}: scontrol can't list the job's machines ({error})."
+        ) from None
+    counts = [
+        int(count)
+        for count, times in re.findall(r"(\d+)(?:\(x(\d+)\))?", tasks)
+        for _ in range(int(times or 1))
+    ]
     first = _first_port(peers, environ)
-    addresses = [f"{name}:{first + i}" for name, count in zip(done.stdout.split(), counts, strict=True) for i in range(count)]
+    addresses = [
+        f"{name}:{first + i}"
+        for name, count in zip(done.stdout.split(), counts, strict=True)
+        for i in range(count)
+    ]
     return "".join(f"n{rank} {address}\n" for rank, address in enumerate(addresses))
 
 
 def _first_port(peers: str, environ: Mapping[str, str]) -> int:
     """The port of the first task of every machine."""
     given = peers.removeprefix(SLURM)
-    return int(given) if given else SLURM_PORTS[int(environ["SLURM_JOB_ID"]) * TASKS_PER_MACHINE % len(SLURM_PORTS)]
+    return (
+        int(given)
+        if given
+        else SLURM_PORTS[int(environ["SLURM_JOB_ID"]) * TASKS_PER_MACHINE % len(SLURM_PORTS)]
+    )

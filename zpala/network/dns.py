@@ -13,7 +13,8 @@ from collections.abc import Iterable
 from concurrent.futures import Future, wait
 from typing import Final
 
-START_LIMIT_S: Final = 7.0  # if the first of two DNS servers is silent, the second one answers after 5 s
+# if the first of two DNS servers is silent, the second one answers after 5 s
+START_LIMIT_S: Final = 7.0
 
 _log = logging.getLogger(__name__)
 
@@ -42,15 +43,29 @@ def look_up_all(hosts: Iterable[str], limit_s: float = START_LIMIT_S) -> dict[st
     if silent := [host for host, future in futures.items() if not future.done()]:
         more = f" and {len(silent) - 4} more" if len(silent) > 4 else ""
         _log.warning(
-            "can't resolve %s%s within %g s. Check the DNS server, or use IP addresses in hosts.txt.", ", ".join(silent[:4]), more, limit_s
+            "can't resolve %s%s within %g s. Check the DNS server, or use IP addresses in hosts.txt.",
+            ", ".join(silent[:4]),
+            more,
+            limit_s,
         )
-    return {host: () if future.exception() else future.result() for host, future in futures.items() if future.done()}
+    return {
+        host: () if future.exception() else future.result()
+        for host, future in futures.items()
+        if future.done()
+    }
 
 
 def addresses_of(host: str) -> tuple[str, ...]:
     """Resolves ``host`` in this thread. IPv4 comes first, because a node on "localhost" listens on the first address."""
-    found = sorted(socket.getaddrinfo(host, None, type=socket.SOCK_STREAM), key=lambda entry: entry[0] != socket.AF_INET)
-    numeric = [socket.getnameinfo(entry[4], socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)[0] for entry in found]  # with IPv6 scope
+    found = sorted(
+        socket.getaddrinfo(host, None, type=socket.SOCK_STREAM),
+        key=lambda entry: entry[0] != socket.AF_INET,
+    )
+    # with IPv6 scope
+    numeric = [
+        socket.getnameinfo(entry[4], socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)[0]
+        for entry in found
+    ]
     return tuple(dict.fromkeys(numeric))
 
 

@@ -58,7 +58,11 @@ class HostsFile:
             return None
         self._read = self._seen
         if problem and problem != self._problem:
-            _log.warning("%s. This node continues with the %d nodes that it knows.", problem, len(self._hosts))
+            _log.warning(
+                "%s. This node continues with the %d nodes that it knows.",
+                problem,
+                len(self._hosts),
+            )
         self._problem = problem
         if growth is not None:
             self._log_changes(growth.hosts)
@@ -74,26 +78,44 @@ class HostsFile:
         with self._path.open("rb") as file:
             content = file.read(BYTES_MAX + 1)
         if len(content) > BYTES_MAX:
-            raise ConfigError(f"{self._path}: larger than {BYTES_MAX >> 20} MiB, so not a hosts.txt; restore the file")
+            raise ConfigError(
+                f"{self._path}: larger than {BYTES_MAX >> 20} MiB, so not a hosts.txt; restore the file"
+            )
         hosts = parse_hosts(decode_text(content), str(self._path))
         problem = self._hosts.discontinued(hosts, str(self._path))
         if problem is not None:
             raise ConfigError(problem)
-        if [(host.identity, host.host_port) for host in hosts] == [(host.identity, host.host_port) for host in self._hosts]:
+        if [(host.identity, host.host_port) for host in hosts] == [
+            (host.identity, host.host_port) for host in self._hosts
+        ]:
             return None
         same_size = len(hosts) == len(self._hosts)
-        return Growth(hosts, self._topology if same_size else load_topology(self._topology.source, len(hosts)))
+        return Growth(
+            hosts, self._topology if same_size else load_topology(self._topology.source, len(hosts))
+        )
 
     def _log_changes(self, hosts: HostList) -> None:
         before = len(self._hosts)
         if len(hosts) > before:
             names = [host.name for host in hosts.hosts[before : before + NAMES_SHOWN]]
             more = " and more" * (len(hosts) - before > NAMES_SHOWN)
-            _log.info("%s: %d nodes instead of %d; new: %s%s", self._path, len(hosts), before, ", ".join(names), more)
+            _log.info(
+                "%s: %d nodes instead of %d; new: %s%s",
+                self._path,
+                len(hosts),
+                before,
+                ", ".join(names),
+                more,
+            )
         for old, new in zip(self._hosts, hosts, strict=False):
             if old.host_port != new.host_port:
                 _log.info(
-                    "%s:%d: the address of %s changed from %s to %s", self._path, new.source_line, new.name, old.host_port, new.host_port
+                    "%s:%d: the address of %s changed from %s to %s",
+                    self._path,
+                    new.source_line,
+                    new.name,
+                    old.host_port,
+                    new.host_port,
                 )
 
 

@@ -73,13 +73,19 @@ def new_key(folder: Path | None = None, name: str | None = None) -> SecretKey:
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError as error:
-        raise ConfigError(f"{folder}: can't write the secret key here ({error.strerror}). Choose another --dir.") from None
+        raise ConfigError(
+            f"{folder}: can't write the secret key here ({error.strerror}). Choose another --dir."
+        ) from None
     try:
         _write_once(path, _TEXT.format(secret=secret.hex()).encode())
     except FileExistsError:
-        raise ConfigError(f"{path} exists already. Choose another --name, or print its public key: zpala keys show {path}") from None
+        raise ConfigError(
+            f"{path} exists already. Choose another --name, or print its public key: zpala keys show {path}"
+        ) from None
     except OSError as error:
-        raise ConfigError(f"{path}: can't write the secret key ({error.strerror}). Choose another --dir.") from None
+        raise ConfigError(
+            f"{path}: can't write the secret key ({error.strerror}). Choose another --dir."
+        ) from None
     return SecretKey(public.hex(), secret, path)
 
 
@@ -97,7 +103,9 @@ def secret_keys(place: Path | None) -> tuple[SecretKey, ...]:
     except NotADirectoryError:
         pass
     except OSError as error:
-        raise SecurityError(f"{path}: can't read this folder ({error.strerror}). Name a key file or folder with --key.") from None
+        raise SecurityError(
+            f"{path}: can't read this folder ({error.strerror}). Name a key file or folder with --key."
+        ) from None
     else:
         return tuple(read_key(path / name) for name in names if name.endswith(SUFFIX))
     return (read_key(path),)
@@ -105,7 +113,9 @@ def secret_keys(place: Path | None) -> tuple[SecretKey, ...]:
 
 def with_keys(hosts: HostList, folder: Path) -> str:
     """The text of a hosts.txt in which every node of ``hosts`` has the public key of ``folder/NAME.key``. Raises SecurityError."""
-    return "".join(f"{host.line} {read_key(folder / f'{host.name}{SUFFIX}').public}\n" for host in hosts)
+    return "".join(
+        f"{host.line} {read_key(folder / f'{host.name}{SUFFIX}').public}\n" for host in hosts
+    )
 
 
 def read_key(path: Path) -> SecretKey:
@@ -114,7 +124,8 @@ def read_key(path: Path) -> SecretKey:
     Raises: SecurityError; the text names the file and the fix, but never its content.
     """
     try:
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)  # NONBLOCK: opening a pipe would wait
+        # NONBLOCK: opening a pipe would wait
+        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
         try:
             status = os.fstat(descriptor)
             _check_owner(path, status)
@@ -139,9 +150,12 @@ def read_key(path: Path) -> SecretKey:
 
 def _check_owner(path: Path, status: os.stat_result) -> None:
     if not stat.S_ISREG(status.st_mode):
-        raise SecurityError(f"{path}: not a regular file. Name a file that 'zpala keys new' created.")
+        raise SecurityError(
+            f"{path}: not a regular file. Name a file that 'zpala keys new' created."
+        )
     mode = stat.S_IMODE(status.st_mode)
-    if status.st_uid == 0 != os.geteuid() and mode & 0o077 == 0o040:  # as Kubernetes mounts a Secret for another user
+    # as Kubernetes mounts a Secret for another user
+    if status.st_uid == 0 != os.geteuid() and mode & 0o077 == 0o040:
         return
     if status.st_uid != os.geteuid():
         raise SecurityError(

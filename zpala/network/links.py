@@ -38,7 +38,8 @@ class _Route(NamedTuple):
 @dataclass(slots=True)
 class _Link:
     lookup: Future[tuple[str, ...]] | None  # of the peer's host name, until there are routes
-    routes: list[_Route] = field(default_factory=list)  # one for each address, until one of them has sent a frame
+    # one for each address, until one of them has sent a frame
+    routes: list[_Route] = field(default_factory=list)
     hello: bytes | None = None  # waits for the connection
     failing_since: float | None = None  # nothing could be sent
     redial_after_s: float = REDIAL_S
@@ -135,12 +136,22 @@ class Links:
         lookup, link.lookup = link.lookup, None
         host = self.hosts[rank]
         if (error := lookup.exception()) is not None:
-            self._rejections.log(f"can't connect to {host.host_port}: unknown host name ({error}); retrying")
+            self._rejections.log(
+                f"can't connect to {host.host_port}: unknown host name ({error}); retrying"
+            )
             return
         for address in lookup.result():
             endpoint = sockets.endpoint(address, host.port)
             place = sockets.monitor_address()
-            dealer = sockets.dealer_socket(self._context, endpoint, self._payload_bytes, self._dead_link_s, self._own_key, host.key, place)
+            dealer = sockets.dealer_socket(
+                self._context,
+                endpoint,
+                self._payload_bytes,
+                self._dead_link_s,
+                self._own_key,
+                host.key,
+                place,
+            )
             monitor = sockets.monitor_socket(self._context, place)
             self._poller.register(dealer, zmq.POLLIN)
             self._poller.register(monitor, zmq.POLLIN)
@@ -173,10 +184,17 @@ class Links:
         self._rejections.handshakes_failed += 1
         if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH and self._own_key is not None:
             key = self._own_key.public
-            self._rejections.log(f"{peer} rejects this node, because its hosts.txt doesn't contain this node's key {key}")
+            self._rejections.log(
+                f"{peer} rejects this node, because its hosts.txt doesn't contain this node's key {key}"
+            )
         elif event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
-            self._rejections.log(f"connection to {peer} failed: {reason(value, self._own_key is not None)}")
-        elif value != errno.EAGAIN:  # that is a timeout: a node that starts listens before it answers
+            self._rejections.log(
+                f"connection to {peer} failed: {reason(value, self._own_key is not None)}"
+            )
+        elif value != errno.EAGAIN:
+            # that is a timeout: a node that starts listens before it answers
             link.broken_off += 1
             if link.broken_off == BROKEN_OFF_MAX:
-                self._rejections.log(f"every handshake with {peer} fails. Check the key on its line of hosts.txt")
+                self._rejections.log(
+                    f"every handshake with {peer} fails. Check the key on its line of hosts.txt"
+                )

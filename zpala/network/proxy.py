@@ -33,9 +33,15 @@ POLL_MAX_S: Final = 0.1
 MESSAGES_PER_TURN: Final = 32  # most messages read from one socket before the others
 WAKE_BYTES: Final = 4096  # most wake-up calls that one read takes from the pipe
 HANGUP_S: Final = 0.1  # within this time, peers close their connections to a node that leaves
-LEAVE_LIMIT_S: Final = 1.5  # the protocol tells all peers within about a second that this node leaves
+# the protocol tells all peers within about a second that this node leaves
+LEAVE_LIMIT_S: Final = 1.5
 
-_LEVELS: Final = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
+_LEVELS: Final = {
+    "debug": logging.DEBUG,
+    "info": logging.INFO,
+    "warning": logging.WARNING,
+    "error": logging.ERROR,
+}
 
 _log = logging.getLogger(__name__)
 
@@ -115,20 +121,39 @@ class Proxy:
         with ExitStack() as stack:
             # One I/O thread moves 1 GB/s, but encrypts only 0.34 GB/s.
             context: sockets.Context = zmq.Context(io_threads=2 if encrypted else 1)
-            context.set(zmq.MAX_SOCKETS, context.get(zmq.SOCKET_LIMIT))  # the default is enough for 340 peers
-            stack.callback(context.destroy)  # ``term`` would wait forever for a socket whose setup has failed
+            # the default is enough for 340 peers
+            context.set(zmq.MAX_SOCKETS, context.get(zmq.SOCKET_LIMIT))
+            # ``term`` would wait forever for a socket whose setup has failed
+            stack.callback(context.destroy)
             poller = zmq.Poller()
             poller.register(self._wake_reader, zmq.POLLIN)
-            self._gatekeeper = Gatekeeper(context, poller, self.rejections, {host.key for host in self._hosts} if encrypted else None)
+            self._gatekeeper = Gatekeeper(
+                context,
+                poller,
+                self.rejections,
+                {host.key for host in self._hosts} if encrypted else None,
+            )
             stack.callback(self._gatekeeper.close)
             self._router = sockets.router_socket(
-                context, self._claim.listener, self._dead_link_s, self._claim.key, self._gatekeeper.monitor_address
+                context,
+                self._claim.listener,
+                self._dead_link_s,
+                self._claim.key,
+                self._gatekeeper.monitor_address,
             )
             stack.callback(self._router.close, linger=sockets.LEAVE_LINGER_MS)
             stack.callback(self._router.disable_monitor)
             poller.register(self._router, zmq.POLLIN)
             payload_bytes = self._protocol.buffers[0].nbytes
-            self._links = Links(context, poller, self._hosts, payload_bytes, self._dead_link_s, self._claim.key, self.rejections)
+            self._links = Links(
+                context,
+                poller,
+                self._hosts,
+                payload_bytes,
+                self._dead_link_s,
+                self._claim.key,
+                self.rejections,
+            )
             stack.callback(self._links.close)
             self._perform(self._protocol.start(time.monotonic()))
             worker.ready()
@@ -145,7 +170,9 @@ class Proxy:
     def _read_rest(self) -> None:
         """Drops what peers send until they have read LEAVE: the kernel discards it if the socket closes with unread messages."""
         until = time.monotonic() + HANGUP_S
-        while (left_s := until - time.monotonic()) > 0 and self._router.poll(math.ceil(1000 * left_s)):
+        while (left_s := until - time.monotonic()) > 0 and self._router.poll(
+            math.ceil(1000 * left_s)
+        ):
             with suppress(zmq.Again):
                 self._router.recv_multipart(zmq.DONTWAIT, copy=False)
 
@@ -181,12 +208,15 @@ class Proxy:
             link, now = first.bytes, time.monotonic()
             try:
                 if len(frames) != 1:
-                    raise codec.ProtocolError("limit", f"a message of {len(frames)} frames instead of one")
+                    raise codec.ProtocolError(
+                        "limit", f"a message of {len(frames)} frames instead of one"
+                    )
                 message = codec.decode_up(frames[0].buffer)
             except codec.ProtocolError as error:
                 self._perform(self._protocol.on_bad_frame(None, link, error, now))
             else:
-                key = str(first.get("User-Id")) if self._claim.key is not None else None  # set by ``Gatekeeper``, not by the peer
+                # set by ``Gatekeeper``, not by the peer
+                key = str(first.get("User-Id")) if self._claim.key is not None else None
                 self._perform(self._protocol.on_up(link, message, now, key))
 
     def _read_dealer(self, rank: int, dealer: sockets.Socket) -> None:
@@ -240,11 +270,14 @@ class Proxy:
         sent = self._links.send(rank, codec.encode(message), now, keep=isinstance(message, m.Hello))
         return () if sent else self._protocol.on_link_lost(None, rank, now)
 
-    def _send_down(self, link: bytes, message: m.DownMessage, payload: events.Payload | None) -> Iterable[events.Action]:
+    def _send_down(
+        self, link: bytes, message: m.DownMessage, payload: events.Payload | None
+    ) -> Iterable[events.Action]:
         parts: list[Any] = [link, codec.encode(message)]
         if payload is not None:
             parts.append(self._protocol.payload_array(payload).data.cast("B"))
         sent = sockets.try_to_send(self._router, parts)
         now = time.monotonic()
-        actions = [] if payload is None else self._protocol.on_sent(payload, now)  # libzmq has its own copy
+        # libzmq has its own copy
+        actions = [] if payload is None else self._protocol.on_sent(payload, now)
         return actions if sent else [*actions, *self._protocol.on_link_lost(link, None, now)]

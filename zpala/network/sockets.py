@@ -37,7 +37,11 @@ LEAVE_LINGER_MS: Final = 500
 ZAP_DOMAIN: Final = b"zpala"
 DEAD_LINK_S: Final = 10.0
 _HANDSHAKE_MS: Final = 3_000
-_HANDSHAKES_FAILED: Final = zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+_HANDSHAKES_FAILED: Final = (
+    zmq.EVENT_HANDSHAKE_FAILED_AUTH
+    | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
+    | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+)
 _numbers = itertools.count()
 
 
@@ -49,8 +53,12 @@ def listening_socket(host: str, port: int) -> socket.socket:
     """
     if host == "*":
         host = "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
-    family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)[0]
-    listener = socket.create_server(address, family=family, backlog=LISTEN_BACKLOG, dualstack_ipv6=host == "::")
+    family, _, _, _, address = socket.getaddrinfo(
+        host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST
+    )[0]
+    listener = socket.create_server(
+        address, family=family, backlog=LISTEN_BACKLOG, dualstack_ipv6=host == "::"
+    )
     listener.setblocking(False)
     return listener
 
@@ -74,9 +82,19 @@ def router_socket(
         monitor: address at which ``monitor_socket`` receives failed handshakes.
     """
     host, port = listener.getsockname()[:2]
-    options: dict[int, Any] = {zmq.ROUTER_MANDATORY: 1, zmq.RCVHWM: 64, zmq.SNDHWM: 64, zmq.MAXMSGSIZE: UP_MAX + CURVE_OVERHEAD_BYTES}
+    options: dict[int, Any] = {
+        zmq.ROUTER_MANDATORY: 1,
+        zmq.RCVHWM: 64,
+        zmq.SNDHWM: 64,
+        zmq.MAXMSGSIZE: UP_MAX + CURVE_OVERHEAD_BYTES,
+    }
     if own_key is not None:
-        options |= {zmq.CURVE_SERVER: 1, zmq.CURVE_SECRETKEY: own_key.secret, zmq.ZAP_DOMAIN: ZAP_DOMAIN, zmq.ZAP_ENFORCE_DOMAIN: 1}
+        options |= {
+            zmq.CURVE_SERVER: 1,
+            zmq.CURVE_SECRETKEY: own_key.secret,
+            zmq.ZAP_DOMAIN: ZAP_DOMAIN,
+            zmq.ZAP_ENFORCE_DOMAIN: 1,
+        }
     router = _network_socket(context, zmq.ROUTER, dead_link_s, monitor, options)
     router.setsockopt(zmq.USE_FD, listener.detach())
     router.bind(endpoint(host, port))
@@ -120,7 +138,9 @@ def dealer_socket(
     return dealer
 
 
-def _network_socket(context: Context, kind: int, dead_link_s: float, monitor: str | None, options: dict[int, Any]) -> Socket:
+def _network_socket(
+    context: Context, kind: int, dead_link_s: float, monitor: str | None, options: dict[int, Any]
+) -> Socket:
     made = context.socket(kind)
     general = {
         zmq.LINGER: 0,
@@ -158,7 +178,8 @@ def thread_socket(address: str, *, bind: bool, timeout_s: float) -> Socket:
     """One end of an inproc connection between two threads. Each thread creates, uses and closes its own. ``recv`` waits ``timeout_s``."""
     made: Socket = zmq.Context.instance().socket(zmq.PAIR)
     made.setsockopt(zmq.LINGER, 0)
-    made.setsockopt(zmq.SNDHWM, 0)  # no message may be lost while the other thread waits for a simulator
+    # no message may be lost while the other thread waits for a simulator
+    made.setsockopt(zmq.SNDHWM, 0)
     made.setsockopt(zmq.RCVTIMEO, int(1000 * timeout_s))
     if bind:
         made.bind(address)

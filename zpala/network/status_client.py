@@ -57,7 +57,13 @@ class Answer:
     advice: str = ""
 
 
-def ask(hosts: HostList, keys: Sequence[SecretKey] = (), answer_s: float = ANSWER_S, *, stop: bytes | None = None) -> list[Answer]:
+def ask(
+    hosts: HostList,
+    keys: Sequence[SecretKey] = (),
+    answer_s: float = ANSWER_S,
+    *,
+    stop: bytes | None = None,
+) -> list[Answer]:
     """Asks ``THREADS`` nodes at a time, each for at most about 7 seconds and ``answer_s`` per address of its name.
 
     Args:
@@ -73,7 +79,14 @@ def ask(hosts: HostList, keys: Sequence[SecretKey] = (), answer_s: float = ANSWE
         context.destroy()
 
 
-def _ask(context: sockets.Context, host: Host, key: SecretKey | None, answer_s: float, *, stop: bytes | None) -> Answer:
+def _ask(
+    context: sockets.Context,
+    host: Host,
+    key: SecretKey | None,
+    answer_s: float,
+    *,
+    stop: bytes | None,
+) -> Answer:
     if host.key is not None and key is None:
         advice = "no secret key of a line in hosts.txt; give --key, or run this on a node's machine"
         return Answer(host, problem=NoAnswer.NO_KEY, advice=advice)
@@ -90,24 +103,50 @@ def _ask(context: sockets.Context, host: Host, key: SecretKey | None, answer_s: 
             return answer
         failures.append(answer)
     # A program that listens on one address tells more than a closed port, and a closed port more than an address out of reach.
-    return min(failures, key=lambda answer: (answer.problem is NoAnswer.UNREACHABLE, answer.problem is NoAnswer.PORT_CLOSED))
+    return min(
+        failures,
+        key=lambda answer: (
+            answer.problem is NoAnswer.UNREACHABLE,
+            answer.problem is NoAnswer.PORT_CLOSED,
+        ),
+    )
 
 
-def _ask_at(context: sockets.Context, host: Host, address: str, key: SecretKey | None, question: bytes, answer_s: float) -> Answer:
+def _ask_at(
+    context: sockets.Context,
+    host: Host,
+    address: str,
+    key: SecretKey | None,
+    question: bytes,
+    answer_s: float,
+) -> Answer:
     """Asks the node at one of its addresses."""
     place = sockets.monitor_address()
     with (
-        closing(sockets.dealer_socket(context, sockets.endpoint(address, host.port), 0, CONNECT_S, key, host.key, place)) as dealer,
+        closing(
+            sockets.dealer_socket(
+                context, sockets.endpoint(address, host.port), 0, CONNECT_S, key, host.key, place
+            )
+        ) as dealer,
         closing(sockets.monitor_socket(context, place)) as monitor,
     ):
         try:
-            return _converse(host, address, question, dealer, monitor, answer_s, keyed=key is not None)
+            return _converse(
+                host, address, question, dealer, monitor, answer_s, keyed=key is not None
+            )
         finally:
             dealer.disable_monitor()
 
 
 def _converse(
-    host: Host, address: str, question: bytes, dealer: sockets.Socket, monitor: sockets.Socket, answer_s: float, *, keyed: bool
+    host: Host,
+    address: str,
+    question: bytes,
+    dealer: sockets.Socket,
+    monitor: sockets.Socket,
+    answer_s: float,
+    *,
+    keyed: bool,
 ) -> Answer:
     """Sends the question as soon as there is a connection."""
     asked_at: float | None = None
@@ -129,10 +168,16 @@ def _converse(
                 return Answer(host, problem=NoAnswer.OTHER_VERSION, advice=error.detail)
             if isinstance(message, Status):
                 if message.condition.phase not in set(Phase):
-                    return Answer(host, problem=NoAnswer.OTHER_VERSION, advice=f"its phase {message.condition.phase!r} is unknown here")
+                    return Answer(
+                        host,
+                        problem=NoAnswer.OTHER_VERSION,
+                        advice=f"its phase {message.condition.phase!r} is unknown here",
+                    )
                 return Answer(host, message, time.monotonic() - (asked_at or now))
             if isinstance(message, Reject):
-                rejection = NoAnswer.OTHER_VERSION if "version" in message.mine else NoAnswer.REJECTED
+                rejection = (
+                    NoAnswer.OTHER_VERSION if "version" in message.mine else NoAnswer.REJECTED
+                )
                 return Answer(host, problem=rejection, advice=message.mine)
         with suppress(zmq.Again):
             for event, value in failed_handshakes(monitor):
@@ -141,7 +186,8 @@ def _converse(
                     return Answer(host, problem=NoAnswer.KEY_REJECTED, advice=advice)
                 if event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
                     return Answer(host, problem=NoAnswer.KEY_MISMATCH, advice=reason(value, keyed))
-                if asked_at is None and keyed and value != errno.EAGAIN:  # a timeout: a node that starts listens before it answers
+                # a timeout: a node that starts listens before it answers
+                if asked_at is None and keyed and value != errno.EAGAIN:
                     advice = "its key is not that of its line in hosts.txt; check the line"
                     silence = Answer(host, problem=NoAnswer.KEY_MISMATCH, advice=advice)
     return silence
@@ -169,7 +215,9 @@ def wait_until_closed(hosts: Sequence[Host], limit_s: float) -> list[bool]:
 def _is_closed(host: Host, addresses: Sequence[str]) -> bool:
     """Whether the port of ``host`` refuses connections at one of its ``addresses``, and accepts them at none."""
     answers = [_probe(host, address) for address in addresses]
-    return None not in answers and any(answer is not None and answer.problem is NoAnswer.PORT_CLOSED for answer in answers)
+    return None not in answers and any(
+        answer is not None and answer.problem is NoAnswer.PORT_CLOSED for answer in answers
+    )
 
 
 def _probe(host: Host, address: str) -> Answer | None:

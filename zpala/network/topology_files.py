@@ -47,7 +47,9 @@ def load_topology(name_or_path: str, size: int) -> Topology:
     if separated := _separated(rows):
         more = f" and {len(separated) - NAMED_MAX} more" if len(separated) > NAMED_MAX else ""
         named = ", ".join(map(str, separated[:NAMED_MAX])) + more
-        raise ConfigError(f"{path}: not connected for {size} nodes: no path leads from node 0 to {named}; add an edge between the parts")
+        raise ConfigError(
+            f"{path}: not connected for {size} nodes: no path leads from node 0 to {named}; add an edge between the parts"
+        )
     return Topology(name_or_path, str(path), size, rows)
 
 
@@ -56,7 +58,9 @@ def shipped_topologies() -> dict[str, Path]:
     package = Path(__file__).resolve().parent.parent
     folders = (package / "topologies", package.parent / "topologies")
     folder = next((folder for folder in folders if (folder / "full.py").is_file()), folders[0])
-    return {path.stem: path for path in sorted(folder.glob("*.py")) if not path.stem.startswith("_")}
+    return {
+        path.stem: path for path in sorted(folder.glob("*.py")) if not path.stem.startswith("_")
+    }
 
 
 def _find(name_or_path: str) -> Path:
@@ -66,10 +70,14 @@ def _find(name_or_path: str) -> Path:
     path = user_path(name_or_path).absolute()  # an environment may change the working directory
     if path.suffix in (".py", ".edges"):
         if not path.is_file():
-            raise ConfigError(f"{name_or_path}: no such topology file; the shipped ones have no file ending: {', '.join(shipped)}")
+            raise ConfigError(
+                f"{name_or_path}: no such topology file; the shipped ones have no file ending: {', '.join(shipped)}"
+            )
         return path
     close = difflib.get_close_matches(name_or_path, shipped, n=3)
-    hint = f"did you mean {' or '.join(repr(name) for name in close)}? Choose" if close else "choose"
+    hint = (
+        f"did you mean {' or '.join(repr(name) for name in close)}? Choose" if close else "choose"
+    )
     raise ConfigError(
         f"unknown topology {name_or_path!r}; {hint} {', '.join(shipped)}, or name your own file by its path; it ends in .py or .edges"
     )
@@ -80,15 +88,21 @@ def _load_function(path: Path) -> Callable[[int, int], Iterable[int]]:
         module = import_file(path)
     except (Exception, SystemExit) as error:  # whatever it raises is the file's error
         where = f":{error.lineno}" if isinstance(error, SyntaxError) and error.lineno else ""
-        raise ConfigError(f"{path}{where}: cannot be loaded: {type(error).__name__}: {error}") from error
+        raise ConfigError(
+            f"{path}{where}: cannot be loaded: {type(error).__name__}: {error}"
+        ) from error
     function = getattr(module, "neighbours", None)
     if not callable(function):
-        raise ConfigError(f"{path}: no function 'neighbours'; define neighbours(index: int, size: int) -> set[int]")
+        raise ConfigError(
+            f"{path}: no function 'neighbours'; define neighbours(index: int, size: int) -> set[int]"
+        )
     loaded: Callable[[int, int], Iterable[int]] = function
     return loaded
 
 
-def _row(path: Path, function: Callable[[int, int], Iterable[int]], index: int, size: int) -> frozenset[int]:
+def _row(
+    path: Path, function: Callable[[int, int], Iterable[int]], index: int, size: int
+) -> frozenset[int]:
     call = f"neighbours({index}, {size})"
     try:
         row = frozenset(map(operator.index, function(index, size)))
@@ -100,7 +114,9 @@ def _row(path: Path, function: Callable[[int, int], Iterable[int]], index: int, 
         if neighbour == index:
             raise ConfigError(f"{path}: {call} contains {index} itself; leave it out")
         if not 0 <= neighbour < size:
-            raise ConfigError(f"{path}: {call} contains {neighbour}; nodes are numbered 0 to {size - 1}")
+            raise ConfigError(
+                f"{path}: {call} contains {neighbour}; nodes are numbered 0 to {size - 1}"
+            )
     return row
 
 
@@ -114,11 +130,17 @@ def _read_edges(path: Path, size: int) -> tuple[frozenset[int], ...]:
         words = raw.partition("#")[0].split()
         if not words:
             continue
-        if len(words) != 2 or not all(word.isascii() and word.isdigit() and len(word) < 10 for word in words):
-            raise ConfigError(f"{path}:{number}: {raw.strip()!r} is not an edge; write two ranks, for example '0 1'")
+        if len(words) != 2 or not all(
+            word.isascii() and word.isdigit() and len(word) < 10 for word in words
+        ):
+            raise ConfigError(
+                f"{path}:{number}: {raw.strip()!r} is not an edge; write two ranks, for example '0 1'"
+            )
         first, second = map(int, words)
         if max(first, second) >= size:
-            raise ConfigError(f"{path}:{number}: node {max(first, second)}; hosts.txt has {size} nodes, numbered 0 to {size - 1}")
+            raise ConfigError(
+                f"{path}:{number}: node {max(first, second)}; hosts.txt has {size} nodes, numbered 0 to {size - 1}"
+            )
         if first == second:
             raise ConfigError(f"{path}:{number}: an edge from {first} to itself; leave it out")
         rows[first].add(second)

@@ -29,11 +29,14 @@ SLOW_START_S = 10.0  # between two log lines about environments that take long t
 SMOOTHING = 0.1  # weight of a new duration in the mean
 STOP_LIMIT_S = 3.0  # for all actors together
 
-_LEARNED = b"learned"  # message: the actor copies what wrappers have learned, and answers with the same
+# message: the actor copies what wrappers have learned, and answers with the same
+_LEARNED = b"learned"
 
-_ARGS = b"args"  # message: the actor sets the arguments that follow as JSON, and answers with the same and an error, if there is one
+# message: the actor sets the arguments that follow as JSON, and answers with the same and an error, if there is one
+_ARGS = b"args"
 
-_CHECKED_ARGS = b"checked args"  # message: the same for arguments that another actor has accepted, without an answer
+# message: the same for arguments that another actor has accepted, without an answer
+_CHECKED_ARGS = b"checked args"
 
 _log = logging.getLogger(__name__)
 _numbers = itertools.count()
@@ -81,10 +84,12 @@ class Actor:
         self.busy = False
         self.step_s = 0.0
         self._uses_workers = uses_workers
-        self._environments: Environments | None = None  # other threads may only read its ``recent_learned``
+        # other threads may only read its ``recent_learned``
+        self._environments: Environments | None = None
         self._make = make
         self._rollout = rollout
-        self._limit_s = limit_s + START_LIMIT_S if uses_workers else limit_s  # workers have their own timeouts, and take time to start
+        # workers have their own timeouts, and take time to start
+        self._limit_s = limit_s + START_LIMIT_S if uses_workers else limit_s
         self._interrupted = interrupted
         self._supervisor = supervisor
         self._worker = Worker(name, self._run, supervisor, failure=EnvironmentFailed)
@@ -117,7 +122,8 @@ class Actor:
             before, calls = calls, self._calls
             return calls > before
 
-        self._worker.start(self._limit_s * len(self.columns), progress)  # a vector environment starts all its environments in one call
+        # a vector environment starts all its environments in one call
+        self._worker.start(self._limit_s * len(self.columns), progress)
 
     def send_actions(self, t: int) -> None:
         """Tells the actor to step with the actions of row ``t``, which are in the rollout."""
@@ -144,7 +150,8 @@ class Actor:
             except zmq.Again:
                 self.check()
             now = time.monotonic()
-            waited_s = waited_s + min(now - looked_at, 5 * LOOK_S) if calls == self._calls else 0.0  # more: the process was paused
+            # more: the process was paused
+            waited_s = waited_s + min(now - looked_at, 5 * LOOK_S) if calls == self._calls else 0.0
             looked_at, calls = now, self._calls
             limit_s = max(self._limit_s, PATIENCE * self._longest_s)
             if waited_s > limit_s:
@@ -163,7 +170,8 @@ class Actor:
         deadline, answer = time.monotonic() + limit_s, b""
         with suppress(zmq.Again):
             self.socket.send(_LEARNED, zmq.DONTWAIT)
-        while answer != _LEARNED and not self._failed and time.monotonic() < deadline:  # the answer to a step may come first
+        # the answer to a step may come first
+        while answer != _LEARNED and not self._failed and time.monotonic() < deadline:
             with suppress(zmq.Again):
                 answer = self.socket.recv()
         return self._learned
@@ -246,8 +254,13 @@ class Actor:
                     continue
                 t = int.from_bytes(message, "little")
                 began = self._called_at = time.monotonic()
-                ended = environments.step(self._rollout.action(t, start, stop), self._rollout.row(t, start, stop))
-                self._episodes = [episode._replace(environment=first_environment + episode.environment) for episode in ended]
+                ended = environments.step(
+                    self._rollout.action(t, start, stop), self._rollout.row(t, start, stop)
+                )
+                self._episodes = [
+                    episode._replace(environment=first_environment + episode.environment)
+                    for episode in ended
+                ]
                 took_s = time.monotonic() - began
                 self.step_s += (took_s - self.step_s) * (SMOOTHING if self.step_s else 1.0)
                 learner.send(b"", zmq.DONTWAIT)
@@ -265,7 +278,9 @@ class Actor:
         try:
             self._learned = environments.learned()
         except Exception as error:  # of any type
-            _log.warning("%s: the checkpoint lacks what wrappers have learned: %s", self.name, error)
+            _log.warning(
+                "%s: the checkpoint lacks what wrappers have learned: %s", self.name, error
+            )
 
     def _returned(self) -> None:
         """Counts a call of an environment that has returned. Raises ``Interrupted`` if the thread is to end, also within a step."""

@@ -21,8 +21,10 @@ from zpala.rl.rollout import Rollout
 
 ROOM = 1.5  # shares for which a rollout has room, so that a fast node can make up for slow ones
 SMOOTHING = 0.2  # weight of the newest update in the mean durations
-MARGIN = 1.5  # by which a limit must be met before the batch is divided again, so that noise doesn't switch back and forth
-SLOW_LEARNING = "learning takes longer than simulating"  # every node makes all optimiser steps, so only the simulation would get faster
+# by which a limit must be met before the batch is divided again, so that noise doesn't switch back and forth
+MARGIN = 1.5
+# every node makes all optimiser steps, so only the simulation would get faster
+SLOW_LEARNING = "learning takes longer than simulating"
 SLOW_AVERAGING = "averaging takes longer than a round would"
 
 _log = logging.getLogger(__name__)
@@ -41,9 +43,12 @@ def own_environments(config: Config, spec: EnvironmentSpec, nodes: int, cores: i
         cores: The number of this node's cores.
     """
     num_envs, workers = config.environment.num_envs, config.environment.worker_count
-    if spec.own_size or not (scales_with_nodes(config) and find_algorithm(config.algorithm.name).ONE_STEP):
+    if spec.own_size or not (
+        scales_with_nodes(config) and find_algorithm(config.algorithm.name).ONE_STEP
+    ):
         return num_envs
-    if not (workers or spec.images):  # fast environments and a small network: an update takes about as long with fewer of them
+    # fast environments and a small network: an update takes about as long with fewer of them
+    if not (workers or spec.images):
         return num_envs
     parallel = min(workers or cores, num_envs)
     return max(math.ceil(num_envs / nodes), parallel)
@@ -91,7 +96,9 @@ class BatchShare:
         stays_whole = 2 * votes > 1 + view.neighbours_live
         self.num_steps = self._whole_steps
         if not stays_whole:
-            self.num_steps = max(math.ceil(self._whole_steps / nodes), min(self._shortest, self._whole_steps))
+            self.num_steps = max(
+                math.ceil(self._whole_steps / nodes), min(self._shortest, self._whole_steps)
+            )
         self.room = min(math.ceil(ROOM * self.num_steps), self._whole_steps)
         self._algorithm.share = self.num_steps / self._whole_steps
         if nodes > 1 and (nodes, self.in_round) not in self._logged:
@@ -106,7 +113,9 @@ class BatchShare:
         shares = rollout.valid_steps() / (self.num_steps * rollout.num_envs)
         return math.sqrt(self._algorithm.nodes * shares)
 
-    def measured(self, steps: float, simulating_s: float, learning_s: float, exchange_s: float) -> None:
+    def measured(
+        self, steps: float, simulating_s: float, learning_s: float, exchange_s: float
+    ) -> None:
         """Call after every update.
 
         Args:
@@ -118,7 +127,9 @@ class BatchShare:
             return
         self._updates += 1
         weight = max(SMOOTHING, 1.0 / self._updates)
-        self._simulating_s += weight * (simulating_s * self._whole_steps / steps - self._simulating_s)
+        self._simulating_s += weight * (
+            simulating_s * self._whole_steps / steps - self._simulating_s
+        )
         self._learning_s += weight * (learning_s - self._learning_s)
         if weight > SMOOTHING:  # the first updates are often slow
             return

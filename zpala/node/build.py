@@ -28,7 +28,14 @@ from zpala.node.metrics import Report
 from zpala.node.probe import Probe, probe_environment, specification
 from zpala.rl.compatibility import refuse_combinations
 from zpala.rl.environments.crashes import CrashMonitor
-from zpala.rl.environments.instances import BLOCK, EVALUATION_MAX, TRAINING_MAX, Instance, numbered_instances, temporary_instances
+from zpala.rl.environments.instances import (
+    BLOCK,
+    EVALUATION_MAX,
+    TRAINING_MAX,
+    Instance,
+    numbered_instances,
+    temporary_instances,
+)
 from zpala.rl.environments.make import make_environments
 from zpala.rl.environments.stepping import Environments, EnvironmentSpec
 from zpala.rl.environments.wrapper_state import Learned
@@ -48,9 +55,12 @@ from zpala.system.threads import Supervisor
 from zpala.system.user_code.files import file_label
 from zpala.system.user_code.sources import checksum, source_files
 
-network_lock = ForkSafeLock()  # held while a network is built: PyTorch draws its weights from the generator of the process
-NODE_BYTES = 500_000_000  # memory of a node without its replay buffer: PyTorch, a network for images and a rollout
-NAMED_SOURCES_MAX = 24  # source files with a field of their own in the agreement, which has to fit into one message
+# held while a network is built: PyTorch draws its weights from the generator of the process
+network_lock = ForkSafeLock()
+# memory of a node without its replay buffer: PyTorch, a network for images and a rollout
+NODE_BYTES = 500_000_000
+# source files with a field of their own in the agreement, which has to fit into one message
+NAMED_SOURCES_MAX = 24
 ACTORS_MAX = 128  # each needs about five file descriptors, and a process often may have only 1,024
 _DECIDED_BEFORE = "the run has decided so before"
 
@@ -64,7 +74,9 @@ def check_environment(config: Config, rank: int) -> Probe:
     return probe
 
 
-def choose_workers(config: Config, probe: Probe, record: Record, earlier: Record | None, free_bytes: int) -> tuple[int, str]:
+def choose_workers(
+    config: Config, probe: Probe, record: Record, earlier: Record | None, free_bytes: int
+) -> tuple[int, str]:
     """Returns the number of workers and the reason. "auto" keeps the decision in the ``earlier`` record if the environments are the same.
 
     Args:
@@ -90,7 +102,9 @@ def _probe_for_resuming(config: Config, rank: int) -> Probe | None:
         return None
     earlier = None
     with suppress(RunDirectoryError):  # the node that owns the record reports it
-        earlier = next(filter(None, map(newest_record, sorted(config.run.directory.glob("nodes/*")))), None)
+        earlier = next(
+            filter(None, map(newest_record, sorted(config.run.directory.glob("nodes/*")))), None
+        )
     if earlier is None:
         return None
     probe = probe_environment(config.with_workers(earlier.workers), BLOCK * rank)
@@ -103,7 +117,9 @@ def evaluation_instances(config: Config, rank: int, folder: Path) -> list[Instan
     """The instances of the node's evaluations. A simulator in a worker may be large or need a licence, so one is the default there."""
     settings = config.environment
     default = 1 if settings.worker_count else min(settings.num_envs, EVALUATION_MAX)
-    return numbered_instances(BLOCK * rank + TRAINING_MAX, config.run.eval_envs or default, folder, evaluation=True)
+    return numbered_instances(
+        BLOCK * rank + TRAINING_MAX, config.run.eval_envs or default, folder, evaluation=True
+    )
 
 
 def check_evaluation(config: Config, spec: EnvironmentSpec, rank: int = 0) -> None:
@@ -114,12 +130,16 @@ def check_evaluation(config: Config, spec: EnvironmentSpec, rank: int = 0) -> No
         with temporary_instances(1, BLOCK * rank + TRAINING_MAX, evaluation=True) as (instance,):
             other = specification(config.environment.with_args(config.run.eval_args), instance)
     except ConfigError as error:
-        raise ConfigError(f"run.eval_args: {str(error).replace('--env-arg', '--eval-arg')}") from error
+        raise ConfigError(
+            f"run.eval_args: {str(error).replace('--env-arg', '--eval-arg')}"
+        ) from error
     spaces = (
         ("observations", other.observation(), spec.observation()),
         ("actions", other.actions.describe(), spec.actions.describe()),
     )
-    differences = [f"{name} {there} instead of {here}" for name, there, here in spaces if there != here]
+    differences = [
+        f"{name} {there} instead of {here}" for name, there, here in spaces if there != here
+    ]
     if differences:
         raise ConfigError(
             f"run.eval_args: with them, the environment has {'; '.join(differences)}, so the model can't be evaluated in it. "
@@ -134,7 +154,11 @@ def automatic_device(node: int, gpus: int) -> str:
 
 def choose_device(config: NodeConfig, node: int) -> torch.device:
     """``node``: see ``automatic_device``. Raises Error if the device is missing or doesn't support the settings."""
-    name = automatic_device(node, torch.cuda.device_count()) if config.device == "auto" else config.device
+    name = (
+        automatic_device(node, torch.cuda.device_count())
+        if config.device == "auto"
+        else config.device
+    )
     device = torch.device(name)
     if device.type == "cuda" and (device.index or 0) >= torch.cuda.device_count():
         raise Error(
@@ -149,7 +173,9 @@ def choose_device(config: NodeConfig, node: int) -> torch.device:
 def check_deterministic(config: Config, nodes: int) -> None:
     """Raises ConfigError for several nodes: the time of their exchanges differs from run to run."""
     if config.run.deterministic and nodes > 1:
-        raise ConfigError(f"run.deterministic: true works only with one node, not with {nodes}. Start one node, or use false.")
+        raise ConfigError(
+            f"run.deterministic: true works only with one node, not with {nodes}. Start one node, or use false."
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,7 +184,8 @@ class Parts:
 
     algorithm: Algorithm
     flat: FlatParameters
-    vectors: Mapping[str, torch.Tensor]  # flat: parameters and optimiser state, as ``Connection`` needs them
+    # flat: parameters and optimiser state, as ``Connection`` needs them
+    vectors: Mapping[str, torch.Tensor]
     schema: Schema
     network: str
 
@@ -168,17 +195,29 @@ def build_parts(config: Config, spec: EnvironmentSpec, rank: int, device: torch.
     check_functions(config.algorithm)
     network = _network(config, spec, device)
     flat = FlatParameters(network, device)
-    optimizer = build_optimizer(optimizer_settings(config.algorithm), flat.numel, device, flat.learning)
+    optimizer = build_optimizer(
+        optimizer_settings(config.algorithm), flat.numel, device, flat.learning
+    )
     try:
-        algorithm = build_algorithm(config.algorithm, network, flat, optimizer, seed=torch_seed(config.run.seed, rank))
+        algorithm = build_algorithm(
+            config.algorithm, network, flat, optimizer, seed=torch_seed(config.run.seed, rank)
+        )
     except ConfigError as error:
         raise ConfigError(f"algorithm: {error}.") from error
     # A GPU computes faster than it stores, and a subclass may learn in another way.
-    algorithm.reuse_activations = device.type == "cpu" and algorithm.ONE_STEP and config.algorithm.name in ALGORITHMS
+    algorithm.reuse_activations = (
+        device.type == "cpu" and algorithm.ONE_STEP and config.algorithm.name in ALGORITHMS
+    )
     if device.type == "cuda" and _with_graphs(config):
         algorithm.executor = Graphs(CudaRecorder(device), flat.learning)
     vectors = {"parameters": flat.parameters, **optimizer.state}
-    return Parts(algorithm, flat, vectors, Schema(flat.entries, flat.numel, flat.learnt_from), network.describe())
+    return Parts(
+        algorithm,
+        flat,
+        vectors,
+        Schema(flat.entries, flat.numel, flat.learnt_from),
+        network.describe(),
+    )
 
 
 def check_parts(config: Config, spec: EnvironmentSpec) -> Network:
@@ -192,7 +231,11 @@ def check_parts(config: Config, spec: EnvironmentSpec) -> Network:
 
 def _with_graphs(config: Config) -> bool:
     """Whether to use CUDA graphs: only shipped algorithms and networks are known to support them."""
-    return config.node.cuda_graphs and config.algorithm.name in ALGORITHMS and config.network.name in NETWORK_NAMES
+    return (
+        config.node.cuda_graphs
+        and config.algorithm.name in ALGORITHMS
+        and config.network.name in NETWORK_NAMES
+    )
 
 
 def _network(config: Config, spec: EnvironmentSpec, device: torch.device) -> Network:
@@ -225,20 +268,41 @@ def check_memory(config: Config, spec: EnvironmentSpec, nodes_here: int, availab
         available: bytes for all of them (``memory.available_bytes``).
     """
     limit_mb = config.node.max_memory_mb
-    share = limit_mb * 1_000_000 if isinstance(limit_mb, int) else int(STOP_SHARE * available / nodes_here)
+    share = (
+        limit_mb * 1_000_000
+        if isinstance(limit_mb, int)
+        else int(STOP_SHARE * available / nodes_here)
+    )
     kind = find_algorithm(config.algorithm.name)
-    kind.check_memory(config.algorithm, spec, spec.node_columns(config.environment.num_envs), max(0, share - NODE_BYTES))
+    kind.check_memory(
+        config.algorithm,
+        spec,
+        spec.node_columns(config.environment.num_envs),
+        max(0, share - NODE_BYTES),
+    )
 
 
-def build_collector(config: Config, spec: EnvironmentSpec, algorithm: Algorithm, report: Report) -> Collector:
+def build_collector(
+    config: Config, spec: EnvironmentSpec, algorithm: Algorithm, report: Report
+) -> Collector:
     """Creates the rollout and its collector. With several workers, none waits for another, unless the run or its algorithm needs that."""
     settings, device = config.environment, algorithm.device
     columns = spec.node_columns(settings.num_envs)
-    rollout = Rollout(spec, config.algorithm.num_steps, columns, pinned=device.type == "cuda", extra=algorithm.per_step(), device=device)
+    rollout = Rollout(
+        spec,
+        config.algorithm.num_steps,
+        columns,
+        pinned=device.type == "cuda",
+        extra=algorithm.per_step(),
+        device=device,
+    )
     if min(settings.worker_count, settings.num_envs) < 2 or config.run.deterministic:
         return LockStep(algorithm, rollout, report)
     if not algorithm.SUPPORTS_UNEVEN_STEPS:
-        _log.info("every step waits for the slowest environment, because %s doesn't set SUPPORTS_UNEVEN_STEPS", config.algorithm.label)
+        _log.info(
+            "every step waits for the slowest environment, because %s doesn't set SUPPORTS_UNEVEN_STEPS",
+            config.algorithm.label,
+        )
         return LockStep(algorithm, rollout, report)
     return FirstReady(algorithm, rollout, report)
 
@@ -268,7 +332,9 @@ def build_actors(
     seed_process(environment_seeds(config.run.seed, rank, 0, 1, updates)[0])
     monitor = CrashMonitor(spec.own_size or settings.num_envs, settings.crash_penalty)
 
-    def make(seeds: list[int], instances: list[Instance], workers: int, alive: Callable[[], None]) -> Environments:
+    def make(
+        seeds: list[int], instances: list[Instance], workers: int, alive: Callable[[], None]
+    ) -> Environments:
         environments = make_environments(
             settings.id,
             len(seeds),
@@ -294,14 +360,27 @@ def build_actors(
     for number, share in enumerate(shards(settings.num_envs, count)):
         seeds = environment_seeds(config.run.seed, rank, number, len(share), updates)
         environments = range(spec.own_size) or share
-        states = [learned[environment % len(learned)] for environment in environments] if learned else []
+        states = (
+            [learned[environment % len(learned)] for environment in environments] if learned else []
+        )
         instances = numbered_instances(BLOCK * rank + share.start, len(share), folder)
         name = f"actor {number}"
         workers = len(worker_shares[number]) if settings.worker_count else 0
         create = partial(make, seeds, instances, workers)
         columns = range(spec.columns(environments.start), spec.columns(environments.stop))
         actors.append(
-            Actor(supervisor, name, create, collector.buffer, columns, settings.timeout_s, interrupted, states, args, workers > 0)
+            Actor(
+                supervisor,
+                name,
+                create,
+                collector.buffer,
+                columns,
+                settings.timeout_s,
+                interrupted,
+                states,
+                args,
+                workers > 0,
+            )
         )
     return actors
 
@@ -324,7 +403,14 @@ def _source_fields(config: Config) -> dict[str, str]:
 
     Callbacks and schedules may differ between nodes, so their files are left out.
     """
-    files = source_files([config.environment.id, *config.environment.wrappers, config.network.name, config.algorithm.name])
+    files = source_files(
+        [
+            config.environment.id,
+            *config.environment.wrappers,
+            config.network.name,
+            config.algorithm.name,
+        ]
+    )
     fields: dict[str, str] = {}
     others = []
     for name, path in files.items():
@@ -339,7 +425,9 @@ def _source_fields(config: Config) -> dict[str, str]:
     return fields
 
 
-def agreement(config: Config, spec: EnvironmentSpec, parts: Parts, hosts: HostList, topology: Topology) -> Mapping[str, str]:
+def agreement(
+    config: Config, spec: EnvironmentSpec, parts: Parts, hosts: HostList, topology: Topology
+) -> Mapping[str, str]:
     """The settings that must be equal on all nodes, because averaging different models is meaningless.
 
     lr, entropy bonus, device, num_envs and num_steps may differ.
@@ -347,7 +435,12 @@ def agreement(config: Config, spec: EnvironmentSpec, parts: Parts, hosts: HostLi
     The discount and clipped rewards set the scale of values: averages of two scales would fit neither node.
     """
     a = config.algorithm
-    shipped = {base for kind in ALGORITHMS.values() for base in kind.Settings.__mro__ if issubclass(base, AlgorithmSettings)}
+    shipped = {
+        base
+        for kind in ALGORITHMS.values()
+        for base in kind.Settings.__mro__
+        if issubclass(base, AlgorithmSettings)
+    }
     inherited = {name for base in shipped if isinstance(a, base) for name in base.model_fields}
     own = sorted(type(a).model_fields.keys() - inherited)  # settings that the user's algorithm adds
     fields = {
@@ -356,7 +449,9 @@ def agreement(config: Config, spec: EnvironmentSpec, parts: Parts, hosts: HostLi
         "network": parts.network,
         "frozen parameters": " ".join(sorted(config.network.freeze)),
         "layout": parts.schema.fingerprint,
-        "algorithm": " ".join([a.label, *(f"{name}={_without_folder(getattr(a, name))!r}" for name in own)]),
+        "algorithm": " ".join(
+            [a.label, *(f"{name}={_without_folder(getattr(a, name))!r}" for name in own)]
+        ),
         **_source_fields(config),
         "gamma": repr(a.gamma),
         "clip_rewards": repr(a.clip_rewards),
@@ -368,7 +463,8 @@ def agreement(config: Config, spec: EnvironmentSpec, parts: Parts, hosts: HostLi
         "hosts": hosts.agreed(len(hosts)),
         "topology graph": topology.digest(),
         "total_env_steps": str(config.run.total_env_steps),
-        "targets": ", ".join(f"{target.measure} {target.value}" for target in config.run.targets) or "none",
+        "targets": ", ".join(f"{target.measure} {target.value}" for target in config.run.targets)
+        or "none",
         "best_by": config.run.best_by,
         "seed": str(config.run.seed),
     }

@@ -37,7 +37,8 @@ class _Argument(NamedTuple):
     calls: int
 
 
-_parse_arguments = TypeAdapter(dict[str, _Argument]).validate_json  # of a ``Decision``; raises ValueError
+# of a ``Decision``; raises ValueError
+_parse_arguments = TypeAdapter(dict[str, _Argument]).validate_json
 
 
 class _Metrics(dict[str, Any]):
@@ -46,8 +47,16 @@ class _Metrics(dict[str, Any]):
     asked: ClassVar[set[str]] = set()
 
     def __missing__(self, name: str) -> float:
-        if self and name not in self.asked and (close := difflib.get_close_matches(name, self, n=1, cutoff=0.85)):
-            _log.warning("a callback asks for the metric %r, which doesn't exist, or not yet. Do you mean %r?", name, close[0])
+        if (
+            self
+            and name not in self.asked
+            and (close := difflib.get_close_matches(name, self, n=1, cutoff=0.85))
+        ):
+            _log.warning(
+                "a callback asks for the metric %r, which doesn't exist, or not yet. Do you mean %r?",
+                name,
+                close[0],
+            )
             self.asked.add(name)
         return math.nan
 
@@ -102,9 +111,20 @@ class Callbacks:
                 if not isinstance(callback, Callback):
                     raise TypeError(f"it returned {callback!r}. {_ADVICE}")
             except (Exception, SystemExit) as error:  # of any type: it is the user's
-                raise ConfigError(f"run.callbacks: {file_label(text)}: {type(error).__name__}: {error}{raised_at(error)}.") from error
-            if unknown := [name for name in dir(callback) if name.lstrip("_").startswith("on_") and name not in _METHODS]:
-                _log.warning("%s: zpala never calls %s. It calls %s", type(callback).__name__, ", ".join(unknown), ", ".join(_METHODS))
+                raise ConfigError(
+                    f"run.callbacks: {file_label(text)}: {type(error).__name__}: {error}{raised_at(error)}."
+                ) from error
+            if unknown := [
+                name
+                for name in dir(callback)
+                if name.lstrip("_").startswith("on_") and name not in _METHODS
+            ]:
+                _log.warning(
+                    "%s: zpala never calls %s. It calls %s",
+                    type(callback).__name__,
+                    ", ".join(unknown),
+                    ", ".join(_METHODS),
+                )
             callback._run = self  # noqa: SLF001  # zpala's own attribute, private so that it collides with no name of a subclass
             self._callbacks.append((callback, file_label(text)))
 
@@ -128,7 +148,8 @@ class Callbacks:
         for callback, name in self._callbacks:
             if _has_state(callback):
                 with _named(name, "state_dict"):
-                    state.setdefault(type(callback).__name__, []).append(encoded(callback.state_dict()))  # type: ignore[attr-defined]
+                    saved = encoded(callback.state_dict())  # type: ignore[attr-defined]
+                state.setdefault(type(callback).__name__, []).append(saved)
         self.state = state
 
     def call(self, method: str, *arguments: object) -> None:
@@ -153,8 +174,13 @@ class Callbacks:
 
     def row(self, row: Mapping[str, Any]) -> Mapping[str, Any]:
         """Takes a new ``row`` of metrics; returns it with those of the callbacks."""
-        decided = _parse_arguments(self._connection.decision.args)  # newer than ``env_args`` at the end of the run
-        args = {f"env_args/{name}": value for name, (value, _) in decided.items() if isinstance(value, int | float)}
+        # newer than ``env_args`` at the end of the run
+        decided = _parse_arguments(self._connection.decision.args)
+        args = {
+            f"env_args/{name}": value
+            for name, (value, _) in decided.items()
+            if isinstance(value, int | float)
+        }
         self.metrics = _Metrics({**row, **args, **self.logged})
         return self.metrics
 
@@ -164,7 +190,9 @@ class Callbacks:
             try:
                 self._set(args)
             except ValueError as error:
-                raise ConfigError(f"a callback has set {args} for the environments of all nodes: {error}.") from error
+                raise ConfigError(
+                    f"a callback has set {args} for the environments of all nodes: {error}."
+                ) from error
 
     def _set(self, args: str) -> None:
         """Raises ValueError: an environment has no such attribute."""
@@ -188,11 +216,17 @@ class Callbacks:
             calls = arguments[name].calls if name in arguments else 0
             arguments[name] = _Argument(value, calls + 1)
         try:
-            text = json.dumps(arguments, default=_plain, allow_nan=False, sort_keys=True, separators=(",", ":"))
+            text = json.dumps(
+                arguments, default=_plain, allow_nan=False, sort_keys=True, separators=(",", ":")
+            )
         except (TypeError, ValueError) as error:
-            raise ValueError(f"set_env_args: {error}. Use finite numbers, strings, lists and dicts") from None
+            raise ValueError(
+                f"set_env_args: {error}. Use finite numbers, strings, lists and dicts"
+            ) from None
         if len(text) > ARGUMENTS_MAX_BYTES:
-            raise ValueError(f"set_env_args: {len(text):,} bytes of JSON; at most {ARGUMENTS_MAX_BYTES:,} are allowed")
+            raise ValueError(
+                f"set_env_args: {len(text):,} bytes of JSON; at most {ARGUMENTS_MAX_BYTES:,} are allowed"
+            )
         if self._connection.view.decides and text != self._args:
             self._set(text)
             self._connection.decide(text)
@@ -225,9 +259,12 @@ def _named(callback: str, method: str) -> Iterator[None]:
     """Names the callback and its method in exceptions of the block."""
     try:
         yield
-    except (Interrupted, EnvironmentFailed):  # while the callback waited for the node, as in ``set_env_args``
+    except (Interrupted, EnvironmentFailed):
+        # while the callback waited for the node, as in ``set_env_args``
         raise
     except (Exception, SystemExit) as error:  # of any type: it is the user's
         text = f"callback {callback}: {method} raised {type(error).__name__}: {error}{raised_at(error)}"
         # It would fail on every node, one after another, each after a wait for those before. With USAGE, launch stops all of them.
-        raise Error(text, ExitCode.USAGE if method == "on_run_start" else ExitCode.UNEXPECTED) from error
+        raise Error(
+            text, ExitCode.USAGE if method == "on_run_start" else ExitCode.UNEXPECTED
+        ) from error

@@ -21,7 +21,8 @@ from zpala.rl.rollout import Rollout
 from zpala.rl.step_queue import StepQueue
 from zpala.system.threads import LOOK_S
 
-TOLERATED_DELAY = 0.05  # share of its mean step for which an environment may have to wait for an optional optimiser step
+# share of its mean step for which an environment may have to wait for an optional optimiser step
+TOLERATED_DELAY = 0.05
 ROUND_LOOK_S = 0.01  # between two looks whether a round is due, while all workers step
 
 # Is called before every wait, with the env_steps of the rollout so far and a function that returns the seconds until the wait would end.
@@ -54,7 +55,13 @@ class Collector(ABC):
         if num_steps != self.rollout.num_steps:
             self.rollout = self._whole.head(num_steps)
 
-    def collect(self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile, is_due: IsDue | None = None) -> None:
+    def collect(
+        self,
+        actors: Sequence[Actor],
+        progress: float,
+        meanwhile: Meanwhile,
+        is_due: IsDue | None = None,
+    ) -> None:
         """Fills the rollout. Raises the errors of ``Actor.wait``.
 
         Args:
@@ -62,7 +69,12 @@ class Collector(ABC):
             is_due: Ends the rollout early. The remaining cells are then invalid.
         """
         rollout = self.rollout
-        self.steps = self._fill(actors, progress, lambda cells, time_left: meanwhile(round(cells * self._valid_share), time_left), is_due)
+        self.steps = self._fill(
+            actors,
+            progress,
+            lambda cells, time_left: meanwhile(round(cells * self._valid_share), time_left),
+            is_due,
+        )
         rollout.truncate_before_gaps()
         self._valid_share = rollout.valid_steps() / (self.steps * rollout.num_envs)
 
@@ -76,7 +88,9 @@ class Collector(ABC):
         self.algorithm.restarted()
 
     @abstractmethod
-    def _fill(self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile, is_due: IsDue | None) -> float:
+    def _fill(
+        self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile, is_due: IsDue | None
+    ) -> float:
         """Fills the rollout, and returns the value of ``steps``. ``meanwhile`` takes the number of filled cells."""
 
 
@@ -85,7 +99,8 @@ class LockStep(Collector):
 
     def __init__(self, algorithm: Algorithm, rollout: Rollout, report: Report) -> None:
         super().__init__(algorithm, rollout, report)
-        self._last_step: list[tuple[Tensor, Tensor]] = []  # after a shorter rollout: the buffer's last row, and its values for ``carry``
+        # after a shorter rollout: the buffer's last row, and its values for ``carry``
+        self._last_step: list[tuple[Tensor, Tensor]] = []
 
     def carry(self) -> None:
         for last_row, values in self._last_step:
@@ -93,7 +108,9 @@ class LockStep(Collector):
         self._last_step = []
         self.buffer.carry()
 
-    def _fill(self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile, is_due: IsDue | None) -> float:
+    def _fill(
+        self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile, is_due: IsDue | None
+    ) -> float:
         algorithm, rollout, report = self.algorithm, self.buffer, self._report
 
         def wait(actor: Actor, rows: int) -> None:
@@ -144,7 +161,9 @@ class FirstReady(Collector):
         algorithm.reuse_activations = False  # some are those of older parameters
         algorithm.executor.acting_batches_vary = True
 
-    def _fill(self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile, is_due: IsDue | None) -> float:
+    def _fill(
+        self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile, is_due: IsDue | None
+    ) -> float:
         queue, report = self._queue, self._report
         queue.resize(self.rollout, ends_early=is_due is not None)
         look_s = LOOK_S if is_due is None else ROUND_LOOK_S

@@ -38,8 +38,10 @@ from zpala.system.threads import LOOK_S
 
 CACHE_VARIABLE = "TORCHINDUCTOR_CACHE_DIR"
 LOOK_UP_AFTER_S = 5.0  # of training, before a node looks for libraries in the cache
-COMPILE_AFTER_S = 30.0  # of training, before it compiles: many runs with a large budget are only tried and then stopped
-SHARE_MIN = 0.05  # of the learner's time in a step; with less, the node mostly waits for its environments
+# of training, before it compiles: many runs with a large budget are only tried and then stopped
+COMPILE_AFTER_S = 30.0
+# of the learner's time in a step; with less, the node mostly waits for its environments
+SHARE_MIN = 0.05
 SAVED_SHARE = 0.7  # of a plain step's time
 COMPILE_COST_S = 30.0
 COMPILE_LIMIT_S = 900.0  # for one step, including the wait for other nodes
@@ -73,14 +75,18 @@ class _Step:
     compiled: Function | None = None
 
 
-def build_compiler(config: Config, spec: EnvironmentSpec, flat: FlatParameters, interrupted: Callable[[], bool]) -> Compiler | None:
+def build_compiler(
+    config: Config, spec: EnvironmentSpec, flat: FlatParameters, interrupted: Callable[[], bool]
+) -> Compiler | None:
     """Returns the executor for a run that may compile its steps, or None. See ``Compiler`` for the arguments."""
     wanted = config.node.compile
     if wanted is False or (wanted == "auto" and config.run.deterministic):
         return None
     if flat.parameters.device.type != "cpu" or spec.images:
         if wanted is True:
-            _log.info("training continues without compiling its steps: only networks for vectors on the CPU gain by it")
+            _log.info(
+                "training continues without compiling its steps: only networks for vectors on the CPU gain by it"
+            )
         return None
     return Compiler(config, flat, interrupted)
 
@@ -93,7 +99,8 @@ def _obstacle(config: Config) -> str | None:
         return "the network is your own"
     if config.network.lstm_size:
         return "the network has an LSTM"
-    program = os.environ.get("CXX", "clang++" if sys.platform == "darwin" else "g++")  # as PyTorch chooses
+    # as PyTorch chooses
+    program = os.environ.get("CXX", "clang++" if sys.platform == "darwin" else "g++")
     if shutil.which(program) is None:
         return f"the C++ compiler {program} is not installed"
     return None
@@ -108,7 +115,9 @@ class Compiler(Executor):
         Error: In ``act`` or ``learn`` of a deterministic run, a compilation has failed.
     """
 
-    def __init__(self, config: Config, flat: FlatParameters, interrupted: Callable[[], bool]) -> None:
+    def __init__(
+        self, config: Config, flat: FlatParameters, interrupted: Callable[[], bool]
+    ) -> None:
         super().__init__(flat.parameters.device)
         self._flat = flat
         self._obstacle = _obstacle(config)  # logged when the first step would be compiled
@@ -119,17 +128,22 @@ class Compiler(Executor):
         self._steps: dict[tuple[Any, ...], _Step] = {}
         self._job: _Job | None = None
         self._failed = False
-        self._first_update: tuple[float, float] | None = None  # its time, and the run's progress then
+        # its time, and the run's progress then
+        self._first_update: tuple[float, float] | None = None
         self._look_at = 0.0
         if self._always and self._obstacle is not None:
             self._give_up(self._obstacle)
 
-    def act(self, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed) -> Outputs:
+    def act(
+        self, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed
+    ) -> Outputs:
         if self.acting_batches_vary:  # every size would need a library of its own
             return self.run(function, inputs, fixed)
         return self._call("acting", function, inputs, fixed)
 
-    def learn(self, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed) -> Outputs:
+    def learn(
+        self, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed
+    ) -> Outputs:
         return self._call("learning", function, inputs, fixed)
 
     def updated(self, progress: float, now: float) -> None:
@@ -155,7 +169,9 @@ class Compiler(Executor):
                 self._advance(step, may_compile=True)
             elif elapsed_s >= LOOK_UP_AFTER_S and step.plain_s >= SHARE_MIN * elapsed_s:
                 gain_s = self._gain_s(step, progress - first_progress, 1.0 - progress)
-                self._advance(step, may_compile=elapsed_s >= COMPILE_AFTER_S and gain_s > COMPILE_COST_S)
+                self._advance(
+                    step, may_compile=elapsed_s >= COMPILE_AFTER_S and gain_s > COMPILE_COST_S
+                )
 
     def close(self) -> None:
         """Ends the compilation that is under way, with all its processes."""
@@ -163,8 +179,17 @@ class Compiler(Executor):
             self._job.close()
             self._job = None
 
-    def _call(self, purpose: str, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed) -> Outputs:
-        key = function, *[None if tensor is None else tensor.shape for tensor in (*inputs, *fixed.values())]
+    def _call(
+        self,
+        purpose: str,
+        function: Callable[[Inputs, Fixed], Outputs],
+        inputs: Inputs,
+        fixed: Fixed,
+    ) -> Outputs:
+        key = (
+            function,
+            *[None if tensor is None else tensor.shape for tensor in (*inputs, *fixed.values())],
+        )
         step = self._steps.get(key)
         if step is None:
             step = self._steps[key] = _Step(purpose, function, inputs, fixed)
@@ -214,10 +239,14 @@ class Compiler(Executor):
             elif self._job is not None:
                 self._job.poll()
             elif may_compile:
-                _log.info("compiling the step of %s in another process, which takes about half a minute", step.purpose)
+                _log.info(
+                    "compiling the step of %s in another process, which takes about half a minute",
+                    step.purpose,
+                )
                 self._job = _Job(step, step.trace.program)
         except Exception as error:  # PyTorch raises many types, and the plain step still works
-            if self._waits and step.trace is not None:  # another attempt might succeed, and would give other results
+            # another attempt might succeed, and would give other results
+            if self._waits and step.trace is not None:
                 raise Error(
                     f"node.compile: the step of {step.purpose} can't be compiled: {_first_line(error)}. With run.deterministic, plain "
                     "steps can't replace it, because they round differently. Try again, or start a run with node.compile = false."
@@ -240,7 +269,8 @@ class _Job:
         self._child: ChildProcess | None = None
         self._stack = ExitStack()
         self._lock = self._stack.enter_context(step.library.with_name("lock").open("a"))
-        self._stack.callback(fcntl.flock, self._lock, fcntl.LOCK_UN)  # a copy of this process may keep the file open
+        # a copy of this process may keep the file open
+        self._stack.callback(fcntl.flock, self._lock, fcntl.LOCK_UN)
 
     def poll(self) -> None:
         """Starts the child process if it is this node's turn. Raises CompileError or OSError if no library is to be expected."""
@@ -265,7 +295,11 @@ class _Job:
             raise CompileError(f"compiling needs {COMPILE_BYTES / 1e9:g} GB of free memory")
         library, null = self.step.library, subprocess.DEVNULL
         variables = {CACHE_VARIABLE: str(library.parent)}
-        self._child = self._stack.enter_context(ChildProcess(_build, self._program, library, stdout=null, stderr=null, variables=variables))
+        self._child = self._stack.enter_context(
+            ChildProcess(
+                _build, self._program, library, stdout=null, stderr=null, variables=variables
+            )
+        )
 
 
 def _build(connection: Connection, program: Program, library: Path) -> None:
@@ -290,7 +324,9 @@ def _cache_folder() -> Path:
     folder = parent / f"zpala-compiled-{os.getuid()}"
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     if folder.lstat().st_uid != os.getuid():
-        raise CompileError(f"{folder} belongs to another user; set {CACHE_VARIABLE} to a folder of your own")
+        raise CompileError(
+            f"{folder} belongs to another user; set {CACHE_VARIABLE} to a folder of your own"
+        )
     return folder
 
 

@@ -12,7 +12,8 @@ from collections.abc import Sequence
 
 from zpala.rl.environments.stepping import Episode
 
-HELD_MAX = 100  # episodes per environment that wait for an earlier one; beyond that, the running episodes are less than 1 % of them
+# episodes per environment that wait for an earlier one; beyond that, the running episodes are less than 1 % of them
+HELD_MAX = 100
 
 
 class EpisodeOrder:
@@ -20,8 +21,10 @@ class EpisodeOrder:
 
     def __init__(self, num_envs: int) -> None:
         self._steps = 0
-        self._began_at = [0] * num_envs  # the step at which the running episode of each environment began
-        self._held: list[tuple[int, int, Episode]] = []  # a heap of first step, environment and episode
+        # the step at which the running episode of each environment began
+        self._began_at = [0] * num_envs
+        # a heap of first step, environment and episode
+        self._held: list[tuple[int, int, Episode]] = []
 
     def step(self, ended: Sequence[Episode]) -> list[Episode]:
         """Call after every step of any environments, with the episodes that it has ended. Returns the episodes that are next in order."""
@@ -29,9 +32,12 @@ class EpisodeOrder:
         if not ended:
             return []
         for episode in ended:
-            heapq.heappush(self._held, (self._began_at[episode.environment], episode.environment, episode))
+            heapq.heappush(
+                self._held, (self._began_at[episode.environment], episode.environment, episode)
+            )
             self._began_at[episode.environment] = self._steps
-        if len(self._held) > HELD_MAX * len(self._began_at):  # the oldest episode may never end, so it counts as beginning now
+        # the oldest episode may never end, so it counts as beginning now
+        if len(self._held) > HELD_MAX * len(self._began_at):
             oldest = min(self._began_at)
             self._began_at = [self._steps if step == oldest else step for step in self._began_at]
         oldest = min(self._began_at)

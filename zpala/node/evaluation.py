@@ -24,15 +24,30 @@ from zpala.config.sections import RunConfig
 from zpala.config.toml_files import toml_value
 from zpala.node.metrics import Row
 from zpala.rl.environments.instances import Instance
-from zpala.runs.checkpoints import EVALUATION, CheckpointFolder, Content, best_checkpoint, evaluated_score, task_of
-from zpala.runs.metrics_log import EVAL, EVAL_CRASHED, EVAL_ENV_STEPS, EVAL_RETURN, format_evaluation
+from zpala.runs.checkpoints import (
+    EVALUATION,
+    CheckpointFolder,
+    Content,
+    best_checkpoint,
+    evaluated_score,
+    task_of,
+)
+from zpala.runs.metrics_log import (
+    EVAL,
+    EVAL_CRASHED,
+    EVAL_ENV_STEPS,
+    EVAL_RETURN,
+    format_evaluation,
+)
 from zpala.runs.ranking import best_of, is_measured
 from zpala.system.child_process import ChildProcess, StartMethod, run_command
 
-NICE = 5  # a quarter of a core that training uses, too; with less, only loading PyTorch would take minutes
+# a quarter of a core that training uses, too; with less, only loading PyTorch would take minutes
+NICE = 5
 TIMEOUTS = 10.0  # longest episode of an evaluation, in timeouts of one step
 STOP_S = 2.0
-SEED = 2**32 - 1  # no seed that a user gives to ``zpala eval``: on the episodes that chose it, the best model scores too high
+# no seed that a user gives to ``zpala eval``: on the episodes that chose it, the best model scores too high
+SEED = 2**32 - 1
 
 _log = logging.getLogger(__name__)
 
@@ -100,10 +115,15 @@ class Evaluations:
             self._due = False
             try:
                 content = self._capture()
-            except Exception as error:  # an environment that doesn't answer, or a lost GPU: the learner will notice
-                _log.warning("can't copy the model for an evaluation (%s: %s)", type(error).__name__, error)
+            except Exception as error:
+                # an environment that doesn't answer, or a lost GPU: the learner will notice
+                _log.warning(
+                    "can't copy the model for an evaluation (%s: %s)", type(error).__name__, error
+                )
                 return
-            self._thread = threading.Thread(target=self._evaluate, args=(content, env_steps), name="evaluation", daemon=True)
+            self._thread = threading.Thread(
+                target=self._evaluate, args=(content, env_steps), name="evaluation", daemon=True
+            )
             self._thread.start()
 
     def news(self) -> Row:
@@ -118,7 +138,9 @@ class Evaluations:
     @property
     def out_of_patience(self) -> bool:
         """Whether ``run.eval_patience`` evaluations in a row were not better than the best before."""
-        return self._run.eval_patience is not None and self._without_better >= self._run.eval_patience
+        return (
+            self._run.eval_patience is not None and self._without_better >= self._run.eval_patience
+        )
 
     def finish(self, env_steps: int, interrupted: Callable[[], bool]) -> None:
         """Training has ended in order: waits for the running evaluation, then for the last one if it is due."""
@@ -167,7 +189,11 @@ class Evaluations:
             self._news.append({**row, EVAL_ENV_STEPS: env_steps})
         except Exception as error:  # never ends a run
             if not self._stopped:
-                _log.warning("the evaluation at %s env_steps failed: %s. Training continues", f"{env_steps:,}", error)
+                _log.warning(
+                    "the evaluation at %s env_steps failed: %s. Training continues",
+                    f"{env_steps:,}",
+                    error,
+                )
         finally:
             if path is not None:
                 shutil.rmtree(path, ignore_errors=True)
@@ -183,9 +209,14 @@ class Evaluations:
                 ", ".join(score["metrics"]) or "none",
             )
             return "not compared"
-        best = best_checkpoint(self._node.parent.iterdir(), measure)  # that of another node, if this one has replaced it
+        # that of another node, if this one has replaced it
+        best = best_checkpoint(self._node.parent.iterdir(), measure)
         before = evaluated_score(best) if best and task_of(best) == task else None
-        if best and before and best_of({best: before["outcomes"], path: score["outcomes"]}, measure) == best:
+        if (
+            best
+            and before
+            and best_of({best: before["outcomes"], path: score["outcomes"]}, measure) == best
+        ):
             self._without_better += 1
             return f"the best has {format_evaluation(_row(before), measure.name)}"
         self._folder.keep_as_best(path)
@@ -198,7 +229,14 @@ class Evaluations:
         first = self._instances[0]
         options = ["--num-envs", str(len(self._instances)), "--first-instance", str(first.index)]
         options += ["--instance-folder", str(first.directory.parent)]
-        options += ["--trust", "--seed", str(SEED), "--json", "--episodes", str(self._run.eval_episodes)]
+        options += [
+            "--trust",
+            "--seed",
+            str(SEED),
+            "--json",
+            "--episodes",
+            str(self._run.eval_episodes),
+        ]
         options += [word for argument in arguments for word in ("--env-arg", argument)]
         output = self._node / "evaluation.txt"
         with (path / EVALUATION).open("wb") as result, output.open("wb") as errors:
@@ -212,7 +250,9 @@ class Evaluations:
             )
         with process:
             with suppress(OSError):
-                os.setpriority(os.PRIO_PROCESS, process.pid, min(19, os.getpriority(os.PRIO_PROCESS, 0) + NICE))
+                os.setpriority(
+                    os.PRIO_PROCESS, process.pid, min(19, os.getpriority(os.PRIO_PROCESS, 0) + NICE)
+                )
             if self._stopped:
                 return
             status = process.wait(self._limit_s)
@@ -223,7 +263,9 @@ class Evaluations:
             )
         if status != 0:
             lines = output.read_text(encoding="utf-8", errors="replace").strip().splitlines()
-            raise RuntimeError(f"exit status {status}: {lines[-1] if lines else 'no message'} (see {output})")
+            raise RuntimeError(
+                f"exit status {status}: {lines[-1] if lines else 'no message'} (see {output})"
+            )
         if warning := json.loads((path / EVALUATION).read_text(encoding="utf-8")).get("warning"):
             _log.warning("evaluation: %s", warning)
 
@@ -231,4 +273,8 @@ class Evaluations:
 def _row(score: Mapping[str, Any]) -> Row:
     """The metrics of a score of ``zpala eval --json``."""
     metrics = {EVAL + name: float(f"{mean:.6g}") for name, mean in score["metrics"].items()}
-    return {EVAL_RETURN: round(score["mean"], 3), EVAL_CRASHED: round(score["crashed_share"], 4), **metrics}
+    return {
+        EVAL_RETURN: round(score["mean"], 3),
+        EVAL_CRASHED: round(score["crashed_share"], 4),
+        **metrics,
+    }

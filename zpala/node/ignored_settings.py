@@ -25,7 +25,9 @@ from zpala.rl.registry import find_algorithm
 _log = logging.getLogger(__name__)
 
 
-def warn_of_ignored_settings(config: Config, spec: EnvironmentSpec, network: Network, hosts: HostList) -> None:
+def warn_of_ignored_settings(
+    config: Config, spec: EnvironmentSpec, network: Network, hosts: HostList
+) -> None:
     """Logs one warning for each such value. ``config`` is as the user gave it."""
     for name, reason in _without_effect(config, spec, network, hosts):
         value = attrgetter(name)(config)
@@ -33,7 +35,9 @@ def warn_of_ignored_settings(config: Config, spec: EnvironmentSpec, network: Net
             _log.warning("%s has no effect %s", name, reason)
 
 
-def _without_effect(config: Config, spec: EnvironmentSpec, network: Network, hosts: HostList) -> Iterator[tuple[str, str]]:
+def _without_effect(
+    config: Config, spec: EnvironmentSpec, network: Network, hosts: HostList
+) -> Iterator[tuple[str, str]]:
     """The dotted name of every setting that this run doesn't use, with the words that complete its warning."""
     run, environment, algorithm = config.run, config.environment, config.algorithm
     if run.eval_every is None:
@@ -41,28 +45,52 @@ def _without_effect(config: Config, spec: EnvironmentSpec, network: Network, hos
     if run.init_from is None:
         yield "run.init_parts", "without run.init_from"
     if run.deterministic:
-        yield "run.checkpoint_interval_s", "with run.deterministic: checkpoints follow run.checkpoint_updates"
+        yield (
+            "run.checkpoint_interval_s",
+            "with run.deterministic: checkpoints follow run.checkpoint_updates",
+        )
     else:
-        yield "run.checkpoint_updates", "without run.deterministic: checkpoints follow run.checkpoint_interval_s"
+        yield (
+            "run.checkpoint_updates",
+            "without run.deterministic: checkpoints follow run.checkpoint_interval_s",
+        )
 
     if not spec.atari:
-        yield "environment.sticky_action_probability", f"with {environment.label}: it is for the names of Atari games"
+        yield (
+            "environment.sticky_action_probability",
+            f"with {environment.label}: it is for the names of Atari games",
+        )
 
     if not any(isinstance(module, MLP | TwinMLP) for module in network.modules()):
         for name in ("network.hidden_sizes", "network.activation"):
             yield name, f"with the network {network.trunk.name}: it is for the mlp"
     if not any(isinstance(module, Convolutions) for module in network.modules()):
-        yield "network.initial_weights", f"with the network {network.trunk.name}: it is for nature_cnn and nips_cnn"
+        yield (
+            "network.initial_weights",
+            f"with the network {network.trunk.name}: it is for nature_cnn and nips_cnn",
+        )
 
     if algorithm.optimizer != "rmsprop_tf":
-        yield "algorithm.initial_square_average", f"with the optimiser {algorithm.optimizer}: it is for rmsprop_tf"
+        yield (
+            "algorithm.initial_square_average",
+            f"with the optimiser {algorithm.optimizer}: it is for rmsprop_tf",
+        )
     if isinstance(algorithm, ReplaySettings) and run.deterministic:
-        yield "algorithm.min_train_frequency", "with run.deterministic: the node makes no additional optimiser steps"
+        yield (
+            "algorithm.min_train_frequency",
+            "with run.deterministic: the node makes no additional optimiser steps",
+        )
     if isinstance(algorithm, NStepQSettings) and algorithm.final_epsilons:
         if not isinstance(algorithm.epsilon, tuple):
-            yield "algorithm.final_epsilons", "while algorithm.epsilon is a number or a function, which all environments use"
+            yield (
+                "algorithm.final_epsilons",
+                "while algorithm.epsilon is a number or a function, which all environments use",
+            )
         elif algorithm.epsilon[1] not in algorithm.final_epsilons:
-            yield "algorithm.epsilon", "on the final epsilon, unless you set algorithm.final_epsilons to []"
+            yield (
+                "algorithm.epsilon",
+                "on the final epsilon, unless you set algorithm.final_epsilons to []",
+            )
 
     if not config.gossip.enabled:
         for name in ("gossip.max_staleness", "gossip.max_share"):
@@ -79,5 +107,8 @@ def _values_of_zpala(config: Config, name: str) -> list[object]:
     sources = [algorithm.DEFAULTS]
     if config.preset is not None:
         sources.append(preset_source(config.preset, Source("", {}, {})).values)
-    values = [dict(fields(algorithm.Settings))[name].default, *(source[name] for source in sources if name in source)]
+    values = [
+        dict(fields(algorithm.Settings))[name].default,
+        *(source[name] for source in sources if name in source),
+    ]
     return [tuple(value) if isinstance(value, list) else value for value in values]

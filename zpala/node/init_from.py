@@ -67,10 +67,17 @@ class Weights:
         except ValueError as error:
             raise ConfigError(f"run.init_parts: {error}") from None
         fitting = {name for name in names if here.get(name) == there.get(name)}
-        wrong = [f"{name} {_shape(there.get(name))} -> {_shape(here.get(name))}" for name in wanted if name not in fitting]
+        wrong = [
+            f"{name} {_shape(there.get(name))} -> {_shape(here.get(name))}"
+            for name in wanted
+            if name not in fitting
+        ]
         if wrong or not (parts or self.network in ("", network.describe())):
-            broken = {name.rpartition(".")[0] or name for name in {*names} - fitting}  # layers, which are taken as a whole
-            options = modules_of([name for name in wanted if not {name, name.rpartition(".")[0]} & broken], names)
+            # layers, which are taken as a whole
+            broken = {name.rpartition(".")[0] or name for name in {*names} - fitting}
+            options = modules_of(
+                [name for name in wanted if not {name, name.rpartition(".")[0]} & broken], names
+            )
             raise ConfigError(
                 f"run.init_from: the network of {self.source} ({self.network or 'of an earlier zpala'}) doesn't fit that of this run "
                 f"({network.describe()}){': ' if wrong else ''}{', '.join(wrong)}. "
@@ -119,4 +126,6 @@ def weights(run: Path) -> Weights:
     except Error as error:
         raise ConfigError(f"run.init_from: {error}") from None
     network = str(checkpoints[0].state.get("network", ""))
-    return Weights(run, network, mean_parameters(checkpoints), learned_of(checkpoints), record_of(*checkpoints))
+    return Weights(
+        run, network, mean_parameters(checkpoints), learned_of(checkpoints), record_of(*checkpoints)
+    )

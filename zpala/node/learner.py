@@ -81,12 +81,17 @@ def train(
         """Learns while the environments step, if the algorithm can."""
         if learns_meanwhile:
             with report.timed("learn"):
-                finite = algorithm.learn_meanwhile(rollout_env_steps, step_factor * lr, run_progress, time_left)
+                finite = algorithm.learn_meanwhile(
+                    rollout_env_steps, step_factor * lr, run_progress, time_left
+                )
             check(finite)
 
     def check(finite: bool) -> None:
         if not finite:
-            raise Error(_save_batch(algorithm.last_batch(collector.rollout), faults, updates), ExitCode.NUMERICAL)
+            raise Error(
+                _save_batch(algorithm.last_batch(collector.rollout), faults, updates),
+                ExitCode.NUMERICAL,
+            )
 
     algorithm.average = average
     learns_meanwhile = algorithm.LEARNS_MEANWHILE and not config.run.deterministic
@@ -94,7 +99,14 @@ def train(
         # Gossip: add deltas from peers, publish, wait until the next update may start.
         episodes = connection.view.return_share
         metrics = report.newest_metrics(episodes)
-        progress = Progress(updates, env_steps, *report.newest(episodes), metrics, report.crashes(episodes), share.prefers_whole)
+        progress = Progress(
+            updates,
+            env_steps,
+            *report.newest(episodes),
+            metrics,
+            report.crashes(episodes),
+            share.prefers_whole,
+        )
         with report.timed("gossip"):
             staleness = connection.boundary(progress)
         if adoptions < connection.adoptions:  # parameters and optimiser state are another node's
@@ -121,7 +133,11 @@ def train(
             collector.collect(actors, run_progress, meanwhile, is_due)
             simulating_s = time.monotonic() - began
             with report.timed("gossip"):
-                connection.begin_round(progress, collector.steps / share.num_steps, joining_limit_s(simulating_s, share.num_steps))
+                connection.begin_round(
+                    progress,
+                    collector.steps / share.num_steps,
+                    joining_limit_s(simulating_s, share.num_steps),
+                )
             step_factor = share.step_factor(rollout)
         else:
             connection.leave_rounds()
@@ -164,16 +180,20 @@ class StepScaling:
             and the learning rate falls with its root.
     """
 
-    def __init__(self, config: Config, algorithm: Algorithm, environment_share: float = 1.0) -> None:
+    def __init__(
+        self, config: Config, algorithm: Algorithm, environment_share: float = 1.0
+    ) -> None:
         self._environment_share = environment_share
         momentum = optimizer_settings(config.algorithm).momentum
         self._factor = StepFactor(momentum) if scales_with_nodes(config) else None
         self._algorithm = algorithm
         learnt = algorithm.flat.parameters[algorithm.flat.learnt_from :]
-        self._sample = learnt[:: -(-len(learnt) // SAMPLE) | 1]  # an odd stride: matrices have even rows
+        # an odd stride: matrices have even rows
+        self._sample = learnt[:: -(-len(learnt) // SAMPLE) | 1]
         self._before: torch.Tensor | None = None  # the sample at ``begin``; None: not measured
         self._steps = self._live = 0  # steps of the optimiser and live nodes, then
-        self._square_moved = torch.zeros((), device=learnt.device)  # sum of |u|^2 of the sample since the last exchange
+        # sum of |u|^2 of the sample since the last exchange
+        self._square_moved = torch.zeros((), device=learnt.device)
 
     def adopted(self) -> None:
         """The parameters have been replaced by another node's."""
@@ -188,7 +208,9 @@ class StepScaling:
             return 1.0
         if connection.applied and factor.nodes > 1.0:
             # Distances are relative to the length of the parameters.
-            square_moved = float(self._square_moved / torch.dot(self._sample, self._sample).clamp(min=1e-30))
+            square_moved = float(
+                self._square_moved / torch.dot(self._sample, self._sample).clamp(min=1e-30)
+            )
             self._square_moved.zero_()
             for delta in connection.applied:
                 factor.exchanged(max(connection.view.live + 1, 2), delta.distance**2, square_moved)

@@ -50,7 +50,9 @@ class Report:
         targets: the measures that can end the run.
     """
 
-    def __init__(self, frame_skip: int, interval_s: float, now: float, targets: Sequence[Measure] = ()) -> None:
+    def __init__(
+        self, frame_skip: int, interval_s: float, now: float, targets: Sequence[Measure] = ()
+    ) -> None:
         self._frame_skip = frame_skip
         self._interval_s = interval_s
         self._started = self._last = now
@@ -60,14 +62,16 @@ class Report:
         self._last_cpu_s = time.process_time()
         self._episodes: deque[_Reported] = deque(maxlen=EPISODES)
         self._targets = targets
-        self._worst: dict[str, float] = {}  # the lowest merit of any episode so far, by the text of a target's measure
+        # the lowest merit of any episode so far, by the text of a target's measure
+        self._worst: dict[str, float] = {}
         self._filter = MetricFilter(measure.name for measure in targets if measure.name != RETURN)
         self._warned = False
         self.ended: list[Episode] = []  # since the caller has cleared it
         self._spent_s: dict[str, float] = {}
         self._staleness: list[int] = []
         self._learned: Row = {}
-        self._before_s = 0.0  # of the earlier processes that this one resumes: time, env_steps and updates
+        # of the earlier processes that this one resumes: time, env_steps and updates
+        self._before_s = 0.0
         self._before_env_steps = self._before_updates = 0
 
     def start(self, now: float) -> None:
@@ -90,7 +94,11 @@ class Report:
     def state(self, now: float) -> dict[str, Any]:
         """For a checkpoint, as JSON."""
         episodes = [list(episode) for episode in self._episodes]
-        return {"time_s": round(self._before_s + self.elapsed_s(now), 3), "episodes": episodes, "worst": dict(self._worst)}
+        return {
+            "time_s": round(self._before_s + self.elapsed_s(now), 3),
+            "episodes": episodes,
+            "worst": dict(self._worst),
+        }
 
     def load_state(self, state: Mapping[str, Any], env_steps: int, updates: int) -> None:
         """Continues from the result of ``state``, after so many ``env_steps`` and ``updates`` of this node."""
@@ -109,7 +117,11 @@ class Report:
         """Adds episodes that ended."""
         for episode in ended:
             self.ended.append(episode)
-            self._add(_Reported(episode.return_, episode.length, self._filter(episode.metrics), episode.crashed))
+            self._add(
+                _Reported(
+                    episode.return_, episode.length, self._filter(episode.metrics), episode.crashed
+                )
+            )
 
     def _add(self, episode: _Reported) -> None:
         self._episodes.append(episode)
@@ -134,7 +146,10 @@ class Report:
         means = []
         for measure in self._targets:
             worst = self._worst.get(str(measure))
-            merits = [worst if episode.crashed else episode.merit(measure) for episode in self._last_episodes(count)]
+            merits = [
+                worst if episode.crashed else episode.merit(measure)
+                for episode in self._last_episodes(count)
+            ]
             known = [merit for merit in merits if merit is not None]
             means.append(MetricMean(sum(known) / len(known), len(known)) if known else MetricMean())
         return tuple(means)
@@ -142,7 +157,9 @@ class Report:
     def check_targets(self) -> None:
         """Warns, once, of targets whose metrics none of the last episodes had."""
         known = metric_means(episode.metrics for episode in self._episodes)
-        missing = [measure.name for measure in self._targets if measure.name not in (RETURN, *known)]
+        missing = [
+            measure.name for measure in self._targets if measure.name not in (RETURN, *known)
+        ]
         if missing and not self._warned:
             self._warned = True
             _log.warning(
@@ -161,14 +178,19 @@ class Report:
         finally:
             self._spent_s[stage] = self._spent_s.get(stage, 0.0) + time.perf_counter() - start
 
-    def updated(self, statistics: Statistics, learning_rate: float, staleness: int, step_factor: float = 1.0) -> None:
+    def updated(
+        self, statistics: Statistics, learning_rate: float, staleness: int, step_factor: float = 1.0
+    ) -> None:
         """Call after every update.
 
         Args:
             staleness: updates since the last new parameters from a neighbour.
             step_factor: by which the learning rate was multiplied because other nodes average with this one.
         """
-        self._learned = {"charts/learning_rate": learning_rate, "gossip/step_factor": round(step_factor, 4)}
+        self._learned = {
+            "charts/learning_rate": learning_rate,
+            "gossip/step_factor": round(step_factor, 4),
+        }
         self._learned |= {f"losses/{name}": value for name, value in statistics.named.items()}
         self._staleness.append(staleness)
 
@@ -179,7 +201,8 @@ class Report:
     def due(self, now: float) -> bool:
         if self._row_requested:
             return True
-        return now - self._last >= min(self._interval_s, 1.0 + self.elapsed_s(now) / 4)  # short runs have curves, too
+        # short runs have curves, too
+        return now - self._last >= min(self._interval_s, 1.0 + self.elapsed_s(now) / 4)
 
     def row(self, now: float, *, env_steps: int, updates: int) -> Row:
         """The metrics of the interval that ends now. Keys are TensorBoard tags. ``env_steps``, ``updates``: of this process."""
@@ -205,13 +228,28 @@ class Report:
         if return_count:
             row["charts/episodic_return"] = round(return_mean, 3)
             row["charts/crashed_share"] = round(self.crashes() / return_count, 4)
-            row["charts/episodic_length"] = round(sum(episode.length for episode in self._episodes) / return_count, 1)
-            row |= {name: float(f"{mean:.6g}") for name, mean in metric_means(episode.metrics for episode in self._episodes).items()}
+            row["charts/episodic_length"] = round(
+                sum(episode.length for episode in self._episodes) / return_count, 1
+            )
+            row |= {
+                name: float(f"{mean:.6g}")
+                for name, mean in metric_means(
+                    episode.metrics for episode in self._episodes
+                ).items()
+            }
         if self._staleness:
             row["gossip/staleness_mean"] = round(sum(self._staleness) / len(self._staleness), 2)
             row["gossip/staleness_max"] = max(self._staleness)
-        row |= {f"time/{stage}_ms": round(1000 * spent_s / made, 4) for stage, spent_s in sorted(self._spent_s.items())}
-        self._last, self._last_env_steps, self._last_updates, self._last_cpu_s = now, env_steps, updates, cpu_s
+        row |= {
+            f"time/{stage}_ms": round(1000 * spent_s / made, 4)
+            for stage, spent_s in sorted(self._spent_s.items())
+        }
+        self._last, self._last_env_steps, self._last_updates, self._last_cpu_s = (
+            now,
+            env_steps,
+            updates,
+            cpu_s,
+        )
         self._spent_s, self._staleness = {}, []
         self._row_requested = False
         return row
@@ -219,7 +257,10 @@ class Report:
 
 def cluster_return_row(view: View) -> Row:
     """The mean return of the cluster's last episodes, and the share of them that have crashed."""
-    return {"charts/cluster_return": round(view.return_mean, 3), "charts/cluster_crashed_share": round(view.crashed_share, 4)}
+    return {
+        "charts/cluster_return": round(view.return_mean, 3),
+        "charts/cluster_crashed_share": round(view.crashed_share, 4),
+    }
 
 
 def gossip_row(connection: Connection, elapsed_s: float, env_steps: int) -> Row:

@@ -18,7 +18,13 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from zpala.averaging.connection import JOIN_MARGIN_S, Connection, LiveModel, ProcessControl, Progress
+from zpala.averaging.connection import (
+    JOIN_MARGIN_S,
+    Connection,
+    LiveModel,
+    ProcessControl,
+    Progress,
+)
 from zpala.config.sections import Config
 from zpala.errors import EnvironmentFailed, Error, ExitCode, Interrupted
 from zpala.gossip.arguments import Cluster, Goal, History
@@ -104,33 +110,75 @@ def run_node(
     Raises: ``ConfigError``, ``RunDirectoryError``: nothing was started.
     """
     topology = load_topology(config.gossip.topology, len(hosts))
-    with Console(followed=FOLLOWED_VARIABLE in os.environ) as console, Ending() as ending, ExitStack() as stack:
+    with (
+        Console(followed=FOLLOWED_VARIABLE in os.environ) as console,
+        Ending() as ending,
+        ExitStack() as stack,
+    ):
         ending.preparing = True
         built = _build(config, hosts, hosts_text, hosts_source, name, resume, read_weights, stack)
         requested = config
         config, host, run = built.config, built.host, built.run
-        directory = create_node_directory(run, host.name, config_toml=built.config_toml, hosts_text=hosts_text, resume=built.resumes)
+        directory = create_node_directory(
+            run,
+            host.name,
+            config_toml=built.config_toml,
+            hosts_text=hosts_text,
+            resume=built.resumes,
+        )
         ending.preparing = False
         stack.callback(lambda: directory.finish(ending.exit_code))
         console.log_to(directory.log_path)
         start = 0 if built.earlier is None else int(built.earlier.state["env_steps"])
-        metrics = MetricsLog(directory.path, tensorboard=True, hyperparameters=config.to_toml(), env_steps=start)
+        metrics = MetricsLog(
+            directory.path, tensorboard=True, hyperparameters=config.to_toml(), env_steps=start
+        )
         stack.callback(metrics.close)
         where = f"line {host.source_line} of {hosts_source}"
-        _log.info("%s: %s, %s, %s, %d thread(s), in %s", host.name, where, built.spec.id, built.device, built.threads, run)
+        _log.info(
+            "%s: %s, %s, %s, %d thread(s), in %s",
+            host.name,
+            where,
+            built.spec.id,
+            built.device,
+            built.threads,
+            run,
+        )
         if built.spec.parallel:
-            _log.info("%s: up to %d agents in each environment share the policy", host.name, built.spec.agents)
+            _log.info(
+                "%s: up to %d agents in each environment share the policy",
+                host.name,
+                built.spec.agents,
+            )
         if built.spec.own_size not in (0, config.environment.num_envs):
-            _log.info("%s: the vector environment has %d environments, whatever num_envs says", host.name, built.spec.own_size)
+            _log.info(
+                "%s: the vector environment has %d environments, whatever num_envs says",
+                host.name,
+                built.spec.own_size,
+            )
         if config.environment.num_envs < built.run_envs:
             text = "%s: with %d nodes, each steps %d of the %d environments, which would otherwise take turns"
             _log.info(text, host.name, len(hosts), config.environment.num_envs, built.run_envs)
         kind = "images" if built.spec.images else "vectors"
-        _log.info("%s: observations: %s, %s; network: %s", host.name, kind, built.spec.observation(), built.parts.network)
+        _log.info(
+            "%s: observations: %s, %s; network: %s",
+            host.name,
+            kind,
+            built.spec.observation(),
+            built.parts.network,
+        )
         if requested.environment.workers == "auto":
-            _log.info("%s: workers = %d, because %s", host.name, built.record.workers, built.workers_reason)
+            _log.info(
+                "%s: workers = %d, because %s",
+                host.name,
+                built.record.workers,
+                built.workers_reason,
+            )
         if built.claim.key is not None:
-            _log.info("connections are encrypted and authenticated with the secret key %s", built.claim.key.path)
+            _log.info(
+                "connections are encrypted and authenticated with the secret key %s",
+                built.claim.key.path,
+            )
         warn_of_ignored_settings(requested, built.spec, built.parts.algorithm.network, hosts)
         warn_of_rising_functions(config.algorithm)
         node = _Node(built, hosts, topology, hosts_file, directory, metrics, console, ending, stack)
@@ -186,16 +234,19 @@ def _build(
     stack.callback(claim.close)
     monitor = Monitor(config.node.metrics_port, claim.listener.getsockname()[0])
     probe = inherited_probe() or check_environment(config, claim.rank)
-    resolve(config.environment.id)  # imports its module, also after the launcher's probe: some expect the main thread
+    # imports its module, also after the launcher's probe: some expect the main thread
+    resolve(config.environment.id)
     spec = probe.spec
     here = [other.rank for other, own in machine.own_addresses(hosts).items() if own]
     nodes_here = max(1, len(here))
     device = choose_device(config.node, sum(rank < claim.rank for rank in here))
     memory = MemoryLimit(config.node.max_memory_mb, available_bytes())
-    check_memory(config, spec, nodes_here, min(available_bytes(), nodes_here * free_bytes()))  # others may have taken their share
+    # others may have taken their share
+    check_memory(config, spec, nodes_here, min(available_bytes(), nodes_here * free_bytes()))
     threads = config.node.threads
     if threads == "auto":  # with networks for vectors, more threads gain nothing
-        sleep = os.environ.get("OMP_WAIT_POLICY", "").upper() == "PASSIVE"  # while they wait, see ``prepare_import``
+        # while they wait, see ``prepare_import``
+        sleep = os.environ.get("OMP_WAIT_POLICY", "").upper() == "PASSIVE"
         threads = share_of_cores(nodes_here) if spec.images and sleep else 1
     prepare_process(threads, deterministic=config.run.deterministic)
     callbacks = Callbacks(config.run.callbacks)
@@ -205,21 +256,31 @@ def _build(
     run = choose_run(Command(config, record, hosts_text, host.name), resume)
     anew = starts_anew(run, host.name, resume)
     if resume is Resume.UNFINISHED and node_path(run, host.name).exists():
-        _log.info("%s: continuing the run in %s, which has not finished. To start a new one, add --resume never", host.name, run)
+        _log.info(
+            "%s: continuing the run in %s, which has not finished. To start a new one, add --resume never",
+            host.name,
+            run,
+        )
         resume = Resume.AUTO
     elif resume is Resume.UNFINISHED:
         resume = Resume.NEVER
     weights: Weights | None = None
     initial: Mapping[str, Tensor] = {}
-    if read_weights is not None and (resume is Resume.NEVER or not any(map(checkpoint_paths, run.glob("nodes/*/checkpoints")))):
+    if read_weights is not None and (
+        resume is Resume.NEVER or not any(map(checkpoint_paths, run.glob("nodes/*/checkpoints")))
+    ):
         weights = read_weights()
         initial = weights.chosen(parts.algorithm.network, config.run.init_parts)
         weights.compare(record, config.run.init_parts)
     earlier = find_checkpoint(run, host.name, resume)
-    workers, reason = choose_workers(config, probe, record, record_of(earlier) if earlier else None, free_bytes() // nodes_here)
+    workers, reason = choose_workers(
+        config, probe, record, record_of(earlier) if earlier else None, free_bytes() // nodes_here
+    )
     if not workers:
         stop_fork_server()  # only the probe has needed it
-    num_envs = own_environments(config.with_workers(workers), spec, len(hosts), share_of_cores(nodes_here))
+    num_envs = own_environments(
+        config.with_workers(workers), spec, len(hosts), share_of_cores(nodes_here)
+    )
     return _Built(
         config=config.with_workers(workers).with_num_envs(num_envs),
         run_envs=config.environment.num_envs,
@@ -238,7 +299,12 @@ def _build(
         memory=memory,
         callbacks=callbacks,
         parts=parts,
-        report=Report(spec.frame_skip, config.run.log_interval_s, time.monotonic(), [target.measure for target in config.run.targets]),
+        report=Report(
+            spec.frame_skip,
+            config.run.log_interval_s,
+            time.monotonic(),
+            [target.measure for target in config.run.targets],
+        ),
         earlier=earlier,
         weights=weights,
         initial=initial,
@@ -260,29 +326,49 @@ class _Node:
         ending: Ending,
         stack: ExitStack,
     ) -> None:
-        self._built, self._config, self._report, self._callbacks = built, built.config, built.report, built.callbacks
-        self._directory, self._metrics, self._console, self._ending = directory, metrics, console, ending
+        self._built, self._config, self._report, self._callbacks = (
+            built,
+            built.config,
+            built.report,
+            built.callbacks,
+        )
+        self._directory, self._metrics, self._console, self._ending = (
+            directory,
+            metrics,
+            console,
+            ending,
+        )
         self._others = len(hosts) - 1
         self._progress, self._trained_until = Progress(), 0.0
         self._supervisor = Supervisor()
         self._actors: list[Actor] = []
         earlier, weights, parts = built.earlier, built.weights, built.parts
         before = earlier or weights
-        self._learned: Sequence[Learned] = () if before is None else before.learned  # by the environments' wrappers, at the last checkpoint
+        # by the environments' wrappers, at the last checkpoint
+        self._learned: Sequence[Learned] = () if before is None else before.learned
         stack.callback(self._stop_environments)
         stack.callback(ending.end_within)
-        if self._config.run.wandb is not None:  # closes before that timeout starts, because it has a longer one of its own
+        # closes before that timeout starts, because it has a longer one of its own
+        if self._config.run.wandb is not None:
             stack.callback(WandbUpload(directory.path, self._config.run.wandb).close)
         stack.push(ending.take)
-        history = History() if earlier is None else restore(earlier, self._config, built.record, parts, self._report)
+        history = (
+            History()
+            if earlier is None
+            else restore(earlier, self._config, built.record, parts, self._report)
+        )
         self._replay_keeping = ReplayKeeping(self._config, directory.path, time.monotonic())
         self._replay_keeping.announce(built.spec)
         if earlier is not None:
-            parts.algorithm.load_replay_state(self._replay_keeping.load(earlier.path, built.record.task))
+            parts.algorithm.load_replay_state(
+                self._replay_keeping.load(earlier.path, built.record.task)
+            )
         note_as_trusted(built.record)
         self._record = add_revision(directory.path, built.record)
         if earlier is not None and history.resumed is not None:
-            self._callbacks.load_state(earlier.state.get("callbacks", {}), history.resumed.decision.args)
+            self._callbacks.load_state(
+                earlier.state.get("callbacks", {}), history.resumed.decision.args
+            )
         self._compiler = build_compiler(self._config, built.spec, parts.flat, self._interrupted)
         if self._compiler is not None:
             parts.algorithm.executor = self._compiler
@@ -297,36 +383,60 @@ class _Node:
             history = History(version=1)  # so that the nodes without these weights take them
             _log.info("starting with the weights of %s", weights.source)
         run = self._config.run
-        versions = ", ".join(f"{package} {version}" for package, version in built.record.versions.items())
+        versions = ", ".join(
+            f"{package} {version}" for package, version in built.record.versions.items()
+        )
         self._connection = Connection(
             built.claim,
-            Cluster(hosts, topology, self._config.gossip, agreement(self._config, built.spec, parts, hosts, topology), shortened(versions)),
-            Goal(run.total_env_steps, [target.measure.merit(target.value) for target in run.targets]),
+            Cluster(
+                hosts,
+                topology,
+                self._config.gossip,
+                agreement(self._config, built.spec, parts, hosts, topology),
+                shortened(versions),
+            ),
+            Goal(
+                run.total_env_steps, [target.measure.merit(target.value) for target in run.targets]
+            ),
             replace(history, starts_anew=built.starts_anew),
             LiveModel(parts.schema, parts.vectors, parts.flat.averaged),
-            ProcessControl(self._supervisor, self._interrupted, partial(_terminate, built.claim.listener.fileno())),
+            ProcessControl(
+                self._supervisor,
+                self._interrupted,
+                partial(_terminate, built.claim.listener.fileno()),
+            ),
             hosts_file=hosts_file,
         )
         self._callbacks.connect(self._connection, self._actors)
-        folder = CheckpointFolder(directory.checkpoints_path, built.host.name, 3600.0 * self._config.run.checkpoint_keep_h)
+        folder = CheckpointFolder(
+            directory.checkpoints_path, built.host.name, 3600.0 * self._config.run.checkpoint_keep_h
+        )
         folder.prepare()
-        self._written = None if earlier is None else earlier.path  # the last checkpoint that callbacks know
+        # the last checkpoint that callbacks know
+        self._written = None if earlier is None else earlier.path
         self._evaluations = Evaluations(
             self._config.run,
             directory.path,
             folder,
             self._capture_for_evaluation,
             step_s=self._config.environment.timeout_s,
-            instances=evaluation_instances(self._config.with_num_envs(built.run_envs), built.claim.rank, directory.instances_path),
+            instances=evaluation_instances(
+                self._config.with_num_envs(built.run_envs),
+                built.claim.rank,
+                directory.instances_path,
+            ),
             env_steps=0 if earlier is None else int(earlier.state["cluster_env_steps"]),
-            start_method=start_fork_server() if built.record.workers else "spawn",  # the workers' server has imported PyTorch already
+            # the workers' server has imported PyTorch already
+            start_method=start_fork_server() if built.record.workers else "spawn",
         )
         stack.callback(self._evaluations.stop)
         self._saver = Saver(
             folder,
             self._capture_for_checkpoint,
             interval_s=self._config.run.checkpoint_interval_s,
-            every_updates=self._config.run.checkpoint_updates if self._config.run.deterministic else None,
+            every_updates=self._config.run.checkpoint_updates
+            if self._config.run.deterministic
+            else None,
             last=self._written,
         )
 
@@ -366,9 +476,15 @@ class _Node:
         try:
             with connection:
                 if self._others and self._config.gossip.wait_for != 1:
-                    _log.info("%s: waiting for the other nodes, at most %g s", built.host.name, self._config.gossip.start_timeout_s)
+                    _log.info(
+                        "%s: waiting for the other nodes, at most %g s",
+                        built.host.name,
+                        self._config.gossip.start_timeout_s,
+                    )
                 connection.join(self._config.gossip.start_timeout_s + JOIN_MARGIN_S)
-                if built.weights is not None and are_others(built.parts.flat.named_parameters(), built.initial):
+                if built.weights is not None and are_others(
+                    built.parts.flat.named_parameters(), built.initial
+                ):
                     text = "this run had begun with other parameters, which replace those of %s. To use those, start all nodes together"
                     _log.warning(text, built.weights.source)
                 self._report.start(time.monotonic())
@@ -393,7 +509,8 @@ class _Node:
         restore_loggers()
         if missed := bool(self._config.run.targets) and reason is EndReason.BUDGET:
             self._report.check_targets()
-        if reason and ending.signal != signal.SIGINT:  # the run is finished; a batch system would restart it after SIGTERM's status
+        # the run is finished; a batch system would restart it after SIGTERM's status
+        if reason and ending.signal != signal.SIGINT:
             ending.exit_code = int(ExitCode.TARGET_MISSED if missed else ExitCode.FINISHED)
         else:
             ending.exit_code = ending.signal_status or int(ExitCode.MEMORY)
@@ -410,13 +527,20 @@ class _Node:
         restore_loggers()  # an environment may configure logging in any step
         now, of_process = time.monotonic(), int(row["env_steps"]) - self._report.env_steps(0)
         gossip = gossip_row(self._connection, self._report.elapsed_s(now), of_process)
-        if (complete := self._connection.view_before_leave) is not None:  # the nodes of a run end one after the other
+        # the nodes of a run end one after the other
+        if (complete := self._connection.view_before_leave) is not None:
             gossip |= cluster_return_row(complete)
-        elif not self._connection.view.live and "charts/episodic_return" in row:  # the other is one update old
+        elif not self._connection.view.live and "charts/episodic_return" in row:
+            # the other is one update old
             gossip["charts/cluster_return"] = row["charts/episodic_return"]
             gossip["charts/cluster_crashed_share"] = row["charts/crashed_share"]
-        row = dict(self._callbacks.row({"node": self._built.host.name, **row, **gossip, **self._evaluations.news()}))
-        self._built.monitor.row = {**self._built.monitor.row, **row}  # evaluations are less frequent than rows
+        row = dict(
+            self._callbacks.row(
+                {"node": self._built.host.name, **row, **gossip, **self._evaluations.news()}
+            )
+        )
+        # evaluations are less frequent than rows
+        self._built.monitor.row = {**self._built.monitor.row, **row}
         self._metrics.log(row)
         self._console.row(row)
 
@@ -433,7 +557,8 @@ class _Node:
             self._written = self._saver.last
             self._callbacks.call("on_checkpoint", self._written)
         self._evaluations.updated(cluster_env_steps, self._connection.view.first)
-        if self._evaluations.has_news:  # a row holds one evaluation, so they would queue up if rows were less frequent
+        # a row holds one evaluation, so they would queue up if rows were less frequent
+        if self._evaluations.has_news:
             self._report.request_row()
         if self._evaluations.out_of_patience:
             self._connection.end_run(EndReason.PATIENCE)
@@ -470,10 +595,20 @@ class _Node:
 
     def _capture(self, reason: EndReason | None, complete: bool = True) -> Content:
         """The state for a checkpoint. ``reason`` is None while training continues."""
-        self._learned = learned_by(self._actors, self._config.environment.timeout_s if reason is None else STOP_LIMIT_S)
+        self._learned = learned_by(
+            self._actors, self._config.environment.timeout_s if reason is None else STOP_LIMIT_S
+        )
         parts, callbacks = self._built.parts, self._callbacks.state
         return content_of(
-            self._record, parts, self._connection, self._report, self._progress, reason, self._learned, callbacks, complete=complete
+            self._record,
+            parts,
+            self._connection,
+            self._report,
+            self._progress,
+            reason,
+            self._learned,
+            callbacks,
+            complete=complete,
         )
 
     # ---- the end ----------------------------------------------------------------------------------------------------------------------
@@ -484,7 +619,9 @@ class _Node:
         # The speed of the last row is that of training, not of the drain.
         at = self._trained_until or time.monotonic()
         if progress.updates:
-            self._log_row(self._report.row(at, env_steps=progress.env_steps, updates=progress.updates))
+            self._log_row(
+                self._report.row(at, env_steps=progress.env_steps, updates=progress.updates)
+            )
         self._call_back(self._callbacks.keep_state)
         # Before its first update, a node has nothing to save, and a resumed one doesn't know its run yet.
         checkpoint = self._saver.finish(reason) if progress.updates else self._saver.last
@@ -492,13 +629,24 @@ class _Node:
             self._call_back(self._callbacks.call, "on_checkpoint", checkpoint)
         self._call_back(self._callbacks.call, "on_run_end", reason.value)
         if ending.exit_code in (ExitCode.FINISHED, ExitCode.TARGET_MISSED):
-            self._evaluations.finish(self._connection.view.other_env_steps + progress.env_steps, self._interrupted)
+            self._evaluations.finish(
+                self._connection.view.other_env_steps + progress.env_steps, self._interrupted
+            )
             while news := self._evaluations.news():
-                training = {name: value for name, value in self._built.monitor.row.items() if not name.startswith(EVAL)}
+                training = {
+                    name: value
+                    for name, value in self._built.monitor.row.items()
+                    if not name.startswith(EVAL)
+                }
                 self._built.monitor.row = {**training, **news}
                 self._metrics.log(self._built.monitor.row)
-        if self._saver.failed and ending.exit_code in (ExitCode.FINISHED, ExitCode.TARGET_MISSED, ExitCode.MEMORY):
-            ending.exit_code = int(ExitCode.UNEXPECTED)  # a script must not take the run for complete
+        if self._saver.failed and ending.exit_code in (
+            ExitCode.FINISHED,
+            ExitCode.TARGET_MISSED,
+            ExitCode.MEMORY,
+        ):
+            # a script must not take the run for complete
+            ending.exit_code = int(ExitCode.UNEXPECTED)
         self._directory.record_training(reason, checkpoint)
         self._console.summary(self._built.host.name, reason, checkpoint)
 
@@ -518,9 +666,24 @@ def _terminate(listener: int) -> None:
     os.kill(os.getpid(), signal.SIGTERM)
 
 
-def _claim(config: Config, hosts: HostList, source: Path, name: str | None, machine: Machine, resumed: list[str]) -> Claim:
+def _claim(
+    config: Config,
+    hosts: HostList,
+    source: Path,
+    name: str | None,
+    machine: Machine,
+    resumed: list[str],
+) -> Claim:
     node, keys = config.node, secret_keys(config.node.key) if hosts.keyed else ()
     try:
-        return claim_line(hosts, name=name, listen=node.listen, insecure=node.insecure, keys=keys, machine=machine, resumed=resumed)
+        return claim_line(
+            hosts,
+            name=name,
+            listen=node.listen,
+            insecure=node.insecure,
+            keys=keys,
+            machine=machine,
+            resumed=resumed,
+        )
     except Error as error:
         raise type(error)(f"{source}: {error}", error.exit_code) from None

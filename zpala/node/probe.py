@@ -19,7 +19,13 @@ import gymnasium
 from zpala.config.sections import Config, EnvironmentConfig
 from zpala.errors import ConfigError, EnvironmentFailed, Error, UnsupportedEnvironment
 from zpala.node.step_timing import SLOW_STEP_S, slow_step_s
-from zpala.rl.environments.instances import BLOCK, PARAMETER, TRAINING_MAX, Instance, temporary_instances
+from zpala.rl.environments.instances import (
+    BLOCK,
+    PARAMETER,
+    TRAINING_MAX,
+    Instance,
+    temporary_instances,
+)
 from zpala.rl.environments.make import environment_spec, probed_environment
 from zpala.rl.environments.names import AtariGame, resolve
 from zpala.rl.environments.simulators import takes_instance, takes_num_envs
@@ -67,7 +73,9 @@ class _Task:
 
 
 def specification(
-    config: EnvironmentConfig, instance: Instance | None = None, call: Callable[..., EnvironmentSpec] = call_in_thread
+    config: EnvironmentConfig,
+    instance: Instance | None = None,
+    call: Callable[..., EnvironmentSpec] = call_in_thread,
 ) -> EnvironmentSpec:
     """Spaces and limits of the environment that ``config`` names.
 
@@ -84,7 +92,12 @@ def specification(
         if in_child:
             return _probe_in_child(_Task(config, [instance or temporary])).spec
         with creation_errors(config):
-            return call(lambda: environment_spec(config.id, instance=instance or temporary, **config.options()), config.timeout_s)
+            return call(
+                lambda: environment_spec(
+                    config.id, instance=instance or temporary, **config.options()
+                ),
+                config.timeout_s,
+            )
 
 
 def probe_environment(config: Config, first: int) -> Probe:
@@ -104,7 +117,9 @@ def probe_environment(config: Config, first: int) -> Probe:
         )
     with temporary_instances(min(2, settings.num_envs), first) as instances:
         if settings.workers != "auto":
-            return Probe(specification(settings, instances[0]), settings.workers > 0, "the settings say so")
+            return Probe(
+                specification(settings, instances[0]), settings.workers > 0, "the settings say so"
+            )
         task = _Task(settings, instances, decides=True, measures=not config.run.deterministic)
         return _probe_in_thread(task) if _is_shipped(settings) else _probe_in_child(task)
 
@@ -130,7 +145,10 @@ def creation_errors(config: EnvironmentConfig) -> Iterator[None]:
         raise ConfigError(f"environment.id: {config.id!r}: {error}") from error
     except (Exception, SystemExit) as error:
         given = ", ".join(f"{name}={value!r}" for name, value in config.args.items())
-        advice = install_advice(error) or "If it needs other arguments, set them with --env-arg, or write a function that creates it"
+        advice = (
+            install_advice(error)
+            or "If it needs other arguments, set them with --env-arg, or write a function that creates it"
+        )
         raise ConfigError(
             f"environment.id: {config.id!r} can't be created with {given or 'no arguments'}: {type(error).__name__}: {error}"
             f"{raised_at(error)}. {advice}."
@@ -140,13 +158,22 @@ def creation_errors(config: EnvironmentConfig) -> Iterator[None]:
 # ---- the decision ---------------------------------------------------------------------------------------------------------------------
 
 
-def _open(task: _Task, instance: Instance, alive: Callable[[], None]) -> AbstractContextManager[Environments]:
-    return probed_environment(task.config.id, instance=instance, alive=alive, **task.config.options())
+def _open(
+    task: _Task, instance: Instance, alive: Callable[[], None]
+) -> AbstractContextManager[Environments]:
+    return probed_environment(
+        task.config.id, instance=instance, alive=alive, **task.config.options()
+    )
 
 
 def _is_vector(task: _Task, environments: Environments) -> bool:
     spec = environments.spec
-    return spec.atari or spec.own_size > 0 or isinstance(environments, VectorEnvironments) or takes_num_envs(task.config.id)
+    return (
+        spec.atari
+        or spec.own_size > 0
+        or isinstance(environments, VectorEnvironments)
+        or takes_num_envs(task.config.id)
+    )
 
 
 def _decide_by_speed(task: _Task, environments: Environments) -> Probe:
@@ -155,11 +182,17 @@ def _decide_by_speed(task: _Task, environments: Environments) -> Probe:
     if _is_vector(task, environments):
         return Probe(spec, False, "a vector environment steps all its environments itself")
     if not task.measures:
-        return Probe(spec, False, "a deterministic run doesn't depend on a measured speed; --workers N helps if steps are slow")
+        return Probe(
+            spec,
+            False,
+            "a deterministic run doesn't depend on a measured speed; --workers N helps if steps are slow",
+        )
     try:
         step_s = slow_step_s(environments)
     except EnvironmentFailed as error:
-        return Probe(spec, True, f"the probe crashed before it knew the speed: {error}", failed=True)
+        return Probe(
+            spec, True, f"the probe crashed before it knew the speed: {error}", failed=True
+        )
     except UnsupportedEnvironment:  # the run reports it
         return Probe(spec, False, "the environment's results are not supported")
     if step_s is None:
@@ -167,13 +200,17 @@ def _decide_by_speed(task: _Task, environments: Environments) -> Probe:
     return Probe(spec, True, f"a step takes about {1000 * step_s:,.0f} ms, resets included")
 
 
-def _decide(task: _Task, environments: Environments, start_s: float, alive: Callable[[], None]) -> Probe:
+def _decide(
+    task: _Task, environments: Environments, start_s: float, alive: Callable[[], None]
+) -> Probe:
     """The decision for the user's environment, which took ``start_s`` seconds to create. Call it in the main thread of the child."""
     spec = environments.spec
     if _is_vector(task, environments):
         return _decide_by_speed(task, environments)
     if takes_instance(task.config.id):
-        return Probe(spec, True, f"the environment takes {PARAMETER}, so it holds resources of its own")
+        return Probe(
+            spec, True, f"the environment takes {PARAMETER}, so it holds resources of its own"
+        )
     if task.measures and start_s > SLOW_START_S:
         return Probe(spec, True, f"the environment needs {start_s:.0f} s to start")
     probe = _decide_by_speed(task, environments)
@@ -186,7 +223,11 @@ def _decide(task: _Task, environments: Environments, start_s: float, alive: Call
     try:
         call_in_thread(lambda: _reset_another(task, alive), task.config.timeout_s)
     except (Exception, SystemExit) as error:
-        return Probe(spec, True, f"a second environment in another thread of the same process failed: {describe(error)}")
+        return Probe(
+            spec,
+            True,
+            f"a second environment in another thread of the same process failed: {describe(error)}",
+        )
     return probe
 
 
@@ -252,7 +293,9 @@ def _probe_in_child(task: _Task) -> Probe:
     if status is None:
         with creation_errors(config):
             raise TimeoutError(f"{failure}. If it is just slow, increase environment.timeout_s")
-    raise ConfigError(f"environment.id: {config.id!r} can't be created: {failure}. Examine it with zpala env check.")
+    raise ConfigError(
+        f"environment.id: {config.id!r} can't be created: {failure}. Examine it with zpala env check."
+    )
 
 
 def _messages(child: ChildProcess, limit_s: float) -> Iterator[object]:
@@ -276,7 +319,8 @@ def _probe_for_parent(parent: Connection, task: _Task) -> None:
 
     def alive() -> None:
         nonlocal told_at
-        if time.monotonic() - told_at > LOOK_S:  # a full connection would delay the steps that are measured
+        # a full connection would delay the steps that are measured
+        if time.monotonic() - told_at > LOOK_S:
             told_at = time.monotonic()
             parent.send(_Alive())
 
@@ -292,7 +336,9 @@ def _probe_for_parent(parent: Connection, task: _Task) -> None:
                 else:
                     parent.send(Probe(environments.spec, True, "the settings say so"))
     except ConfigError as error:
-        is_portable = isinstance(error.__cause__, Error) or type(error.__cause__) is ModuleNotFoundError
+        is_portable = (
+            isinstance(error.__cause__, Error) or type(error.__cause__) is ModuleNotFoundError
+        )
         parent.send(_Rejected(error, error.__cause__ if is_portable else None))
 
 

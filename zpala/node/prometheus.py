@@ -18,12 +18,16 @@ from zpala.errors import NetworkError
 from zpala.network.sockets import listening_socket
 from zpala.runs.metrics_log import Row
 
-HANGS_S = 300.0  # without an update, a node counts as hanging after this time, or after PATIENCE times its longest update
+# without an update, a node counts as hanging after this time, or after PATIENCE times its longest update
+HANGS_S = 300.0
 PATIENCE = 10.0
 REQUEST_S = 5.0  # timeout of a connection that sends nothing
 CONNECTIONS_MAX = 32  # at once; each takes a thread and a file descriptor of the node
-COUNTERS = re.compile("gossip/(exchanges|unconfirmed|rejected|deltas_applied|gate_forced|gate_wait_s|keys_denied|handshakes_failed)")
-_SPELLINGS = {"True": "1", "False": "0", "nan": "NaN", "inf": "+Inf", "-inf": "-Inf"}  # Python's, and those of Prometheus
+COUNTERS = re.compile(
+    "gossip/(exchanges|unconfirmed|rejected|deltas_applied|gate_forced|gate_wait_s|keys_denied|handshakes_failed)"
+)
+# Python's, and those of Prometheus
+_SPELLINGS = {"True": "1", "False": "0", "nan": "NaN", "inf": "+Inf", "-inf": "-Inf"}
 
 
 class Monitor:
@@ -45,8 +49,12 @@ class Monitor:
         try:
             listener = listening_socket(address, port)
         except OSError as error:
-            raise NetworkError(f"node.metrics_port = {port}: can't listen on it ({error.strerror}). Choose another port.") from None
-        threading.Thread(target=_Server(listener, self).serve_forever, name="metrics", daemon=True).start()
+            raise NetworkError(
+                f"node.metrics_port = {port}: can't listen on it ({error.strerror}). Choose another port."
+            ) from None
+        threading.Thread(
+            target=_Server(listener, self).serve_forever, name="metrics", daemon=True
+        ).start()
 
     def updated(self) -> None:
         """Call after every update."""
@@ -62,9 +70,17 @@ class Monitor:
             case "/healthz":
                 silent_s = time.monotonic() - (self._updated_at or time.monotonic())
                 hangs = silent_s > max(HANGS_S, PATIENCE * self._longest_s)
-                return (HTTPStatus.SERVICE_UNAVAILABLE, f"no update for {silent_s:.0f} s\n") if hangs else (HTTPStatus.OK, "ok\n")
+                return (
+                    (HTTPStatus.SERVICE_UNAVAILABLE, f"no update for {silent_s:.0f} s\n")
+                    if hangs
+                    else (HTTPStatus.OK, "ok\n")
+                )
             case "/readyz":
-                return (HTTPStatus.OK, "ok\n") if self._updated_at else (HTTPStatus.SERVICE_UNAVAILABLE, "not training yet\n")
+                return (
+                    (HTTPStatus.OK, "ok\n")
+                    if self._updated_at
+                    else (HTTPStatus.SERVICE_UNAVAILABLE, "not training yet\n")
+                )
             case _:
                 return HTTPStatus.NOT_FOUND, "/metrics, /healthz or /readyz\n"
 
@@ -84,7 +100,10 @@ def exposition(row: Row) -> str:
             name += "_"
         number = _SPELLINGS.get(str(value), value)
         samples[name] = f"# TYPE {name} {kind}\n{name} {number}\n"
-    return "".join(samples.values()) + f'# TYPE zpala_phase gauge\nzpala_phase{{phase="{row.get("phase", "waiting")}"}} 1\n'
+    return (
+        "".join(samples.values())
+        + f'# TYPE zpala_phase gauge\nzpala_phase{{phase="{row.get("phase", "waiting")}"}} 1\n'
+    )
 
 
 class _Server(ThreadingHTTPServer):

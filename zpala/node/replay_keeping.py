@@ -42,7 +42,9 @@ class ReplayKeeping:
     def __init__(self, config: Config, node: Path, now: float) -> None:
         self._config = config
         self._node = node
-        self._setting = config.algorithm.keep_replay if isinstance(config.algorithm, ReplaySettings) else None
+        self._setting = (
+            config.algorithm.keep_replay if isinstance(config.algorithm, ReplaySettings) else None
+        )
         self._written_at = now
         self._warned_of_disk = False
 
@@ -52,7 +54,9 @@ class ReplayKeeping:
         if not isinstance(settings, ReplaySettings) or self._setting is True:
             return
         if self._setting is False:
-            _log.info("checkpoints don't contain the replay buffer, because algorithm.keep_replay is false")
+            _log.info(
+                "checkpoints don't contain the replay buffer, because algorithm.keep_replay is false"
+            )
             return
         columns = spec.node_columns(self._config.environment.num_envs)
         size = bytes_needed(spec, min(settings.capacity, run.total_env_steps), columns)
@@ -90,13 +94,19 @@ class ReplayKeeping:
         if source is None:
             return _empty(f"no checkpoint contains one. With {_ALWAYS}, all checkpoints do")
         if self._setting == "auto" and task_of(source) != task:
-            return _empty(f"the environment has changed, so the saved rewards may be wrong. To use them, resume with {_ALWAYS}")
+            return _empty(
+                f"the environment has changed, so the saved rewards may be wrong. To use them, resume with {_ALWAYS}"
+            )
         try:
             state = load_file(verified_replay(source))
         except RunDirectoryError as error:
             return _empty(str(error))
         if source.name != checkpoint.name:
-            _log.warning("%s doesn't contain the replay buffer: continuing with that of %s", checkpoint, source)
+            _log.warning(
+                "%s doesn't contain the replay buffer: continuing with that of %s",
+                checkpoint,
+                source,
+            )
         return state
 
     def _pause_s(self, size: int) -> float:

@@ -31,9 +31,11 @@ from zpala.runs.record import Differences, Record, describe_differences, newest_
 from zpala.runs.trust import settings_for_resuming
 
 RUNS = Path("runs")
-LAUNCH_HEADER = "# Written by zpala launch: all nodes on this machine.\n"  # the first line of its hosts.txt
+# the first line of its hosts.txt
+LAUNCH_HEADER = "# Written by zpala launch: all nodes on this machine.\n"
 PEERS_HEADER = "# Written by zpala launch --peers.\n"  # the same for nodes on other machines
-UNFETCHED = "unfetched"  # this file is in such a run until a launcher has seen all nodes end, and has their files
+# this file is in such a run until a launcher has seen all nodes end, and has their files
+UNFETCHED = "unfetched"
 
 _log = logging.getLogger(__name__)
 
@@ -63,7 +65,8 @@ class Command:
 
     def own_directories(self, run: Path) -> list[Path]:
         """The directories with the records that this command already has in ``run``."""
-        if self.is_remote and (run / "records").is_dir():  # the files of its nodes may not have arrived yet
+        # the files of its nodes may not have arrived yet
+        if self.is_remote and (run / "records").is_dir():
             return [run]
         if self.node is None:
             return _node_directories(run)
@@ -89,7 +92,10 @@ def choose_run(command: Command, resume: Resume) -> Path:
         if resume is Resume.UNFINISHED and command.own_directories(named):
             _check_named(command, named)
         return named
-    stem = _stem(command.config, platform.node().partition(".")[0] if command.node is None else command.hosts[0].name)
+    stem = _stem(
+        command.config,
+        platform.node().partition(".")[0] if command.node is None else command.hosts[0].name,
+    )
     runs = _numbered_runs(stem)
     if resume is Resume.UNFINISHED and (unfinished := _unfinished_run(command, runs)):
         return unfinished
@@ -97,7 +103,11 @@ def choose_run(command: Command, resume: Resume) -> Path:
 
 
 def resumed_launch(
-    argument: Path | None, overrides: Mapping[str, object], environ: Mapping[str, str], *, trust: bool
+    argument: Path | None,
+    overrides: Mapping[str, object],
+    environ: Mapping[str, str],
+    *,
+    trust: bool,
 ) -> tuple[Config, int]:
     """The settings and the number of nodes of the run that ``zpala launch --resume`` names, as its argument or as ``--run-dir``.
 
@@ -106,9 +116,13 @@ def resumed_launch(
         RunDirectoryError: The settings need trust.
     """
     if "run.init_from" in overrides:
-        raise ConfigError("--init-from starts a new run, and --resume continues one: leave out one of them.")
+        raise ConfigError(
+            "--init-from starts a new run, and --resume continues one: leave out one of them."
+        )
     if argument is None and "run.directory" not in overrides:
-        raise ConfigError("--resume: name the run directory, for example zpala launch runs/latest --resume.")
+        raise ConfigError(
+            "--resume: name the run directory, for example zpala launch runs/latest --resume."
+        )
     run = argument or Path(str(overrides["run.directory"]))
     if not (run / "config.toml").is_file():
         raise ConfigError(
@@ -117,11 +131,15 @@ def resumed_launch(
         )
     text, hosts = read_hosts(run / "hosts.txt")
     if not text.startswith((LAUNCH_HEADER, PEERS_HEADER)):
-        raise ConfigError(f"{run}: zpala launch did not start this run. Repeat the command zpala node of {hosts[0].name}.")
+        raise ConfigError(
+            f"{run}: zpala launch did not start this run. Repeat the command zpala node of {hosts[0].name}."
+        )
     run = run.resolve()  # runs/latest may change
     if run.is_relative_to(Path.cwd()):
         run = run.relative_to(Path.cwd())
-    return settings_for_resuming(run, {**overrides, "run.directory": str(run)}, environ, trust=trust), len(hosts)
+    return settings_for_resuming(
+        run, {**overrides, "run.directory": str(run)}, environ, trust=trust
+    ), len(hosts)
 
 
 def starts_anew(run: Path, node: str, resume: Resume) -> bool:
@@ -131,13 +149,23 @@ def starts_anew(run: Path, node: str, resume: Resume) -> bool:
     metrics = node_path(run, node) / "metrics.jsonl"
     if metrics.exists() and metrics.stat().st_size:
         return False
-    others = [other for folder in (RUNS, run.parent) for other in folder.glob("*") if other.resolve() != run.resolve()]
-    return any(os.path.exists(node_path(other, node)) for other in others)  # Path.exists raises for the folders of other users
+    others = [
+        other
+        for folder in (RUNS, run.parent)
+        for other in folder.glob("*")
+        if other.resolve() != run.resolve()
+    ]
+    # Path.exists raises for the folders of other users
+    return any(os.path.exists(node_path(other, node)) for other in others)
 
 
 def known_nodes(config: Config, hosts: HostList) -> list[str]:
     """The nodes that have a directory in the last run here. A node without ``--name`` tries their lines first."""
-    runs = [config.run.directory] if config.run.directory else _numbered_runs(_stem(config, hosts[0].name))[:1]
+    runs = (
+        [config.run.directory]
+        if config.run.directory
+        else _numbered_runs(_stem(config, hosts[0].name))[:1]
+    )
     return [host.name for host in hosts for run in runs if node_path(run, host.name).exists()]
 
 
@@ -154,7 +182,9 @@ def _check_named(command: Command, run: Path) -> None:
     else:
         obstacle = _obstacle(command, run)
     if obstacle:
-        raise RunDirectoryError(f"{run}: this run {obstacle}. Start a new one with another --run-dir. {command.advice(run)}.")
+        raise RunDirectoryError(
+            f"{run}: this run {obstacle}. Start a new one with another --run-dir. {command.advice(run)}."
+        )
 
 
 def _unfinished_run(command: Command, runs: list[Path]) -> Path | None:
@@ -173,8 +203,17 @@ def _unfinished_run(command: Command, runs: list[Path]) -> Path | None:
             if obstacle and not _has_finished(run):
                 _log.info("%s %s, so this is a new run. %s", run, obstacle, command.advice(run))
             return None if obstacle else run
-        if run == runs[0] and differences.keys() <= command.record.sources.keys() and not _has_finished(run):
-            _log.warning("%s is not continued, because %s has changed. %s", run, " and ".join(differences), command.advice(run))
+        if (
+            run == runs[0]
+            and differences.keys() <= command.record.sources.keys()
+            and not _has_finished(run)
+        ):
+            _log.warning(
+                "%s is not continued, because %s has changed. %s",
+                run,
+                " and ".join(differences),
+                command.advice(run),
+            )
     return None
 
 
@@ -218,7 +257,11 @@ def _has_finished(run: Path) -> bool:
     """Whether no node has trained beyond an end of the run. A node that was killed before the end doesn't know of it."""
     states = [state for state in map(newest_state, _node_directories(run)) if state is not None]
     furthest = max((state["cluster_env_steps"] for state in states), default=0)
-    return any(state["finish_reason"] in FINISH_REASONS for state in states if state["cluster_env_steps"] == furthest)
+    return any(
+        state["finish_reason"] in FINISH_REASONS
+        for state in states
+        if state["cluster_env_steps"] == furthest
+    )
 
 
 def _may_be_running(node: Path) -> bool:
@@ -247,7 +290,9 @@ def _has_same_nodes(command: Command, run: Path) -> bool:
     except ConfigError:
         return False
     if command.is_remote:
-        return text.startswith(PEERS_HEADER) and [host.line for host in before] == [host.line for host in command.hosts]
+        return text.startswith(PEERS_HEADER) and [host.line for host in before] == [
+            host.line for host in command.hosts
+        ]
     if command.node is None:
         return text.startswith(LAUNCH_HEADER) and len(before) == len(command.hosts)
     return before.discontinued(command.hosts, "") is None
@@ -259,7 +304,10 @@ def _has_same_addresses(command: Command, run: Path) -> bool:
         _, before = read_hosts(run / "hosts.txt")
     except ConfigError:
         return False
-    return all((old.name, old.host_port) == (new.name, new.host_port) for old, new in zip(before, command.hosts, strict=False))
+    return all(
+        (old.name, old.host_port) == (new.name, new.host_port)
+        for old, new in zip(before, command.hosts, strict=False)
+    )
 
 
 def _node_directories(run: Path) -> list[Path]:
@@ -275,7 +323,11 @@ def _stem(config: Config, origin: str) -> str:
 def _numbered_runs(stem: str) -> list[Path]:
     """The runs of ``stem``, the last one first. A directory without hosts.txt doesn't count: another node is just creating it."""
     runs = [file.parent for file in RUNS.glob(f"{stem}__*/hosts.txt")]
-    return sorted((run for run in runs if run.name.removeprefix(f"{stem}__").isdecimal()), key=_number, reverse=True)
+    return sorted(
+        (run for run in runs if run.name.removeprefix(f"{stem}__").isdecimal()),
+        key=_number,
+        reverse=True,
+    )
 
 
 def _number(run: Path) -> int:

@@ -29,9 +29,21 @@ from zpala.node.metrics import Report
 from zpala.rl.environments.wrapper_state import Learned
 from zpala.rl.learning.hyperparameters import schedules, value_at
 from zpala.rl.models.networks import Network
-from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, Content, checkpoint_paths, load_checkpoint
+from zpala.runs.checkpoints import (
+    Checkpoint,
+    CheckpointFolder,
+    Content,
+    checkpoint_paths,
+    load_checkpoint,
+)
 from zpala.runs.directory import Resume, node_path
-from zpala.runs.record import Differences, Record, describe_differences, refuse_other_parts, warn_of_changes
+from zpala.runs.record import (
+    Differences,
+    Record,
+    describe_differences,
+    refuse_other_parts,
+    warn_of_changes,
+)
 from zpala.runs.trained_models import record_of
 from zpala.system.user_code.files import file_label
 
@@ -87,7 +99,9 @@ class Saver:
             content = self._start(reason)
             self._wait(None if content is not None and content.replay else WRITE_LIMIT_S)
         if self._busy():
-            _log.error("writing a checkpoint takes longer than %g s: %s", WRITE_LIMIT_S, self._kept())
+            _log.error(
+                "writing a checkpoint takes longer than %g s: %s", WRITE_LIMIT_S, self._kept()
+            )
         return self.last
 
     def _start(self, reason: EndReason | None) -> Content | None:
@@ -96,13 +110,22 @@ class Saver:
         try:
             content = self._capture(reason)
         except Exception as error:  # a lost GPU can't be read any more
-            _log.error("can't read the learner's state (%s: %s): %s", type(error).__name__, error, self._kept())
+            _log.error(
+                "can't read the learner's state (%s: %s): %s",
+                type(error).__name__,
+                error,
+                self._kept(),
+            )
             return None
         if not all(np.isfinite(array).all() for array in content.model.values()):
-            _log.error("the parameters are not finite, so no checkpoint is written: %s", self._kept())
+            _log.error(
+                "the parameters are not finite, so no checkpoint is written: %s", self._kept()
+            )
             return None
         final = reason is not None
-        self._writer = threading.Thread(target=self._write, args=(content, final), name="checkpoint", daemon=True)
+        self._writer = threading.Thread(
+            target=self._write, args=(content, final), name="checkpoint", daemon=True
+        )
         self._writer.start()
         return content
 
@@ -111,7 +134,8 @@ class Saver:
             self.last, self.failed = self._folder.write(content, final=final), False
         except Exception as error:  # a checkpoint that can't be written never ends a run
             with suppress(OSError):
-                self.last = self._folder.newest()  # the final one of an earlier process may have moved
+                # the final one of an earlier process may have moved
+                self.last = self._folder.newest()
             _log.warning("can't write a checkpoint (%s): %s", error, self._kept())
 
     def _kept(self) -> str:
@@ -146,8 +170,13 @@ def content_of(
         complete: false: without what only resuming needs.
     """
     run = connection.record
-    counts = [] if run is None else [list(count) for count in run.counts if count[:2] != (run.rank, run.incarnation)]
-    if run is not None:  # the proxy knows this process's env_steps as of the last snapshot; here they are exact
+    counts = (
+        []
+        if run is None
+        else [list(count) for count in run.counts if count[:2] != (run.rank, run.incarnation)]
+    )
+    # the proxy knows this process's env_steps as of the last snapshot; here they are exact
+    if run is not None:
         counts.append([run.rank, run.incarnation, progress.env_steps])
     state = {
         "finish_reason": reason or "running",
@@ -158,7 +187,11 @@ def content_of(
         "optimizer_steps": connection.optimizer_steps,
         "drained": connection.drained or "",
         "report": report.state(time.monotonic()),
-        "run": {"nonce": "" if run is None else run.nonce.hex(), "counts": counts, "decision": connection.decision},
+        "run": {
+            "nonce": "" if run is None else run.nonce.hex(),
+            "counts": counts,
+            "decision": connection.decision,
+        },
         "callbacks": callbacks,
         "network": parts.network,
         "task": record.task,
@@ -170,7 +203,9 @@ def content_of(
     local = parts.algorithm.local_state()
     return Content(
         model=model,
-        optimizer={slot: _copied(vector) for slot, vector in parts.algorithm.optimizer.state.items()},
+        optimizer={
+            slot: _copied(vector) for slot, vector in parts.algorithm.optimizer.state.items()
+        },
         state=state,
         local={name: _copied(tensor) for name, tensor in local.items()},
         learned=learned,
@@ -190,7 +225,9 @@ def find_checkpoint(run: Path, node: str, resume: Resume) -> Checkpoint | None:
         RunDirectoryError: there is no checkpoint and ``resume`` is ``MUST``, or none can be read.
     """
     path = node_path(run, node)
-    if resume is Resume.NEVER or (resume is Resume.AUTO and not checkpoint_paths(path / "checkpoints")):
+    if resume is Resume.NEVER or (
+        resume is Resume.AUTO and not checkpoint_paths(path / "checkpoints")
+    ):
         return None
     return load_checkpoint(path, complete=True)
 
@@ -202,13 +239,19 @@ def check_resumable(checkpoint: Checkpoint, record: Record, network: Network) ->
     for name in ("algorithm.name", "algorithm.optimizer"):
         before, now = file_label(trained.settings[name]), file_label(record.settings[name])
         if before != now:
-            raise ConfigError(f"{checkpoint.path}: {name} can't change when resuming: it was {before!r} and is now {now!r}.")
+            raise ConfigError(
+                f"{checkpoint.path}: {name} can't change when resuming: it was {before!r} and is now {now!r}."
+            )
     shapes = {name: tuple(parameter.shape) for name, parameter in network.named_parameters()}
     if shapes != {name: array.shape for name, array in checkpoint.model.items()}:
-        raise ConfigError(f"{checkpoint.path}: the checkpoint doesn't match the network's parameters. {_list(trained.differences(record))}")
+        raise ConfigError(
+            f"{checkpoint.path}: the checkpoint doesn't match the network's parameters. {_list(trained.differences(record))}"
+        )
 
 
-def restore(checkpoint: Checkpoint, config: Config, record: Record, parts: Parts, report: Report) -> History:
+def restore(
+    checkpoint: Checkpoint, config: Config, record: Record, parts: Parts, report: Report
+) -> History:
     """Loads ``checkpoint`` into a new node, without the replay buffer, and logs the settings that have changed.
 
     Raises:
@@ -222,21 +265,40 @@ def restore(checkpoint: Checkpoint, config: Config, record: Record, parts: Parts
         parts.flat.load({name: torch.from_numpy(array) for name, array in checkpoint.model.items()})
         for slot, vector in parts.algorithm.optimizer.state.items():
             vector.copy_(torch.from_numpy(checkpoint.optimizer[slot]))
-        parts.algorithm.load_local_state({name: torch.from_numpy(array) for name, array in checkpoint.local.items()})
+        parts.algorithm.load_local_state(
+            {name: torch.from_numpy(array) for name, array in checkpoint.local.items()}
+        )
         parts.algorithm.optimizer.steps = int(checkpoint.state["optimizer_steps"])
-        report.load_state(checkpoint.state["report"], int(checkpoint.state["env_steps"]), int(checkpoint.state["updates"]))
+        report.load_state(
+            checkpoint.state["report"],
+            int(checkpoint.state["env_steps"]),
+            int(checkpoint.state["updates"]),
+        )
         if trained.task != record.task:
             report.forget_episodes()
         run = checkpoint.state["run"]
         counts = tuple((a, b, c) for a, b, c in run["counts"])
         # Only callbacks set these arguments of the environments. Without this condition, a run that needs no trust could pass some.
         decision = Decision(*run.get("decision", ())) if config.run.callbacks else Decision()
-        resumed = RunRecord(nonce=bytes.fromhex(run["nonce"]), rank=0, incarnation=0, counts=counts, decision=decision)
-        history = History(int(checkpoint.state["version"]), parts.algorithm.optimizer.steps, resumed)
+        resumed = RunRecord(
+            nonce=bytes.fromhex(run["nonce"]),
+            rank=0,
+            incarnation=0,
+            counts=counts,
+            decision=decision,
+        )
+        history = History(
+            int(checkpoint.state["version"]), parts.algorithm.optimizer.steps, resumed
+        )
     except (ValueError, KeyError, TypeError, RuntimeError) as error:
-        raise ConfigError(f"{checkpoint.path}: the checkpoint doesn't match the settings ({error}). {_list(changed)}") from error
+        raise ConfigError(
+            f"{checkpoint.path}: the checkpoint doesn't match the settings ({error}). {_list(changed)}"
+        ) from error
     _log.info(
-        "resuming from %s: %s env_steps, %s updates", checkpoint.path, f"{checkpoint.state['env_steps']:,}", checkpoint.state["updates"]
+        "resuming from %s: %s env_steps, %s updates",
+        checkpoint.path,
+        f"{checkpoint.state['env_steps']:,}",
+        checkpoint.state["updates"],
     )
     if changed:
         _log.info("%s", _list(changed))
@@ -275,4 +337,8 @@ def warn_of_jumps(config: Config, budget_before: int, cluster_env_steps: int) ->
 
 def _list(changed: Differences) -> str:
     """One sentence."""
-    return f"Changed since the checkpoint: {describe_differences(changed)}." if changed else "No setting has changed since the checkpoint."
+    return (
+        f"Changed since the checkpoint: {describe_differences(changed)}."
+        if changed
+        else "No setting has changed since the checkpoint."
+    )

@@ -49,10 +49,17 @@ class Ending:
         self._handlers: dict[int, Any] = {}
 
     def __enter__(self) -> Ending:
-        self._handlers = {number: signal.signal(number, self._handle) for number in ending_signals()}
+        self._handlers = {
+            number: signal.signal(number, self._handle) for number in ending_signals()
+        }
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> bool:
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> bool:
         self.take(kind, error, trace)
         if isinstance(error, Exception) and not isinstance(error, RunDirectoryError | Interrupted):
             log_error(error)
@@ -69,7 +76,12 @@ class Ending:
             signal.signal(number, handler)
         return error is not None and not isinstance(error, RunDirectoryError)
 
-    def take(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def take(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
         """Takes the exit status from an exception, if there is one."""
         if isinstance(error, KeyboardInterrupt | Interrupted):
             self.exit_code = self.signal_status or int(ExitCode.MEMORY)

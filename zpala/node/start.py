@@ -20,19 +20,35 @@ from zpala.system.child_process import start_fork_server
 from zpala.system.signals import end_on_signals
 
 
-def start_node(config: Config, *, peers: Path, resume: Resume = Resume.NEVER, environ: Mapping[str, str] = os.environ) -> int:
+def start_node(
+    config: Config,
+    *,
+    peers: Path,
+    resume: Resume = Resume.NEVER,
+    environ: Mapping[str, str] = os.environ,
+) -> int:
     """Runs one node of the hosts in ``peers`` to its end; returns the exit status.
 
     Raises: ConfigError, RunDirectoryError for invalid input (exit status 2), NetworkError (3).
     """
     end_on_signals()
     if resume in (Resume.AUTO, Resume.MUST) and config.run.directory is None:
-        raise ConfigError(f"--resume {resume}: give the run's directory with --run-dir, so that its checkpoints are found.")
+        raise ConfigError(
+            f"--resume {resume}: give the run's directory with --run-dir, so that its checkpoints are found."
+        )
     check_wandb(config)
-    if ":" in config.environment.id and config.environment.workers != 0 and FOLLOWED_VARIABLE not in os.environ:
-        start_fork_server("zpala.node.probe")  # it imports PyTorch for the probe while this process does
-    text, hosts = hosts_at_start(peers, config.gossip.wait_for, config.gossip.start_timeout_s, environ)
-    if str(peers).startswith(SLURM) and config.node.key is not None:  # a job has no file that could hold the public keys
+    if (
+        ":" in config.environment.id
+        and config.environment.workers != 0
+        and FOLLOWED_VARIABLE not in os.environ
+    ):
+        # it imports PyTorch for the probe while this process does
+        start_fork_server("zpala.node.probe")
+    text, hosts = hosts_at_start(
+        peers, config.gossip.wait_for, config.gossip.start_timeout_s, environ
+    )
+    # a job has no file that could hold the public keys
+    if str(peers).startswith(SLURM) and config.node.key is not None:
         text = with_keys(hosts, config.node.key)
         hosts = parse_hosts(text, str(peers))
     load_topology(config.gossip.topology, len(hosts))
@@ -44,9 +60,17 @@ def start_node(config: Config, *, peers: Path, resume: Resume = Resume.NEVER, en
 
         read_weights = partial(weights, config.run.init_from)
     name = config.node.name or own_name(peers, environ)
-    file = peers.absolute() if is_file(peers) else None  # an environment may change the working directory
+    # an environment may change the working directory
+    file = peers.absolute() if is_file(peers) else None
     return run_node(
-        config, hosts=hosts, hosts_text=text, hosts_source=peers, hosts_file=file, name=name, resume=resume, read_weights=read_weights
+        config,
+        hosts=hosts,
+        hosts_text=text,
+        hosts_source=peers,
+        hosts_file=file,
+        name=name,
+        resume=resume,
+        read_weights=read_weights,
     )
 
 

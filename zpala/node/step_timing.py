@@ -19,7 +19,8 @@ from zpala.rl.rollout import Rollout
 
 SLOW_STEP_S = 0.002  # well above MuJoCo's steps, and above the cost of the messages to a worker
 STEPS = 200
-_THIS_THREAD = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)  # only Linux counts for each thread
+# only Linux counts for each thread
+_THIS_THREAD = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)
 
 
 def slow_step_s(environments: Environments) -> float | None:
@@ -57,7 +58,12 @@ def _random_steps(environments: Environments) -> Iterator[bool]:
         actions = spec.actions.sample(generator, columns)
         if spec.masked is not None:
             masks = unpack(spec.masked, observations)[MASK]
-            actions = np.stack([legal_action(action, mask, spec.actions) for action, mask in zip(actions, masks, strict=True)])
+            actions = np.stack(
+                [
+                    legal_action(action, mask, spec.actions)
+                    for action, mask in zip(actions, masks, strict=True)
+                ]
+            )
         episodes = environments.step(actions, rollout.row(0, 0, columns))
         rollout.carry()
         yield bool(episodes)

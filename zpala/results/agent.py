@@ -33,7 +33,12 @@ class Turn(NamedTuple):
     actions: NDArray[Any]  # the actions for the next step, [columns, ...]
 
 
-def turns(agent: Algorithm, environments: Environments, learned: Sequence[Learned], sampler: torch.Generator | None) -> Iterator[Turn]:
+def turns(
+    agent: Algorithm,
+    environments: Environments,
+    learned: Sequence[Learned],
+    sampler: torch.Generator | None,
+) -> Iterator[Turn]:
     """Resets the environments and plays episodes without end. Yields before every step, so the caller can render or stop there.
 
     Args:
@@ -56,13 +61,17 @@ def turns(agent: Algorithm, environments: Environments, learned: Sequence[Learne
         rollout.carry()
 
 
-def specification_here(config: EnvironmentConfig, instance: Instance | None = None) -> EnvironmentSpec:
+def specification_here(
+    config: EnvironmentConfig, instance: Instance | None = None
+) -> EnvironmentSpec:
     """The spec of a trained run's environment. Raises ConfigError if this machine can't create it, such as without its package."""
     with temporary_instances(1, evaluation=True) as (temporary,):
         return specification(config, instance or temporary, lambda create, limit_s: create())
 
 
-def checked_specification(config: Config, record: Record, instance: Instance | None = None) -> EnvironmentSpec:
+def checked_specification(
+    config: Config, record: Record, instance: Instance | None = None
+) -> EnvironmentSpec:
     """As ``specification_here``, and compares spaces, code and versions with the ``record`` of training. Raises ConfigError."""
     spec = specification_here(config.environment, instance)
     compare_with_training(config, spec, record)
@@ -76,16 +85,31 @@ def compare_with_training(config: Config, spec: EnvironmentSpec, record: Record)
     warn_of_changes(record, now, "the model")
 
 
-def load_agent(config: Config, spec: EnvironmentSpec, parameters: Parameters, device: torch.device) -> Algorithm:
+def load_agent(
+    config: Config, spec: EnvironmentSpec, parameters: Parameters, device: torch.device
+) -> Algorithm:
     """The algorithm of the run with these parameters, to ask for actions only: its optimiser never steps."""
     heads = find_algorithm(config.algorithm.name).HEADS
     try:
         with network_lock:
-            network = build_network(spec, channels_last=False, seed=config.run.seed, heads=heads, **config.network.values())
+            network = build_network(
+                spec,
+                channels_last=False,
+                seed=config.run.seed,
+                heads=heads,
+                **config.network.values(),
+            )
         flat = FlatParameters(network, device)
-        flat.load({name: torch.from_numpy(np.ascontiguousarray(array)) for name, array in parameters.items()})
+        flat.load(
+            {
+                name: torch.from_numpy(np.ascontiguousarray(array))
+                for name, array in parameters.items()
+            }
+        )
     except (RuntimeError, ValueError) as error:
-        raise RunDirectoryError(f"the checkpoint does not fit the network of its record: {error}") from None
+        raise RunDirectoryError(
+            f"the checkpoint does not fit the network of its record: {error}"
+        ) from None
     optimizer = build_optimizer(OptimizerSettings(), flat.numel, device)
     try:
         return build_algorithm(config.algorithm, network, flat, optimizer, seed=0)

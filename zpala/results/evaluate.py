@@ -52,7 +52,8 @@ from zpala.system.user_code.files import file_label
 
 MEAN = "average"
 CUT_OFF_STEPS = 10_000  # an episode without a time limit may always have this many env_steps
-CUT_OFF_FACTOR = 10  # it may also be this many times as long as the longest recent episode of training
+# it may also be this many times as long as the longest recent episode of training
+CUT_OFF_FACTOR = 10
 _PURPOSE = 0x6576616C  # makes the seeds of evaluation differ from those of training
 
 
@@ -96,8 +97,16 @@ class Evaluation:
 
     def json(self) -> str:
         """All numbers as one JSON document."""
-        document: dict[str, Any] = {"environment": self.environment, "greedy": self.greedy, "max_distance": self.max_distance}
-        document |= {"scores": [asdict(score) for score in self.scores], "missing": self.missing, "warning": self.warning}
+        document: dict[str, Any] = {
+            "environment": self.environment,
+            "greedy": self.greedy,
+            "max_distance": self.max_distance,
+        }
+        document |= {
+            "scores": [asdict(score) for score in self.scores],
+            "missing": self.missing,
+            "warning": self.warning,
+        }
         return json.dumps(document, indent=2)
 
     def __repr__(self) -> str:
@@ -111,19 +120,37 @@ class Evaluation:
         returns = ("mean return", "median", "std", "min", "max", "length")
         columns = ("agent", "episodes", *returns, *metrics[:METRICS_SHOWN], "distance from average")
         used = len(columns) - (len(self.scores) == 1)  # one agent has no distance
-        table = Table(*columns[:used], box=box.SIMPLE_HEAD, pad_edge=False, title=title, title_justify="left")
+        table = Table(
+            *columns[:used], box=box.SIMPLE_HEAD, pad_edge=False, title=title, title_justify="left"
+        )
         for column in table.columns[1:]:
             column.justify = "right"
         for score in self.scores:
             mean = format_return(score.mean, score.crashed_share)
             values = (score.median, score.std, score.minimum, score.maximum, score.length)
-            own = (f"{score.metrics[name]:.4g}" if name in score.metrics else "-" for name in metrics[:METRICS_SHOWN])
-            cells = (score.node, str(score.episodes), mean, *(format_return(value) for value in values), *own, f"{score.distance:.2e}")
+            own = (
+                f"{score.metrics[name]:.4g}" if name in score.metrics else "-"
+                for name in metrics[:METRICS_SHOWN]
+            )
+            cells = (
+                score.node,
+                str(score.episodes),
+                mean,
+                *(format_return(value) for value in values),
+                *own,
+                f"{score.distance:.2e}",
+            )
             table.add_row(*cells[:used])
-        further = [f"--json also shows {', '.join(metrics[METRICS_SHOWN:])}"] if metrics[METRICS_SHOWN:] else []
+        further = (
+            [f"--json also shows {', '.join(metrics[METRICS_SHOWN:])}"]
+            if metrics[METRICS_SHOWN:]
+            else []
+        )
         if self.warning:
             further.append(f"warning: {self.warning}")
-        return "\n".join([text_of(table), *further, *(f"missing: {reason}" for reason in self.missing)])
+        return "\n".join(
+            [text_of(table), *further, *(f"missing: {reason}" for reason in self.missing)]
+        )
 
 
 def evaluate_runs(
@@ -159,13 +186,17 @@ def evaluate_runs(
     except RuntimeError:
         raise ConfigError(f"--device {device}: no such device. Use cpu, cuda or cuda:1.") from None
     if wanted_device.type == "cuda" and (wanted_device.index or 0) >= torch.cuda.device_count():
-        raise ConfigError(f"--device {device}: this machine shows {torch.cuda.device_count()} CUDA device(s). Use --device cpu.")
+        raise ConfigError(
+            f"--device {device}: this machine shows {torch.cuda.device_count()} CUDA device(s). Use --device cpu."
+        )
     checkpoints, missing = load_agents(runs, node, checkpoint)
     record = record_of(*checkpoints)
     config = settings_for_playing(record, runs[0], overrides, trust=trust)
     spec = checked_specification(config, record, instances[0] if instances else None)
     mean = mean_parameters(checkpoints)
-    players: list[tuple[str, Parameters, Sequence[Learned]]] = [(each.node, each.model, each.learned) for each in checkpoints]
+    players: list[tuple[str, Parameters, Sequence[Learned]]] = [
+        (each.node, each.model, each.learned) for each in checkpoints
+    ]
     if len(players) > 1:
         players.append((MEAN, mean, learned_of(checkpoints)))
     scores = []
@@ -211,16 +242,26 @@ def _step_limit(settings: EnvironmentConfig, checkpoints: Sequence[Checkpoint]) 
     """
     named = resolve(settings.id)
     registered = gymnasium.registry.get(named) if isinstance(named, str) else None
-    if settings.max_episode_steps or isinstance(named, AtariGame) or (registered and registered.max_episode_steps):
+    if (
+        settings.max_episode_steps
+        or isinstance(named, AtariGame)
+        or (registered and registered.max_episode_steps)
+    ):
         return math.inf
-    lengths = [length for checkpoint in checkpoints for _, length, *_ in checkpoint.state.get("report", {}).get("episodes", ())]
+    lengths = [
+        length
+        for checkpoint in checkpoints
+        for _, length, *_ in checkpoint.state.get("report", {}).get("episodes", ())
+    ]
     return max(CUT_OFF_STEPS, CUT_OFF_FACTOR * int(max(lengths, default=0)))
 
 
 def relative_distance(parameters: Parameters, mean: Parameters) -> float:
     """||x - mean|| / ||mean|| over all parameters together, without running statistics, in double precision."""
     names = [name for name in mean if not name.startswith(STATISTICS)]
-    difference = sum(float(np.sum(np.square(parameters[name].astype(np.float64) - mean[name]))) for name in names)
+    difference = sum(
+        float(np.sum(np.square(parameters[name].astype(np.float64) - mean[name]))) for name in names
+    )
     norm = sum(float(np.sum(np.square(mean[name].astype(np.float64)))) for name in names)
     return float(np.sqrt(difference / norm)) if norm > 0 else 0.0
 
@@ -255,17 +296,25 @@ def play(
     settings = config.environment
     spec = spec or specification_here(settings)
     # Small networks gain nothing from a second thread, and would wait for it on a busy machine.
-    threads = 1 if len(spec.observation_shape) <= 1 else min(torch.get_num_threads(), available_cores())
+    threads = (
+        1 if len(spec.observation_shape) <= 1 else min(torch.get_num_threads(), available_cores())
+    )
     with torch_threads(threads):
         agent = load_agent(config, spec, parameters, torch.device(device))
 
     def play_all(alive: Callable[[], None]) -> list[Episode]:
         games: list[Episode] = []
-        with torch_threads(threads), temporary_instances(EVALUATION_MAX, evaluation=True) as temporary:
-            while remaining := episodes - len(games):  # new environments take over the shares of those that were cut off
+        with (
+            torch_threads(threads),
+            temporary_instances(EVALUATION_MAX, evaluation=True) as temporary,
+        ):
+            # new environments take over the shares of those that were cut off
+            while remaining := episodes - len(games):
                 count = min(remaining, num_envs or settings.num_envs, EVALUATION_MAX)
                 used = (instances or temporary)[:count]
-                environments, sampler = _environments_and_sampler(settings, spec, used, (seed, len(games)), alive)
+                environments, sampler = _environments_and_sampler(
+                    settings, spec, used, (seed, len(games)), alive
+                )
                 with closing(environments):
                     steps = turns(agent, environments, learned, sampler if stochastic else None)
                     for game in _equal_shares(steps, environments, remaining, limit):
@@ -278,7 +327,9 @@ def play(
     return call_unless_it_hangs(play_all, settings.timeout_s)
 
 
-def _equal_shares(steps: Iterator[Turn], environments: Environments, episodes: int, limit: float) -> Iterator[Episode]:
+def _equal_shares(
+    steps: Iterator[Turn], environments: Environments, episodes: int, limit: float
+) -> Iterator[Episode]:
     """Yields each environment's share of ``episodes``. A share ends early with an episode that is cut off after ``limit`` env_steps."""
     count = environments.num_envs
     remaining = [len(range(index, episodes, count)) for index in range(count)]
@@ -299,11 +350,17 @@ def _equal_shares(steps: Iterator[Turn], environments: Environments, episodes: i
 
 
 def _environments_and_sampler(
-    settings: EnvironmentConfig, spec: EnvironmentSpec, instances: Sequence[Instance], seed: Sequence[int], alive: Callable[[], None]
+    settings: EnvironmentConfig,
+    spec: EnvironmentSpec,
+    instances: Sequence[Instance],
+    seed: Sequence[int],
+    alive: Callable[[], None],
 ) -> tuple[Environments, torch.Generator]:
     """Creates the environments, or one if several fail, and the generator that samples actions. ``seed`` determines both."""
     count = len(instances)
-    *words, sampler_seed = np.random.SeedSequence([_PURPOSE, *seed]).generate_state(count + 1).tolist()
+    *words, sampler_seed = (
+        np.random.SeedSequence([_PURPOSE, *seed]).generate_state(count + 1).tolist()
+    )
     try:
         environments = make_environments(
             settings.id,
@@ -320,13 +377,16 @@ def _environments_and_sampler(
     except Exception:
         if count == 1 or settings.worker_count:
             raise
-        return _environments_and_sampler(settings, spec, instances[:1], seed, alive)  # some emulators work only once in a process
+        # some emulators work only once in a process
+        return _environments_and_sampler(settings, spec, instances[:1], seed, alive)
     return environments, torch.Generator().manual_seed(sampler_seed)
 
 
 def _score(name: str, games: Sequence[Episode], distance: float, finite: MetricFilter) -> Score:
     returns = np.array([game.return_ for game in games])
-    outcomes = tuple({RETURN: game.return_, "crashed": game.crashed, **finite(game.metrics)} for game in games)
+    outcomes = tuple(
+        {RETURN: game.return_, "crashed": game.crashed, **finite(game.metrics)} for game in games
+    )
     return Score(
         node=name,
         episodes=len(games),

@@ -47,7 +47,8 @@ OBSERVATIONS = 200  # number of observations for the comparison with PyTorch
 STEPPING_S = 20.0  # slow environments return fewer observations within this time
 TOLERANCE = 1e-4  # absolute below 1, relative above
 
-Decision = tuple[Any, Any, Any]  # a raw observation, its action mask or None, and the action of ``zpala.load_policy``
+# a raw observation, its action mask or None, and the action of ``zpala.load_policy``
+Decision = tuple[Any, Any, Any]
 
 
 class Graph(nn.Module):
@@ -62,13 +63,17 @@ class Graph(nn.Module):
         state_size: S, floats of an LSTM's state; 0 without one.
     """
 
-    def __init__(self, agent: Algorithm, packing: Packing, space: spaces.Space[Any], masked: bool) -> None:
+    def __init__(
+        self, agent: Algorithm, packing: Packing, space: spaces.Space[Any], masked: bool
+    ) -> None:
         super().__init__()
         self._network: Any = agent.network
         self._network.inputs.masked = None  # masks are an input of their own here
         self._packing, self._space, self._masked = packing, space, masked
         self.state_size = agent.network.state_size if isinstance(agent.network, ActorCritic) else 0
-        self.outputs = ["action", "policy", "next_state"] if self.state_size else ["action", "policy"]
+        self.outputs = (
+            ["action", "policy", "next_state"] if self.state_size else ["action", "policy"]
+        )
 
     def forward(self, *inputs: Tensor) -> tuple[Tensor, ...]:
         """The arrays [B, ...] of observations, action masks i8[B, A] if there are any, and the state f32[B, S] of an LSTM -> ``outputs``.
@@ -78,11 +83,16 @@ class Graph(nn.Module):
         given = list(inputs)
         state = given.pop() if self.state_size else None
         mask = given.pop() if self._masked else None
-        parts = {leaf.name: stored(leaf, array) for leaf, array in zip(self._packing.leaves, given, strict=True)}
+        parts = {
+            leaf.name: stored(leaf, array)
+            for leaf, array in zip(self._packing.leaves, given, strict=True)
+        }
         observation: Any = parts if self._packing.parts else parts[""]
         after = []
         if state is not None:
-            policy, _, next_state = self._network.step(observation, torch.zeros_like(state[:, 0], dtype=torch.bool), state)
+            policy, _, next_state = self._network.step(
+                observation, torch.zeros_like(state[:, 0], dtype=torch.bool), state
+            )
             after = [next_state]
         elif isinstance(self._network, ActionValues):
             policy = self._network(observation)
@@ -90,7 +100,8 @@ class Graph(nn.Module):
             policy = self._network.policies(observation)
         if mask is not None:
             choices = torch.split(mask != 0, list(sizes(self._space)), dim=-1)
-            legal = [choice | ~choice.any(dim=-1, keepdim=True) for choice in choices]  # as ``Environments.pack_mask``
+            # as ``Environments.pack_mask``
+            legal = [choice | ~choice.any(dim=-1, keepdim=True) for choice in choices]
             policy = torch.where(torch.cat(legal, dim=-1), policy, ILLEGAL)
         return self.decide(policy), policy, *after
 
@@ -103,7 +114,10 @@ class Graph(nn.Module):
             actions = self._network.distribution.actions(self._network.distribution.mode(policy))
         if isinstance(space, spaces.Box):
             between = np.result_type(np.float32, dtype)  # as ``action_spaces.for_simulator`` clips
-            low, high = (torch.from_numpy(ends.reshape(-1).astype(between)) for ends in (space.low, space.high))
+            low, high = (
+                torch.from_numpy(ends.reshape(-1).astype(between))
+                for ends in (space.low, space.high)
+            )
             actions = actions.to(low.dtype).clamp(low, high)
             actions = actions.round() if dtype.kind in "iu" else actions
         else:
@@ -147,7 +161,9 @@ def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool =
         import onnxruntime  # noqa: F401
         import onnxscript  # noqa: F401 - torch.onnx needs it
     except ImportError as error:
-        raise ConfigError(f"zpala export needs onnxruntime and onnxscript ({error}). Install it: pip install 'zpala[onnx]'.") from None
+        raise ConfigError(
+            f"zpala export needs onnxruntime and onnxscript ({error}). Install it: pip install 'zpala[onnx]'."
+        ) from None
     agent = trained(run, checkpoint=checkpoint, trust=trust)
     settings = agent.config.environment
     policy = Policy(agent)
@@ -155,15 +171,30 @@ def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool =
     masked = spec.masked is not None
     # The policy has had the first index, and a simulator's port may stay in use for a while after its end.
     with temporary_instances(1, FIRST_OF_COMMANDS + 1, evaluation=True) as (instance,):
-        env: Any = plain_environment(settings.id, settings.args, settings.max_episode_steps, settings.wrappers, instance)
+        env: Any = plain_environment(
+            settings.id, settings.args, settings.max_episode_steps, settings.wrappers, instance
+        )
         if env is None:
             env = vector_environment(
-                settings.id, 1, args=settings.args, atari=settings.atari_settings(), instance=instance, node_envs=settings.num_envs
+                settings.id,
+                1,
+                args=settings.args,
+                atari=settings.atari_settings(),
+                instance=instance,
+                node_envs=settings.num_envs,
             )
         try:
             single = "single_" if isinstance(env, VectorEnv) else ""
-            packing, space = Packing(getattr(env, f"{single}observation_space")), getattr(env, f"{single}action_space")
-            graph = Graph(load_agent(agent.config, spec, agent.parameters, torch.device("cpu")), packing, space, masked).eval()
+            packing, space = (
+                Packing(getattr(env, f"{single}observation_space")),
+                getattr(env, f"{single}action_space"),
+            )
+            graph = Graph(
+                load_agent(agent.config, spec, agent.parameters, torch.device("cpu")),
+                packing,
+                space,
+                masked,
+            ).eval()
             policy.restore(env)
             steps = list(islice(_samples(env, policy, packing), OBSERVATIONS))
         finally:
@@ -176,17 +207,27 @@ def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool =
         _write(graph, example, partial)
         difference, results = _compare(graph, state, steps, partial)
         if not difference <= TOLERANCE:
-            raise ConfigError(f"{out}: not written, because its results differ by {difference:.1e} from those of PyTorch.")
+            raise ConfigError(
+                f"{out}: not written, because its results differ by {difference:.1e} from those of PyTorch."
+            )
         partial.replace(out)
     except OnnxExporterError as error:
-        raise ConfigError(f"{settings.label}: the network can't be exported to ONNX: {error.__cause__ or error}") from error
+        raise ConfigError(
+            f"{settings.label}: the network can't be exported to ONNX: {error.__cause__ or error}"
+        ) from error
     except OSError as error:
-        raise RunDirectoryError(f"{out}: can't be written ({error.strerror}). Choose another --out.") from None
+        raise RunDirectoryError(
+            f"{out}: can't be written ({error.strerror}). Choose another --out."
+        ) from None
     finally:
         with suppress(OSError):
             partial.unlink()
     advice = "train with --set network.normalize_observations=true instead"
-    missing = f"\nnot in the file: {', '.join(policy.statistics)}. Apply them to observations, or {advice}" if policy.statistics else ""
+    missing = (
+        f"\nnot in the file: {', '.join(policy.statistics)}. Apply them to observations, or {advice}"
+        if policy.statistics
+        else ""
+    )
     return (
         f"{out}: policy for {' in '.join([settings.label, *settings.wrappers])}\n"
         f"inputs:  {_described(example)}\n"
@@ -213,7 +254,8 @@ def _samples(env: Any, policy: Policy, packing: Packing) -> Iterator[Sample]:
             inputs = {}
             for leaf in packing.leaves:
                 name = f"observation.{leaf.name}" if leaf.name else "observation"
-                inputs[name] = leaf.read(observation, 1).astype(leaf.given_dtype)  # a copy: simulators use their arrays again
+                # a copy: simulators use their arrays again
+                inputs[name] = leaf.read(observation, 1).astype(leaf.given_dtype)
             if policy.spec.masked is not None:
                 inputs[MASK] = np.hstack(mask)[np.newaxis].astype(np.int8)
             yield Sample(inputs, action, begins=step == 0)
@@ -235,16 +277,26 @@ def _vector_episode(env: Any, policy: Policy, seed: int) -> Iterator[Decision]:
     """Follows the first environment until any episode ends. The others take the same action, or the next legal one."""
     observations, info = env.reset(seed=seed)
     batched = batch_space(env.single_observation_space, env.num_envs)
-    first_values = 0 if policy.spec.masked is None else starts(env.single_action_space).reshape(env.single_action_space.shape)
+    first_values = (
+        0
+        if policy.spec.masked is None
+        else starts(env.single_action_space).reshape(env.single_action_space.shape)
+    )
     terminated = truncated = False
     while not (np.any(terminated) or np.any(truncated)):
         observation = next(iterate(batched, observations))
-        masks: list[Any] = [np.hstack(info[MASK][i]) for i in range(env.num_envs)] if policy.spec.masked else [None]
+        masks: list[Any] = (
+            [np.hstack(info[MASK][i]) for i in range(env.num_envs)]
+            if policy.spec.masked
+            else [None]
+        )
         action = policy(observation, masks[0])
         yield observation, masks[0], action
         actions = np.stack([action] * env.num_envs)
         for other in range(1, len(masks)):
-            actions[other] = first_values + legal_action(action - first_values, masks[other], policy.spec.actions)
+            actions[other] = first_values + legal_action(
+                action - first_values, masks[other], policy.spec.actions
+            )
         observations, _, terminated, truncated, info = env.step(actions)
 
 
@@ -263,7 +315,8 @@ def _agent_episode(simulation: Any, policy: Policy, seed: int) -> Iterator[Decis
 
 def _write(graph: Graph, example: dict[str, NDArray[Any]], path: Path) -> None:
     """Writes ``graph`` for inputs like ``example`` with any number of rows."""
-    rows = [torch.from_numpy(np.repeat(array, 2, axis=0)) for array in example.values()]  # torch takes a size of 1 for a constant
+    # torch takes a size of 1 for a constant
+    rows = [torch.from_numpy(np.repeat(array, 2, axis=0)) for array in example.values()]
     logger = logging.getLogger("torch.onnx")
     level = logger.level
     logger.setLevel(logging.ERROR)  # it names libraries that are not installed
@@ -284,7 +337,9 @@ def _write(graph: Graph, example: dict[str, NDArray[Any]], path: Path) -> None:
         logger.setLevel(level)
 
 
-def _compare(graph: Graph, state: dict[str, NDArray[Any]], steps: Sequence[Sample], path: Path) -> tuple[float, dict[str, NDArray[Any]]]:
+def _compare(
+    graph: Graph, state: dict[str, NDArray[Any]], steps: Sequence[Sample], path: Path
+) -> tuple[float, dict[str, NDArray[Any]]]:
     """The largest difference of the file's results from PyTorch's, and the last results by name.
 
     Rounding can change the choice between two equally good actions. So the file's action is compared with the best one of the file's own
@@ -301,7 +356,11 @@ def _compare(graph: Graph, state: dict[str, NDArray[Any]], steps: Sequence[Sampl
         expected = [tensor.numpy() for tensor in graph(*map(torch.from_numpy, inputs.values()))]
         found = session.run(graph.outputs, inputs)
         decided = graph.decide(torch.from_numpy(found[1])).numpy()
-        pairs = [(expected[0][0], step.action), (found[0], decided), *zip(found[1:], expected[1:], strict=True)]
+        pairs = [
+            (expected[0][0], step.action),
+            (found[0], decided),
+            *zip(found[1:], expected[1:], strict=True),
+        ]
         difference = max(difference, *(_difference(*pair) for pair in pairs))
         before = {"state": expected[2]} if state else {}
     return difference, dict(zip(graph.outputs, found, strict=True))
@@ -314,4 +373,7 @@ def _difference(found: NDArray[Any], expected: Any) -> float:
 
 def _described(arrays: dict[str, NDArray[Any]]) -> str:
     """``observation float32[batch, 4]``."""
-    return ", ".join(f"{name} {array.dtype}[{', '.join(['batch', *map(str, array.shape[1:])])}]" for name, array in arrays.items())
+    return ", ".join(
+        f"{name} {array.dtype}[{', '.join(['batch', *map(str, array.shape[1:])])}]"
+        for name, array in arrays.items()
+    )

@@ -26,7 +26,8 @@ def call_unless_it_hangs(function: Callable[[Callable[[], None]], T], timeout_s:
 
     def alive() -> None:
         nonlocal called_at, longest_s
-        if abandoned.is_set():  # after Ctrl-C, the thread must close its environments and not play on
+        # after Ctrl-C, the thread must close its environments and not play on
+        if abandoned.is_set():
             raise Interrupted
         now = time.monotonic()
         longest_s = max(longest_s, now - called_at)
@@ -40,6 +41,8 @@ def call_unless_it_hangs(function: Callable[[Callable[[], None]], T], timeout_s:
     try:
         return call_in_thread(lambda: function(alive), timeout_s, progress)
     except TimeoutError as error:
-        raise EnvironmentFailed(f"{error}. With environment.workers, a simulator that hangs is replaced.") from None
+        raise EnvironmentFailed(
+            f"{error}. With environment.workers, a simulator that hangs is replaced."
+        ) from None
     finally:
         abandoned.set()

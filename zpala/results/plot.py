@@ -17,7 +17,17 @@ from rich import box
 from rich.table import Table
 
 from zpala.errors import ConfigError, RunDirectoryError
-from zpala.results.curves import Curve, RunCurves, Vector, csv_text, iqm_curve, mean_curve, metric_names, read_runs, title
+from zpala.results.curves import (
+    Curve,
+    RunCurves,
+    Vector,
+    csv_text,
+    iqm_curve,
+    mean_curve,
+    metric_names,
+    read_runs,
+    title,
+)
 from zpala.runs.directory import create_folder_of, write_atomically
 from zpala.runs.metrics_log import EVAL, format_return
 from zpala.system.tables_and_progress import METRICS_SHOWN, text_of
@@ -28,11 +38,13 @@ if TYPE_CHECKING:
 # Okabe and Ito's colours, which colour-blind people can distinguish. One per line, repeated after the last.
 COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
 GREY = "#777777"  # explains a kind of line in the legend
-GUARD = " "  # precedes a label until the legend exists: matplotlib leaves out labels that begin with "_"
+# precedes a label until the legend exists: matplotlib leaves out labels that begin with "_"
+GUARD = " "
 FONT = "DejaVu Sans"  # comes with matplotlib
 DOTS_PER_INCH = 110
 INCHES = (6.2, 4.4)  # of one panel
-FORMATS: Mapping[str, Mapping[str, None]] = {".png": {"Software": None}, ".svg": {"Date": None}}  # with the metadata that would vary
+# with the metadata that would vary
+FORMATS: Mapping[str, Mapping[str, None]] = {".png": {"Software": None}, ".svg": {"Date": None}}
 
 _drawing = threading.Lock()  # matplotlib's settings belong to the whole process
 
@@ -67,13 +79,19 @@ def plot_runs(
         RunDirectoryError: a run has nothing to draw, or ``out`` cannot be written.
     """
     if out is not None and out.suffix.lower() not in FORMATS:
-        raise ConfigError(f"--out {out}: pictures are PNG or SVG files. Give a name that ends in .png or .svg.")
+        raise ConfigError(
+            f"--out {out}: pictures are PNG or SVG files. Give a name that ends in .png or .svg."
+        )
     if over not in AXES:
         raise ConfigError(f"over = {over!r}: the horizontal axis is one of {', '.join(AXES)}.")
     read = read_runs(runs, labels)
     if metric is not None and metric not in (names := metric_names(read)):
         near = [name for name in names if metric in name]
-        text = f"Did you mean {' or '.join(near)}?" if near else f"They have {', '.join(names) or 'no metrics'}."
+        text = (
+            f"Did you mean {' or '.join(near)}?"
+            if near
+            else f"They have {', '.join(names) or 'no metrics'}."
+        )
         raise ConfigError(f"--metric {metric}: the runs don't have it. {text}")
     text = "\n".join([table(read, metric), *summary(read, over, metric)])
     if out is None:
@@ -84,12 +102,19 @@ def plot_runs(
         write_atomically(out, draw(read, out.suffix.lower(), over=over, metric=metric, sps=sps))
         write_atomically(points, csv_text(read, metric))
     except OSError as error:
-        raise RunDirectoryError(f"{out}: cannot be written ({error.strerror}). Give another --out.") from None
+        raise RunDirectoryError(
+            f"{out}: cannot be written ({error.strerror}). Give another --out."
+        ) from None
     return f"{text}\npicture: {out}\npoints:  {points}"
 
 
 def draw(
-    runs: Sequence[RunCurves], suffix: str = ".png", *, over: str = "env_steps", metric: str | None = None, sps: bool = False
+    runs: Sequence[RunCurves],
+    suffix: str = ".png",
+    *,
+    over: str = "env_steps",
+    metric: str | None = None,
+    sps: bool = False,
 ) -> bytes:
     """The picture: returns or ``metric``, and speeds (env_steps/s) if asked for, over ``over``.
 
@@ -103,18 +128,46 @@ def draw(
         from matplotlib.figure import Figure
         from matplotlib.ticker import EngFormatter
     except ImportError as error:
-        raise ConfigError(f"zpala plot --out needs matplotlib ({error}). Install it: pip install 'zpala[plot]'.") from None
-    defaults = {key: value for key, value in rcParamsDefault.items() if not key.startswith(("backend", "toolbar"))}
+        raise ConfigError(
+            f"zpala plot --out needs matplotlib ({error}). Install it: pip install 'zpala[plot]'."
+        ) from None
+    defaults = {
+        key: value
+        for key, value in rcParamsDefault.items()
+        if not key.startswith(("backend", "toolbar"))
+    }
     names = "".join([title(runs), metric or "", *(run.label for run in runs)])
-    with _drawing, rc_context({**defaults, "svg.hashsalt": "zpala", "text.parse_math": False, "font.family": _fonts_for(names)}):
-        figure = Figure(figsize=(INCHES[0] * (1 + sps), INCHES[1]), dpi=DOTS_PER_INCH, layout="constrained")
+    with (
+        _drawing,
+        rc_context(
+            {
+                **defaults,
+                "svg.hashsalt": "zpala",
+                "text.parse_math": False,
+                "font.family": _fonts_for(names),
+            }
+        ),
+    ):
+        figure = Figure(
+            figsize=(INCHES[0] * (1 + sps), INCHES[1]), dpi=DOTS_PER_INCH, layout="constrained"
+        )
         FigureCanvasAgg(figure)
         axes = np.ravel(figure.subplots(1, 1 + sps))
         name, x = AXES[over]
-        marker = "." if metric and metric.startswith(EVAL) else ""  # a line through a single evaluation would be invisible
-        _panel(axes[0], runs, _axis(over, metric), lambda curve: curve.metric(metric or "charts/episodic_return"), _shared(metric), marker)
+        # a line through a single evaluation would be invisible
+        marker = "." if metric and metric.startswith(EVAL) else ""
+        _panel(
+            axes[0],
+            runs,
+            _axis(over, metric),
+            lambda curve: curve.metric(metric or "charts/episodic_return"),
+            _shared(metric),
+            marker,
+        )
         axes[0].set_ylabel(
-            f"{metric or 'return'}, mean of the last 100 episodes" if metric is None or metric.startswith("env/") else metric
+            f"{metric or 'return'}, mean of the last 100 episodes"
+            if metric is None or metric.startswith("env/")
+            else metric
         )
         if sps:
             _panel(axes[1], runs, x, lambda curve: curve.sps, lambda curve: curve.sps)
@@ -132,17 +185,25 @@ def draw(
     return file.getvalue()
 
 
-def summary(runs: Sequence[RunCurves], over: str = "env_steps", metric: str | None = None) -> list[str]:
+def summary(
+    runs: Sequence[RunCurves], over: str = "env_steps", metric: str | None = None
+) -> list[str]:
     """For every label with several runs a line: their return or ``metric`` at the end, where the shortest run ends."""
     name, _ = AXES[over]
     x = _axis(over, metric)
-    digits, form, shared = ",.1f" if over == "minutes" else ",.0f", ".1f" if metric is None else ".4g", _shared(metric)
+    digits, form, shared = (
+        ",.1f" if over == "minutes" else ",.0f",
+        ".1f" if metric is None else ".4g",
+        _shared(metric),
+    )
     lines = []
     for label, seeds in _lines(runs).items():
         reached, mean, low, high = iqm_curve([_run_curve(run, x, shared) for run in seeds])
         if len(seeds) > 1 and len(reached):
             interval = f"interquartile mean {mean[-1]:{form}}, 95 % interval {low[-1]:{form}} to {high[-1]:{form}}"
-            lines.append(f"{label}: {metric or 'return'} of {len(seeds)} runs after {reached[-1]:{digits}} {name}: {interval}")
+            lines.append(
+                f"{label}: {metric or 'return'} of {len(seeds)} runs after {reached[-1]:{digits}} {name}: {interval}"
+            )
     return lines
 
 
@@ -151,7 +212,19 @@ def table(runs: Sequence[RunCurves], metric: str | None = None) -> str:
     metrics = metric_names(runs, "env/") if metric is None else [metric]
     further = metrics[METRICS_SHOWN:]
     del metrics[METRICS_SHOWN:]
-    columns = ("run", "node", "env_steps", "minutes", "return", "episodes", *metrics, "SPS", "SPS first", "SPS last", "last/first")
+    columns = (
+        "run",
+        "node",
+        "env_steps",
+        "minutes",
+        "return",
+        "episodes",
+        *metrics,
+        "SPS",
+        "SPS first",
+        "SPS last",
+        "last/first",
+    )
     shown = Table(*columns, box=box.SIMPLE_HEAD, pad_edge=False)
     windows, lines = set(), _lines(runs)
     for column in shown.columns[2:]:
@@ -161,12 +234,24 @@ def table(runs: Sequence[RunCurves], metric: str | None = None) -> str:
             speeds = ["-"] * 4
             if curve.speed is not None:
                 windows.add(curve.speed.window)
-                speeds = [f"{value:,.0f}" for value in (curve.speed.overall, curve.speed.first, curve.speed.last)]
+                speeds = [
+                    f"{value:,.0f}"
+                    for value in (curve.speed.overall, curve.speed.first, curve.speed.last)
+                ]
                 speeds.append(f"{curve.speed.lasting:.3f}")
             counts = (f"{curve.env_steps[-1]:,.0f}", f"{curve.time_s[-1] / 60:.1f}")
-            games = [format_return(float(curve.returns[-1]), float(curve.crashed_shares[-1])), _number(curve.return_count[-1], ".0f")]
+            games = [
+                format_return(float(curve.returns[-1]), float(curve.crashed_shares[-1])),
+                _number(curve.return_count[-1], ".0f"),
+            ]
             games += [_number(_newest(curve.metric(name)), ".4g") for name in metrics]
-            shown.add_row(run.label if len(lines[run.label]) == 1 else run.name, curve.node, *counts, *games, *speeds)
+            shown.add_row(
+                run.label if len(lines[run.label]) == 1 else run.name,
+                curve.node,
+                *counts,
+                *games,
+                *speeds,
+            )
     text = text_of(shown) + (f"\n--metric also shows {', '.join(further)}" if further else "")
     if not windows:
         return text
@@ -178,8 +263,11 @@ def _fonts_for(text: str) -> list[str]:
     """``FONT``, followed by installed font families that have the characters of ``text`` that it lacks, such as Chinese ones."""
     from matplotlib.font_manager import FontProperties, findfont, fontManager, get_font
 
-    regular = {font.name for font in fontManager.ttflist if (font.style, font.weight) == ("normal", 400)}
-    others = sorted(name for name in regular if not name.startswith("Last Resort"))  # it has a box for every character
+    regular = {
+        font.name for font in fontManager.ttflist if (font.style, font.weight) == ("normal", 400)
+    }
+    # it has a box for every character
+    others = sorted(name for name in regular if not name.startswith("Last Resort"))
     missing = set(text)
     families = []
     for family in (FONT, *others):
@@ -205,7 +293,9 @@ def _run_curve(run: RunCurves, x: Axis, shared: Axis) -> tuple[Vector, Vector]:
     return mean_curve([(x(curve), shared(curve)) for curve in run.curves])
 
 
-def _panel(axes: Axes, runs: Sequence[RunCurves], x: Axis, y: Axis, shared: Axis, marker: str = "") -> None:
+def _panel(
+    axes: Axes, runs: Sequence[RunCurves], x: Axis, y: Axis, shared: Axis, marker: str = ""
+) -> None:
     """``y``: of a node; ``shared``: what every node knows of the cluster, drawn as one line."""
     others: dict[str, None] = {}  # what thin lines are
     for colour, (label, seeds) in zip(cycle(COLOURS), _lines(runs).items(), strict=False):
@@ -214,9 +304,19 @@ def _panel(axes: Axes, runs: Sequence[RunCurves], x: Axis, y: Axis, shared: Axis
             thin = curves
             reached, mean, low, high = iqm_curve(curves)
             axes.fill_between(reached, low, high, color=colour, alpha=0.2, linewidth=0)
-            axes.plot(reached, mean, color=colour, linewidth=2.2, label=f"{GUARD}{label} (mean of {len(seeds)} runs)")
+            axes.plot(
+                reached,
+                mean,
+                color=colour,
+                linewidth=2.2,
+                label=f"{GUARD}{label} (mean of {len(seeds)} runs)",
+            )
         else:
-            thin = [(x(curve)[known], y(curve)[known]) for curve in seeds[0].curves for known in [~np.isnan(y(curve))]]
+            thin = [
+                (x(curve)[known], y(curve)[known])
+                for curve in seeds[0].curves
+                for known in [~np.isnan(y(curve))]
+            ]
             axes.plot(*curves[0], color=colour, linewidth=2.2, marker=marker, label=GUARD + label)
         for line in thin if len(thin) > 1 else []:
             axes.plot(*line, color=colour, linewidth=0.8, marker=marker, alpha=0.5)

@@ -44,18 +44,28 @@ class Policy:
     def __init__(self, agent: Trained, *, stochastic: bool = False, seed: int = 0) -> None:
         config, parameters, learned, record = agent
         self._learned = learned
-        self.statistics = [name for name in (learned[0] if learned else ()) if not re.search("reward|return", name, re.IGNORECASE)]
+        self.statistics = [
+            name
+            for name in (learned[0] if learned else ())
+            if not re.search("reward|return", name, re.IGNORECASE)
+        ]
         self._restored = not self.statistics
         settings = config.environment
         self._columns: dict[Hashable, int] = {}  # by agent; empty for a Gymnasium environment
         with (
             temporary_instances(1, evaluation=True) as (instance,),
             creation_errors(settings),
-            probed_environment(settings.id, instance=instance, **settings.options()) as environments,
+            probed_environment(
+                settings.id, instance=instance, **settings.options()
+            ) as environments,
         ):
             if environments.spec.parallel:
-                self._columns = {name: column for column, name in enumerate(environments.first_simulator.possible_agents)}
-        self._environments = environments  # it converts observations and actions also when it is closed
+                self._columns = {
+                    name: column
+                    for column, name in enumerate(environments.first_simulator.possible_agents)
+                }
+        # it converts observations and actions also when it is closed
+        self._environments = environments
         spec = self.spec = environments.spec
         compare_with_training(config, spec, record)
         self._agent = load_agent(config, spec, parameters, torch.device("cpu"))
@@ -91,7 +101,9 @@ class Policy:
         masks = {} if masks is None else masks
         for given in (observations, masks):
             if not isinstance(given, Mapping) or not given.keys() <= self._columns.keys():
-                raise UnsupportedEnvironment(f"the policy takes dictionaries whose keys are among {list(self._columns)}, not {given!r}")
+                raise UnsupportedEnvironment(
+                    f"the policy takes dictionaries whose keys are among {list(self._columns)}, not {given!r}"
+                )
         for name, observation in observations.items():
             self._store(self._columns[name], observation, masks.get(name))
         actions = self._choose([self._columns[name] for name in observations])

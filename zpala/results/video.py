@@ -41,7 +41,8 @@ SUFFIXES = (".mp4", ".gif")
 Picture = NDArray[np.uint8]  # [height, width, 3]
 
 
-@variables(SDL_VIDEODRIVER="dummy", SDL_NO_SIGNAL_HANDLERS="1")  # pygame draws without a window, and SIGTERM still ends the process
+# pygame draws without a window, and SIGTERM still ends the process
+@variables(SDL_VIDEODRIVER="dummy", SDL_NO_SIGNAL_HANDLERS="1")
 def film(
     run: Path,
     out: Path,
@@ -70,8 +71,12 @@ def film(
         import imageio_ffmpeg  # noqa: F401
         import PIL  # noqa: F401
     except ImportError as error:
-        raise ConfigError(f"zpala video needs imageio-ffmpeg and Pillow ({error}). Install them: pip install 'zpala[video]'.") from None
-    config, parameters, learned, record = trained(run, checkpoint=checkpoint, overrides=overrides, trust=trust)
+        raise ConfigError(
+            f"zpala video needs imageio-ffmpeg and Pillow ({error}). Install them: pip install 'zpala[video]'."
+        ) from None
+    config, parameters, learned, record = trained(
+        run, checkpoint=checkpoint, overrides=overrides, trust=trust
+    )
     spec = checked_specification(config, record)
     with temporary_instances(1, evaluation=True) as (instance,):
         environments, render, rate = _open(config, spec, seed, instance)
@@ -85,7 +90,9 @@ def film(
         def pictures(advance: Callable[[float], None]) -> Iterator[Picture]:
             nonlocal score, count
             for turn in turns(agent, environments, learned, sampler):
-                returns.extend(episode.return_ for episode in turn.ended if episode.environment == 0)
+                returns.extend(
+                    episode.return_ for episode in turn.ended if episode.environment == 0
+                )
                 score = environments.running(0).return_
                 if len(returns) >= episodes or count >= limit:
                     return
@@ -116,14 +123,18 @@ def _write_gif(path: Path, pictures: Iterator[Picture], rate: float) -> None:
     from PIL import Image
 
     images = map(Image.fromarray, pictures)
-    next(images).save(path, save_all=True, append_images=images, duration=max(20, 1000 / rate), loop=0)
+    next(images).save(
+        path, save_all=True, append_images=images, duration=max(20, 1000 / rate), loop=0
+    )
 
 
 def _write_mp4(path: Path, pictures: Iterator[Picture], rate: float) -> None:
     from imageio_ffmpeg import read_frames, write_frames
 
     first = next(pictures)
-    with closing(write_frames(path, first.shape[1::-1], fps=rate, codec="libx264", macro_block_size=2)) as writer:
+    with closing(
+        write_frames(path, first.shape[1::-1], fps=rate, codec="libx264", macro_block_size=2)
+    ) as writer:
         writer.send(None)
         for picture in chain([first], pictures):
             writer.send(picture)
@@ -131,7 +142,8 @@ def _write_mp4(path: Path, pictures: Iterator[Picture], rate: float) -> None:
         with closing(read_frames(path)) as reader:
             next(reader)
     except OSError:
-        raise OSError("ffmpeg did not finish the file") from None  # it has printed why, such as a full disk
+        # it has printed why, such as a full disk
+        raise OSError("ffmpeg did not finish the file") from None
 
 
 def _open(
@@ -159,8 +171,14 @@ def _open(
 
         made = make_environments(settings.id, 1, seeds=[seed], **settings.options())
         return made, step, 60 / atari.frame_skip
-    parameters = inspect.signature(named.make).parameters if isinstance(named, Factory) else {"render_mode": None}
-    if "render_mode" not in parameters and not any(each.kind == each.VAR_KEYWORD for each in parameters.values() if each):
+    parameters = (
+        inspect.signature(named.make).parameters
+        if isinstance(named, Factory)
+        else {"render_mode": None}
+    )
+    if "render_mode" not in parameters and not any(
+        each.kind == each.VAR_KEYWORD for each in parameters.values() if each
+    ):
         raise ConfigError(
             f'{settings.label}: can\'t be filmed. Give its factory a parameter render_mode, which gets the value "rgb_array".'
         )
@@ -168,17 +186,22 @@ def _open(
     try:
         environments = _with_args(settings, spec, args, seed, instance)
     except Exception as error:  # of any type: it has worked without render_mode
-        raise ConfigError(f'{settings.label}: can\'t be filmed, render_mode="rgb_array" raised {describe(error)}.') from None
+        raise ConfigError(
+            f'{settings.label}: can\'t be filmed, render_mode="rgb_array" raised {describe(error)}.'
+        ) from None
     env = environments.first_simulator
     in_colour = InColour()
 
     def render(actions: NDArray[Any]) -> Picture | None:
         try:
             picture = env.render()
-            if isinstance(env, VectorEnv) and isinstance(picture, tuple | list):  # one for each of its environments
+            # one for each of its environments
+            if isinstance(env, VectorEnv) and isinstance(picture, tuple | list):
                 picture = picture[0]
         except Exception as error:  # of any type
-            raise ConfigError(f"{settings.label}: can't be filmed, its render() raised {describe(error)}.") from None
+            raise ConfigError(
+                f"{settings.label}: can't be filmed, its render() raised {describe(error)}."
+            ) from None
         try:
             return in_colour(picture)
         except ValueError as error:
@@ -190,13 +213,32 @@ def _open(
     return environments, render, float(env.metadata.get("render_fps") or 30)
 
 
-def _with_args(settings: EnvironmentConfig, spec: EnvironmentSpec, args: Mapping[str, Any], seed: int, instance: Instance) -> Environments:
+def _with_args(
+    settings: EnvironmentConfig,
+    spec: EnvironmentSpec,
+    args: Mapping[str, Any],
+    seed: int,
+    instance: Instance,
+) -> Environments:
     """One environment with the arguments ``args`` in this process, or a vector environment that is as small as its factory allows."""
     if spec.own_size or takes_num_envs(settings.id):
         options = settings.options() | {"args": args}
-        return make_environments(settings.id, 1, seeds=[seed], instances=[instance], action_masks=spec.masked is not None, **options)
-    env: Any = plain_environment(settings.id, args, settings.max_episode_steps, settings.wrappers, instance)
-    return AgentEnvironments([env], spec, [seed]) if spec.parallel else PlainEnvironments([env], spec, [seed])
+        return make_environments(
+            settings.id,
+            1,
+            seeds=[seed],
+            instances=[instance],
+            action_masks=spec.masked is not None,
+            **options,
+        )
+    env: Any = plain_environment(
+        settings.id, args, settings.max_episode_steps, settings.wrappers, instance
+    )
+    return (
+        AgentEnvironments([env], spec, [seed])
+        if spec.parallel
+        else PlainEnvironments([env], spec, [seed])
+    )
 
 
 class InColour:
@@ -213,7 +255,9 @@ class InColour:
         Raises ValueError, with a description of ``rendered``, if it is no picture.
         """
         self._calls += 1
-        several = isinstance(rendered, list | tuple) and not (rendered and isinstance(rendered[-1], list | tuple))
+        several = isinstance(rendered, list | tuple) and not (
+            rendered and isinstance(rendered[-1], list | tuple)
+        )
         if several and len(rendered):
             rendered = rendered[-1]  # all pictures since the last call
         elif (several or rendered is None) and (self._last is not None or self._calls == 1):
@@ -226,13 +270,23 @@ class InColour:
             picture = picture[..., np.newaxis]
         if picture.ndim == 3 and picture.shape[2] > 4 and picture.shape[0] <= 4:
             picture = picture.transpose(1, 2, 0)  # as PyTorch's layers take them
-        if picture.ndim != 3 or not 1 <= picture.shape[2] <= 4 or not picture.size or picture.dtype.kind not in "biuf":
+        if (
+            picture.ndim != 3
+            or not 1 <= picture.shape[2] <= 4
+            or not picture.size
+            or picture.dtype.kind not in "biuf"
+        ):
             kind = type(rendered).__name__
-            raise ValueError(f"{kind} of shape {picture.shape} and type {picture.dtype}" if picture.ndim else kind)
+            raise ValueError(
+                f"{kind} of shape {picture.shape} and type {picture.dtype}"
+                if picture.ndim
+                else kind
+            )
         if picture.dtype.kind == "f":
             picture = np.nan_to_num(picture.astype(np.float32))
             self._brightest = max(self._brightest, float(picture.max()))
-        if picture.dtype.kind == "b" or (picture.dtype.kind == "f" and self._brightest < 2):  # 1 and rounding errors
+        # 1 and rounding errors
+        if picture.dtype.kind == "b" or (picture.dtype.kind == "f" and self._brightest < 2):
             picture = np.round(picture * np.float32(255))
         colours = picture[..., :3] if picture.shape[2] >= 3 else picture[..., :1].repeat(3, axis=2)
         self._last = colours.clip(0, 255).astype(np.uint8)
@@ -257,11 +311,21 @@ class WithScore:
         width, height = self._size
         times = min(width / image.width, height / image.height)
         fitting = max(1, round(times * image.width)), max(1, round(times * image.height))
-        image = image.resize(fitting, Image.Resampling.NEAREST if times >= 1 else Image.Resampling.BOX)
+        image = image.resize(
+            fitting, Image.Resampling.NEAREST if times >= 1 else Image.Resampling.BOX
+        )
         bar = max(20, height // 16)
-        canvas = Image.new("RGB", (max(WIDTH_MIN, width + width % 2), (height + bar) + (height + bar) % 2), "#111111")
+        canvas = Image.new(
+            "RGB",
+            (max(WIDTH_MIN, width + width % 2), (height + bar) + (height + bar) % 2),
+            "#111111",
+        )
         canvas.paste(image, (0, 0))
         ImageDraw.Draw(canvas).text(
-            (6, height + bar / 2), f"score {score:g}", fill="#ffffff", font=ImageFont.load_default(bar * 0.7), anchor="lm"
+            (6, height + bar / 2),
+            f"score {score:g}",
+            fill="#ffffff",
+            font=ImageFont.load_default(bar * 0.7),
+            anchor="lm",
         )
         return np.asarray(canvas)

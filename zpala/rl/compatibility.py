@@ -15,14 +15,23 @@ from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.registry import ALGORITHMS
 
 
-def refuse_combinations(name: str, kind: type[Algorithm], spec: EnvironmentSpec, network: Mapping[str, Any]) -> None:
+def refuse_combinations(
+    name: str, kind: type[Algorithm], spec: EnvironmentSpec, network: Mapping[str, Any]
+) -> None:
     """Raises ConfigError for the first rule that algorithm ``name`` breaks; the text has the field, the reason and the alternatives.
 
     Args:
         network: keyword arguments of ``build_network``.
     """
-    learns_values, twin_critics, actions = kind.HEADS == "action_values", kind.HEADS == "twin_critics", spec.actions.describe()
-    bounded = isinstance(spec.actions, Box) and max(map(abs, (*spec.actions.low, *spec.actions.high))) < NO_BOUND
+    learns_values, twin_critics, actions = (
+        kind.HEADS == "action_values",
+        kind.HEADS == "twin_critics",
+        spec.actions.describe(),
+    )
+    bounded = (
+        isinstance(spec.actions, Box)
+        and max(map(abs, (*spec.actions.low, *spec.actions.high))) < NO_BOUND
+    )
     policies, values = _names("actor_critic"), _names("action_values")
     rules = (
         (

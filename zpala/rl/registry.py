@@ -24,7 +24,13 @@ from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import Network
 from zpala.system.user_code.imports import NotDefined, load, raised_at
 
-ALGORITHMS: Mapping[str, type[Algorithm]] = {"a2c": A2C, "ppo": PPO, "nstep_q": NStepQ, "dqn": DQN, "sac": SAC}
+ALGORITHMS: Mapping[str, type[Algorithm]] = {
+    "a2c": A2C,
+    "ppo": PPO,
+    "nstep_q": NStepQ,
+    "dqn": DQN,
+    "sac": SAC,
+}
 
 
 def find_algorithm(name: str) -> type[Algorithm]:
@@ -46,24 +52,45 @@ def find_algorithm(name: str) -> type[Algorithm]:
         found = load(name)
     except NotDefined as error:
         module = error.module
-        classes = [each for each, value in vars(module).items() if _is_algorithm(value) and value.__module__ == module.__name__]
-        have = f"its algorithms are {', '.join(classes)}" if classes else "it has no subclass of zpala.Algorithm"
+        classes = [
+            each
+            for each, value in vars(module).items()
+            if _is_algorithm(value) and value.__module__ == module.__name__
+        ]
+        have = (
+            f"its algorithms are {', '.join(classes)}"
+            if classes
+            else "it has no subclass of zpala.Algorithm"
+        )
         raise ConfigError(f"{name}: {module_name} has no class {attribute!r}; {have}") from None
     except ConfigError as error:
         raise ConfigError(f"{name}: {error}") from error
     if not _is_algorithm(found):
         what = f"not a subclass of Algorithm: write class {attribute}(Algorithm), and import it with from zpala import Algorithm"
-        raise ConfigError(f"{name}: {attribute} is {what if inspect.isclass(found) else f'a {type(found).__name__}, not a class'}")
+        raise ConfigError(
+            f"{name}: {attribute} is {what if inspect.isclass(found) else f'a {type(found).__name__}, not a class'}"
+        )
     kind: type[Algorithm] = found
     if missing := sorted(kind.__abstractmethods__):
-        raise ConfigError(f"{name}: {attribute} does not define {', '.join(missing)}: zpala/rl/learning/algorithm.py describes the methods")
+        raise ConfigError(
+            f"{name}: {attribute} does not define {', '.join(missing)}: zpala/rl/learning/algorithm.py describes the methods"
+        )
     settings: object = kind.Settings
     if not (inspect.isclass(settings) and issubclass(settings, AlgorithmSettings)):
-        raise ConfigError(f"{name}: {attribute}.Settings must be a subclass of zpala.AlgorithmSettings")
+        raise ConfigError(
+            f"{name}: {attribute}.Settings must be a subclass of zpala.AlgorithmSettings"
+        )
     return kind
 
 
-def build_algorithm(settings: AlgorithmSettings, network: Network, flat: FlatParameters, optimizer: Optimizer, *, seed: int) -> Algorithm:
+def build_algorithm(
+    settings: AlgorithmSettings,
+    network: Network,
+    flat: FlatParameters,
+    optimizer: Optimizer,
+    *,
+    seed: int,
+) -> Algorithm:
     """Creates the algorithm ``settings.name``. See ``Algorithm``.
 
     Raises:
@@ -71,13 +98,16 @@ def build_algorithm(settings: AlgorithmSettings, network: Network, flat: FlatPar
     """
     kind = find_algorithm(settings.name)
     if flat.parameters.is_cuda:
-        torch.backends.cudnn.allow_tf32 = False  # convolutions and LSTMs would round their inputs to 10 bits
+        # convolutions and LSTMs would round their inputs to 10 bits
+        torch.backends.cudnn.allow_tf32 = False
     try:
         algorithm = kind(network, flat, optimizer, settings, seed=seed)
     except Exception as error:
         if settings.name in ALGORITHMS:
             raise
-        raise ConfigError(f"can't create {settings.name}: {type(error).__name__}: {error}{raised_at(error)}") from error
+        raise ConfigError(
+            f"can't create {settings.name}: {type(error).__name__}: {error}{raised_at(error)}"
+        ) from error
     if settings.name not in ALGORITHMS:  # the shipped ones clip in their CUDA graphs
         optimizer.max_grad_norm = algorithm.max_grad_norm
     return algorithm

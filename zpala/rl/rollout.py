@@ -67,23 +67,35 @@ class Rollout:
         device: torch.device | str = "cpu",
     ) -> None:
         if num_steps < 1 or num_envs < 1:
-            raise ValueError(f"a rollout needs at least one step and one environment, not {num_steps} x {num_envs}")
+            raise ValueError(
+                f"a rollout needs at least one step and one environment, not {num_steps} x {num_envs}"
+            )
         zeros = partial(torch.zeros, pin_memory=pinned)
-        cells, dtype = (num_steps, num_envs), torch.from_numpy(np.zeros(0, dtype=spec.observation_dtype)).dtype
+        cells, dtype = (
+            (num_steps, num_envs),
+            torch.from_numpy(np.zeros(0, dtype=spec.observation_dtype)).dtype,
+        )
         self.num_steps = num_steps
         self.num_envs = num_envs
         self.spec = spec
         self.observations = zeros((num_steps + 1, num_envs, *spec.observation_shape), dtype=dtype)
         self.actions = zeros((*cells, *spec.actions.shape), dtype=spec.actions.dtype)
         self.rewards = zeros(cells, dtype=torch.float32)
-        self.terminated, self.truncated, self.valid = (zeros(cells, dtype=torch.bool) for _ in range(3))
+        self.terminated, self.truncated, self.valid = (
+            zeros(cells, dtype=torch.bool) for _ in range(3)
+        )
         self.final_observations = zeros((*cells, *spec.observation_shape), dtype=dtype)
-        self._arrays: dict[str, NDArray[Any]] = {name: tensor.numpy() for name, tensor in self.tensors().items()}
+        self._arrays: dict[str, NDArray[Any]] = {
+            name: tensor.numpy() for name, tensor in self.tensors().items()
+        }
         self.extra = {
-            name: torch.zeros((*cells, *per_step.shape), dtype=per_step.dtype, device=device) for name, per_step in (extra or {}).items()
+            name: torch.zeros((*cells, *per_step.shape), dtype=per_step.dtype, device=device)
+            for name, per_step in (extra or {}).items()
         }
         if taken := self.extra.keys() & self._arrays.keys():
-            raise ValueError(f"the rollout has {', '.join(sorted(taken))} already: the algorithm's own tensors need other names")
+            raise ValueError(
+                f"the rollout has {', '.join(sorted(taken))} already: the algorithm's own tensors need other names"
+            )
         self.predecessors = np.arange(num_steps * num_envs).reshape(cells) - num_envs
         self.split = np.zeros(cells, np.bool_)
         self.restarted()
@@ -95,7 +107,8 @@ class Rollout:
         head = copy(self)
         head.num_steps = num_steps
         for name, tensor in self.tensors().items():
-            setattr(head, name, tensor[: len(tensor) - self.num_steps + num_steps])  # there is one more observation than steps
+            # there is one more observation than steps
+            setattr(head, name, tensor[: len(tensor) - self.num_steps + num_steps])
         head._arrays = {name: tensor.numpy() for name, tensor in head.tensors().items()}  # noqa: SLF001 - of the same class
         head.extra = {name: tensor[:num_steps] for name, tensor in self.extra.items()}
         head.predecessors = self.predecessors[:num_steps]
@@ -104,7 +117,15 @@ class Rollout:
 
     def tensors(self) -> dict[str, Tensor]:
         """Every tensor that the actors and the learner share, by name."""
-        names = ("observations", "actions", "rewards", "terminated", "truncated", "valid", "final_observations")
+        names = (
+            "observations",
+            "actions",
+            "rewards",
+            "terminated",
+            "truncated",
+            "valid",
+            "final_observations",
+        )
         return {name: getattr(self, name) for name in names}
 
     def arrays(self) -> dict[str, NDArray[Any]]:
@@ -113,7 +134,10 @@ class Rollout:
 
     def copies(self) -> dict[str, NDArray[Any]]:
         """Copies of all tensors, including the algorithm's, as NumPy arrays."""
-        return {name: tensor.cpu().numpy().copy() for name, tensor in {**self.tensors(), **self.extra}.items()}
+        return {
+            name: tensor.cpu().numpy().copy()
+            for name, tensor in {**self.tensors(), **self.extra}.items()
+        }
 
     def observation(self, t: int, start: int, stop: int) -> NDArray[Any]:
         """Observation ``t`` in [0, T] of the environments [start, stop), a view to read or to write the first observations into."""
@@ -151,7 +175,8 @@ class Rollout:
             return False
         valid = self._arrays["valid"]
         sizes = self.spec.actions.sizes
-        offsets = self.spec.masked.mask.offset + np.cumsum((0, *sizes[:-1]))  # of the mask of each choice in a row of bytes
+        # of the mask of each choice in a row of bytes
+        offsets = self.spec.masked.mask.offset + np.cumsum((0, *sizes[:-1]))
         positions = offsets + self._arrays["actions"][valid].reshape(-1, len(sizes))
         steps, columns = valid.nonzero()
         return not self._arrays["observations"][steps[:, None], columns[:, None], positions].all()

@@ -28,8 +28,10 @@ from torch import Tensor
 
 from zpala.rl.rollout import NO_STEP, PerStep, Rollout
 
-SEGMENT_STEPS = 64  # or T if that is less; several times the horizon of usual advantages, 1 / (1 - gamma lambda) = 17
-ROUND_SEGMENTS = 6  # of a rollout that may end early, so that few steps have to wait for the next one
+# or T if that is less; several times the horizon of usual advantages, 1 / (1 - gamma lambda) = 17
+SEGMENT_STEPS = 64
+# of a rollout that may end early, so that few steps have to wait for the next one
+ROUND_SEGMENTS = 6
 
 
 class StepQueue:
@@ -42,24 +44,32 @@ class StepQueue:
         current: A rollout of one row with the current step of every column. The algorithm acts on it, and the actors write into it.
     """
 
-    def __init__(self, rollout: Rollout, extra: Mapping[str, PerStep], device: torch.device) -> None:
+    def __init__(
+        self, rollout: Rollout, extra: Mapping[str, PerStep], device: torch.device
+    ) -> None:
         columns = rollout.num_envs
         self._rollout = rollout
         self._cells = rollout.num_steps * columns
         self._segment_steps = min(SEGMENT_STEPS, rollout.num_steps)
-        self.current = Rollout(rollout.spec, 1, columns, pinned=device.type == "cuda", extra=extra, device=device)
+        self.current = Rollout(
+            rollout.spec, 1, columns, pinned=device.type == "cuda", extra=extra, device=device
+        )
         # The finished steps lie side by side, in the order of their arrival.
         capacity = self._cells + self._segment_steps * columns
         self._finished = Rollout(rollout.spec, 1, capacity, extra=extra, device=device)
         self._origins = np.zeros(capacity, np.int64)  # the column that has made each finished step
         self._size = 0
-        self._waiting = np.zeros(columns, np.int64)  # finished steps of each column that are not admitted to the next rollout
+        # finished steps of each column that are not admitted to the next rollout
+        self._waiting = np.zeros(columns, np.int64)
         self._admitted = np.zeros(columns, np.int64)
-        self._last_cells = np.full(columns, NO_STEP)  # the cell of each column's last step, counted from the next rollout's first cell
+        # the cell of each column's last step, counted from the next rollout's first cell
+        self._last_cells = np.full(columns, NO_STEP)
 
     def resize(self, rollout: Rollout, ends_early: bool) -> None:
         """Fills ``rollout`` from now on, which is at most as long as the first one. ``ends_early``: It may be taken before it is full."""
-        segment_steps = math.ceil(rollout.num_steps / ROUND_SEGMENTS) if ends_early else rollout.num_steps
+        segment_steps = (
+            math.ceil(rollout.num_steps / ROUND_SEGMENTS) if ends_early else rollout.num_steps
+        )
         segment_steps = min(SEGMENT_STEPS, segment_steps)
         if rollout is self._rollout and segment_steps == self._segment_steps:
             return
@@ -130,7 +140,9 @@ class StepQueue:
         for tensor, finished in zip(_tensors(rollout), _tensors(self._finished), strict=True):
             tensor.flatten(0, 1)[target] = finished[0, source]
 
-    def _link(self, places: NDArray[np.int64], cells: NDArray[np.int64], ranks: NDArray[np.int64]) -> None:
+    def _link(
+        self, places: NDArray[np.int64], cells: NDArray[np.int64], ranks: NDArray[np.int64]
+    ) -> None:
         """Notes the predecessor of every step, and truncates episodes where a column doesn't continue with their next step."""
         rollout, origins = self._rollout, self._origins[places]
         predecessors = np.full(self._cells, NO_STEP)

@@ -63,7 +63,8 @@ _MANIFEST, _STATE, _MODEL, _LEARNED, _OPTIMIZER, _LOCAL, _REPLAY = (
     "local.safetensors",
     "replay.safetensors",
 )
-_VERIFIED = (_STATE, _RECORD, _MODEL, _LEARNED, _OPTIMIZER, _LOCAL)  # the files that a manifest can list
+# the files that a manifest can list
+_VERIFIED = (_STATE, _RECORD, _MODEL, _LEARNED, _OPTIMIZER, _LOCAL)
 
 Tensors = Mapping[str, NDArray[Any]]
 
@@ -134,7 +135,8 @@ class CheckpointFolder:
         Raises:
             OSError: nothing was written. Earlier checkpoints remain, but the earlier ``final`` may have got a number.
         """
-        if is_checkpoint(self._path / FINAL):  # of an earlier process: ``final`` is always the newest
+        # of an earlier process: ``final`` is always the newest
+        if is_checkpoint(self._path / FINAL):
             _move(self._path / FINAL, self._path / self._next_name())
         _remove(self._path / FINAL)  # it may be left without a manifest
         target = self._path / (FINAL if final else self._next_name())
@@ -142,7 +144,8 @@ class CheckpointFolder:
             _write_files(target, content, self._node, allow_partial=final)
             if not final:
                 _add_replay(target, content.replay)
-        if final and _read_state(target) is not None:  # the process may be killed soon, so the model doesn't wait for the buffer
+        # the process may be killed soon, so the model doesn't wait for the buffer
+        if final and _read_state(target) is not None:
             _add_replay(target, content.replay)
         self._remove_older_replays()
         self._remove_superseded()
@@ -187,7 +190,11 @@ class CheckpointFolder:
                 _remove(path)
 
     def _next_name(self) -> str:
-        numbers = [int(path.name) for path in self._path.glob("[0-9]*") if path.name.isdecimal()] if self._path.is_dir() else []
+        numbers = (
+            [int(path.name) for path in self._path.glob("[0-9]*") if path.name.isdecimal()]
+            if self._path.is_dir()
+            else []
+        )
         return f"{max(numbers, default=0) + 1:06d}"
 
     def _remove_older_replays(self) -> None:
@@ -201,12 +208,14 @@ class CheckpointFolder:
         found = checkpoint_paths(self._path)
         states = {path: _read_state(path) for path in found}
         complete = [path for path in found if states[path] is not None]
-        keep = {*complete[-KEPT:], *found[-1:], checkpoint_with_replay(self._path)}  # the newest may have only its model
+        # the newest may have only its model
+        keep = {*complete[-KEPT:], *found[-1:], checkpoint_with_replay(self._path)}
         if len(complete) < KEPT:
             return
         interval = -1
         for path in complete:
-            trained_s = float((states[path] or {}).get("report", {}).get("time_s", 0.0))  # the machine's clock may jump
+            # the machine's clock may jump
+            trained_s = float((states[path] or {}).get("report", {}).get("time_s", 0.0))
             if int(trained_s // self._keep_every_s) != interval:
                 interval = int(trained_s // self._keep_every_s)
                 keep.add(path)
@@ -218,13 +227,21 @@ class CheckpointFolder:
 
 def checkpoint_paths(folder: Path) -> list[Path]:
     """The checkpoints in ``folder``, oldest first; ``final`` is always the newest. Unfinished ones are left out, damaged ones are not."""
-    numbered = sorted((path for path in folder.glob("[0-9]*") if path.name.isdecimal()), key=lambda path: int(path.name))
-    return [path for path in (*numbered, folder / FINAL) if path.is_dir() and not _is_unfinished(path)]
+    numbered = sorted(
+        (path for path in folder.glob("[0-9]*") if path.name.isdecimal()),
+        key=lambda path: int(path.name),
+    )
+    return [
+        path for path in (*numbered, folder / FINAL) if path.is_dir() and not _is_unfinished(path)
+    ]
 
 
 def checkpoint_with_replay(folder: Path) -> Path | None:
     """The newest checkpoint in ``folder`` that has a replay buffer; None if there is none."""
-    return next((path for path in reversed(checkpoint_paths(folder)) if (path / _REPLAY_DIGEST).exists()), None)
+    return next(
+        (path for path in reversed(checkpoint_paths(folder)) if (path / _REPLAY_DIGEST).exists()),
+        None,
+    )
 
 
 def verified_replay(path: Path) -> Path:
@@ -255,11 +272,19 @@ def best_checkpoint(nodes: Iterable[Path], measure: Measure | None = None) -> Pa
     folders = [node / "checkpoints" for node in nodes]
     paths = [path for folder in folders for path in (_best_in(folder), *checkpoint_paths(folder))]
     states = {path: state for path in paths if (state := _read_state(path)) is not None}
-    newest = max(states.values(), key=lambda state: int(state.get("cluster_env_steps", 0)), default={})
-    scores = {path: evaluated_score(path) for path, state in states.items() if state.get("task") == newest.get("task")}
+    newest = max(
+        states.values(), key=lambda state: int(state.get("cluster_env_steps", 0)), default={}
+    )
+    scores = {
+        path: evaluated_score(path)
+        for path, state in states.items()
+        if state.get("task") == newest.get("task")
+    }
     if measure is None:
         measure = parse_measure(newest["best_by"]) if "best_by" in newest else Measure(RETURN)
-    return best_of({path: score["outcomes"] for path, score in scores.items() if score is not None}, measure)
+    return best_of(
+        {path: score["outcomes"] for path, score in scores.items() if score is not None}, measure
+    )
 
 
 def task_of(path: Path) -> str | None:
@@ -294,7 +319,9 @@ def portable_files(path: Path) -> list[Path]:
 
 def fingerprint(path: Path) -> str:
     """A digest that is equal for a checkpoint and its copies, also with an edited record; empty if ``path`` is no checkpoint."""
-    return " ".join(_digest_of(file) for file in portable_files(path) if file.name in (_STATE, EVALUATION))
+    return " ".join(
+        _digest_of(file) for file in portable_files(path) if file.name in (_STATE, EVALUATION)
+    )
 
 
 def newest_env_steps(folder: Path) -> int | None:
@@ -325,7 +352,9 @@ def result_path(run: Path, name: str) -> Path:
     if not is_checkpoint(folder):
         return folder / name
     folder = folder.resolve()
-    return (folder.parents[1] if folder.parent.name == "checkpoints" else folder.parent) / f"{folder.name}-{name}"
+    return (
+        folder.parents[1] if folder.parent.name == "checkpoints" else folder.parent
+    ) / f"{folder.name}-{name}"
 
 
 def load_checkpoint(directory: Path, *, complete: bool = False) -> Checkpoint:
@@ -357,14 +386,17 @@ def load_checkpoint(directory: Path, *, complete: bool = False) -> Checkpoint:
 def _read(path: Path, complete: bool) -> Checkpoint:
     """Reads one checkpoint and verifies its digests; raises RunDirectoryError."""
     file = path / _MANIFEST
-    needed = [_STATE, _RECORD, _MODEL, *([_LEARNED] if (path / _LEARNED).exists() else [])]  # if the disk was full, it is missing
+    # if the disk was full, it is missing
+    needed = [_STATE, _RECORD, _MODEL, *([_LEARNED] if (path / _LEARNED).exists() else [])]
     try:
         manifest = json.loads(file.read_text(encoding="utf-8"))
         if int(manifest["format_version"]) > FORMAT_VERSION:
             raise RunDirectoryError(
                 f"{file}: format_version {manifest['format_version']}; this zpala reads up to {FORMAT_VERSION}. Update zpala."
             )
-        digests: Mapping[str, str] = {name: digest for name, digest in manifest["files"].items() if complete or name in needed}
+        digests: Mapping[str, str] = {
+            name: digest for name, digest in manifest["files"].items() if complete or name in needed
+        }
         if missing := [name for name in digests if not (path / name).exists()]:
             raise RunDirectoryError(f"{path}: incomplete: missing {', '.join(missing)}")
         parts: dict[str, Any] = {}
@@ -398,7 +430,8 @@ def _verified_manifest(path: Path) -> dict[str, Any]:
     if not {_STATE, _RECORD, _MODEL} <= digests.keys() <= set(_VERIFIED):
         raise ValueError(f"{_MANIFEST} lists other files than a checkpoint has")
     for name, digest in digests.items():
-        is_needed = name in (_STATE, _RECORD, _MODEL)  # if the node's disk was full, the others are missing
+        # if the node's disk was full, the others are missing
+        is_needed = name in (_STATE, _RECORD, _MODEL)
         if (path / name).exists() and _digest_of(path / name) != digest:
             raise ValueError(f"the checksum of {name} differs from {_MANIFEST}")
         if is_needed and not (path / name).exists():
@@ -465,7 +498,9 @@ def _is_unfinished(path: Path) -> bool:
 def _files_in(path: Path) -> list[Path]:
     """The files of a checkpoint, without the hidden ones that NFS keeps while a removed file is open."""
     try:
-        return [file for file in path.iterdir() if not file.name.startswith(".") and not file.is_dir()]
+        return [
+            file for file in path.iterdir() if not file.name.startswith(".") and not file.is_dir()
+        ]
     except (FileNotFoundError, NotADirectoryError):
         return []
 
@@ -479,14 +514,28 @@ def _load(file: Path) -> Any:
 
 def _write_files(folder: Path, content: Content, node: str, *, allow_partial: bool) -> None:
     """Writes the most useful files first, in case the disk is full."""
-    document = {"node": node, "zpala_version": __version__, "saved_at": time.time(), **content.state}  # noqa: TID251
-    lines = ",\n".join(f"{json.dumps(name)}: {json.dumps(value, allow_nan=False)}" for name, value in document.items())
-    files = {_STATE: f"{{\n{lines}\n}}\n".encode(), _RECORD: content.record.encode(), _MODEL: _packed(content.model)}
+    document = {
+        "node": node,
+        "zpala_version": __version__,
+        "saved_at": time.time(),  # noqa: TID251
+        **content.state,
+    }
+    lines = ",\n".join(
+        f"{json.dumps(name)}: {json.dumps(value, allow_nan=False)}"
+        for name, value in document.items()
+    )
+    files = {
+        _STATE: f"{{\n{lines}\n}}\n".encode(),
+        _RECORD: content.record.encode(),
+        _MODEL: _packed(content.model),
+    }
     if content.learned:
         files[_LEARNED] = json.dumps(content.learned).encode()
     files |= {_OPTIMIZER: _packed(content.optimizer), _LOCAL: _packed(content.local)}
     digests = {name: xxhash.xxh3_128_hexdigest(data) for name, data in files.items()}
-    manifest = json.dumps({"format_version": FORMAT_VERSION, "files": digests}, indent=2).encode() + b"\n"
+    manifest = (
+        json.dumps({"format_version": FORMAT_VERSION, "files": digests}, indent=2).encode() + b"\n"
+    )
     for name, data in {_UNFINISHED: manifest, **files}.items():
         file = folder / name
         try:
@@ -519,7 +568,9 @@ def _add_replay(path: Path, replay: Tensors) -> None:
         flush_to_disk(path)
     except (OSError, SafetensorError) as error:
         _remove_replay(path)
-        _log.warning("the replay buffer can't be written (%s): the checkpoint doesn't contain it", error)
+        _log.warning(
+            "the replay buffer can't be written (%s): the checkpoint doesn't contain it", error
+        )
 
 
 def _remove_replay(path: Path) -> None:
@@ -546,6 +597,10 @@ def _read_state(path: Path) -> dict[str, Any] | None:
     try:
         names = json.loads((path / _MANIFEST).read_text(encoding="utf-8"))["files"]
         state = json.loads((path / _STATE).read_text(encoding="utf-8"))
-        return state if isinstance(state, dict) and all((path / name).exists() for name in names) else None
+        return (
+            state
+            if isinstance(state, dict) and all((path / name).exists() for name in names)
+            else None
+        )
     except (OSError, ValueError, KeyError, TypeError):
         return None

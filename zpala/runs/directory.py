@@ -39,7 +39,8 @@ from zpala.system.paths import flush_to_disk
 from zpala.version import __version__
 
 FORMAT_VERSION = 1
-RECORDED_VARIABLES = ("CUDA_VISIBLE_DEVICES", "OMP_NUM_THREADS", "SLURM_JOB_ID", "SLURM_PROCID")  # others may be secret
+# others may be secret
+RECORDED_VARIABLES = ("CUDA_VISIBLE_DEVICES", "OMP_NUM_THREADS", "SLURM_JOB_ID", "SLURM_PROCID")
 LOCK_S = 1.0  # time for which a node tries to get its lock
 _log = logging.getLogger(__name__)
 _PACKAGES = ("torch", "numpy", "pyzmq", "msgpack", "gymnasium", "ale-py")
@@ -91,7 +92,9 @@ class NodeDirectory:
         try:
             self._record(finished=_now(), exit_code=int(exit_code))
         except (OSError, ValueError) as error:
-            _log.warning("%s: can't record the end of this node (%s)", self.path / "run.json", error)
+            _log.warning(
+                "%s: can't record the end of this node (%s)", self.path / "run.json", error
+            )
 
     def _record(self, **facts: object) -> None:
         document = json.loads((self.path / "run.json").read_text(encoding="utf-8"))
@@ -119,7 +122,13 @@ def unwritable(path: Path, error: OSError) -> RunDirectoryError:
 
 
 def create_node_directory(
-    run: Path, node: str, *, config_toml: str, hosts_text: str, command: list[str] | None = None, resume: bool = False
+    run: Path,
+    node: str,
+    *,
+    config_toml: str,
+    hosts_text: str,
+    command: list[str] | None = None,
+    resume: bool = False,
 ) -> NodeDirectory:
     """Creates ``run/nodes/<node>``, and the run's shared files unless they exist.
 
@@ -128,7 +137,8 @@ def create_node_directory(
     Raises:
         RunDirectoryError: the node's directory exists already and ``resume`` is false, or it can't be created.
     """
-    run = run.resolve()  # an environment may change the working directory, and a new run changes runs/latest
+    # an environment may change the working directory, and a new run changes runs/latest
+    run = run.resolve()
     path = node_path(run, node)
     facts: dict[str, object] = {"node": node, **process_facts(command)}
     try:
@@ -138,7 +148,9 @@ def create_node_directory(
             facts["earlier"] = _earlier(path / "run.json")
         else:
             path.mkdir()  # fails for the second of two nodes with the same name
-            if resume and (others := sorted({found.parts[-3] for found in path.parent.glob("*/checkpoints/*")})):
+            if resume and (
+                others := sorted({found.parts[-3] for found in path.parent.glob("*/checkpoints/*")})
+            ):
                 _log.info(
                     "%s has no checkpoint of %s, only of %s: starting without one. A node finds its own by its name in hosts.txt.",
                     run,
@@ -165,9 +177,18 @@ def create_node_directory(
 
 def refuse_links(node: Path) -> None:
     """Raises RunDirectoryError if a link is where ``node`` writes and deletes. In a run that somebody has sent, it may lead anywhere."""
-    for path in (node.parent, node, *node.glob("*"), *node.glob("checkpoints/*"), *node.glob("checkpoints/*/*"), node / "wandb/id"):
+    for path in (
+        node.parent,
+        node,
+        *node.glob("*"),
+        *node.glob("checkpoints/*"),
+        *node.glob("checkpoints/*/*"),
+        node / "wandb/id",
+    ):
         if path.is_symlink():
-            raise RunDirectoryError(f"{path} is a link, and zpala doesn't write through links within a run. Replace it by a copy.")
+            raise RunDirectoryError(
+                f"{path} is a link, and zpala doesn't write through links within a run. Replace it by a copy."
+            )
 
 
 def node_path(run: Path, node: str) -> Path:
@@ -183,10 +204,13 @@ def lock(path: Path) -> int:
     """
     descriptor = os.open(path, os.O_RDONLY)
     deadline = time.monotonic() + LOCK_S
-    while not _try_lock(descriptor, fcntl.LOCK_EX):  # ``is_locked`` in another process holds the lock for a moment
+    # ``is_locked`` in another process holds the lock for a moment
+    while not _try_lock(descriptor, fcntl.LOCK_EX):
         if time.monotonic() > deadline:
             os.close(descriptor)
-            raise RunDirectoryError(f"{path}: its process is still running. Stop it, or choose another --run-dir.")
+            raise RunDirectoryError(
+                f"{path}: its process is still running. Stop it, or choose another --run-dir."
+            )
         time.sleep(0.01)
     return descriptor
 
@@ -198,7 +222,8 @@ def is_locked(path: Path) -> bool:
     except OSError:
         return False
     try:
-        return not _try_lock(descriptor, fcntl.LOCK_SH)  # shared, so that two callers don't take each other for a node
+        # shared, so that two callers don't take each other for a node
+        return not _try_lock(descriptor, fcntl.LOCK_SH)
     finally:
         os.close(descriptor)
 
@@ -218,13 +243,22 @@ def _earlier(file: Path) -> list[dict[str, object]]:
     """Start, end and exit status of the earlier processes of this node, oldest first."""
     try:
         last = json.loads(file.read_text(encoding="utf-8"))
-        told = {key: last.get(key) for key in ("started", "finished", "exit_code", "host", "commit")}
+        told = {
+            key: last.get(key) for key in ("started", "finished", "exit_code", "host", "commit")
+        }
         return [*last.get("earlier", []), told]
     except (OSError, ValueError, AttributeError, TypeError):
         return []
 
 
-def write_run_files(run: Path, *, config_toml: str, hosts_text: str, command: list[str] | None = None, resume: bool = False) -> None:
+def write_run_files(
+    run: Path,
+    *,
+    config_toml: str,
+    hosts_text: str,
+    command: list[str] | None = None,
+    resume: bool = False,
+) -> None:
     """Writes the files that the nodes of a run share, unless they exist. ``resume``: replaces them."""
     run.mkdir(parents=True, exist_ok=True)
     if resume:
@@ -243,7 +277,11 @@ def node_directories(run: Path) -> list[Path]:
     Raises:
         RunDirectoryError: there is none.
     """
-    nodes = sorted(path for path in (run / "nodes").glob("*") if path.is_dir()) if (run / "nodes").is_dir() else []
+    nodes = (
+        sorted(path for path in (run / "nodes").glob("*") if path.is_dir())
+        if (run / "nodes").is_dir()
+        else []
+    )
     if not nodes:
         raise RunDirectoryError(
             f"{run} is not a run directory: {run / 'nodes'} is missing or empty. Name the directory that the run printed."
@@ -323,7 +361,11 @@ def process_facts(command: list[str] | None = None) -> dict[str, object]:
 
 def package_versions() -> dict[str, str]:
     """The versions of zpala, Python and the packages that training depends on."""
-    return {"zpala": __version__, "python": platform.python_version(), **{name: _version(name) for name in _PACKAGES}}
+    return {
+        "zpala": __version__,
+        "python": platform.python_version(),
+        **{name: _version(name) for name in _PACKAGES},
+    }
 
 
 def _version(package: str) -> str:
@@ -338,7 +380,16 @@ def _commit() -> str | None:
     checkout = Path(__file__).resolve().parents[2]
     if not (checkout / ".git").exists():
         return None
-    command = ["git", "-C", str(checkout), "describe", "--always", "--dirty", "--abbrev=40", "--exclude=*"]
+    command = [
+        "git",
+        "-C",
+        str(checkout),
+        "describe",
+        "--always",
+        "--dirty",
+        "--abbrev=40",
+        "--exclude=*",
+    ]
     try:
         done = subprocess.run(command, capture_output=True, text=True, timeout=5, check=False)
     except (OSError, subprocess.TimeoutExpired):

@@ -10,7 +10,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-FORMATTER = logging.Formatter("%(asctime)s.%(msecs)03dZ %(levelname)s [%(threadName)s] %(message)s", "%Y-%m-%dT%H:%M:%S")
+FORMATTER = logging.Formatter(
+    "%(asctime)s.%(msecs)03dZ %(levelname)s [%(threadName)s] %(message)s", "%Y-%m-%dT%H:%M:%S"
+)
 FORMATTER.converter = time.gmtime
 _FIRST_LINE = re.compile(r"\d{4}-\d\d-\d\dT[\d:.]+Z (?P<level>\w+) \[.*?\] (?P<text>.*)")
 

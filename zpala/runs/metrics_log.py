@@ -39,12 +39,23 @@ class MetricsLog:
         env_steps: of the checkpoint that the node resumes from; TensorBoard discards later points.
     """
 
-    def __init__(self, node_directory: Path, *, tensorboard: bool, hyperparameters: str = "", env_steps: int = 0) -> None:
+    def __init__(
+        self,
+        node_directory: Path,
+        *,
+        tensorboard: bool,
+        hyperparameters: str = "",
+        env_steps: int = 0,
+    ) -> None:
         self._path = node_directory / "metrics.jsonl"
         self._file: int | None = None
         self._torn = False  # the last line was cut by a full disk
         self._told: set[str] = set()
-        self._writer = self._open_tensorboard(node_directory / "tb", hyperparameters, env_steps) if tensorboard else None
+        self._writer = (
+            self._open_tensorboard(node_directory / "tb", hyperparameters, env_steps)
+            if tensorboard
+            else None
+        )
 
     def log(self, row: Row) -> None:
         """Adds one row. Never raises."""
@@ -93,13 +104,16 @@ class MetricsLog:
             self._told.add(what)
             LOG.warning("can't write %s (%s); training continues without it", what, error)
 
-    def _open_tensorboard(self, directory: Path, hyperparameters: str, env_steps: int) -> SummaryWriter | None:
+    def _open_tensorboard(
+        self, directory: Path, hyperparameters: str, env_steps: int
+    ) -> SummaryWriter | None:
         try:
             from torch.utils.tensorboard import SummaryWriter
         except ImportError:
             return None
         try:
-            first_discarded = env_steps + 1 if env_steps else None  # the last evaluation of a run has the env_steps of its checkpoint
+            # the last evaluation of a run has the env_steps of its checkpoint
+            first_discarded = env_steps + 1 if env_steps else None
             writer = SummaryWriter(str(directory), purge_step=first_discarded)
             if hyperparameters:
                 writer.add_text("hyperparameters", "    " + hyperparameters.replace("\n", "\n    "))
@@ -112,7 +126,11 @@ class MetricsLog:
 def scalars(row: Row) -> dict[str, float]:
     """The numbers of a row by their tags in TensorBoard and Weights & Biases."""
     tagged = {tag: value for tag, value in row.items() if "/" in tag}
-    tagged |= {f"charts/{name}": row[name] for name in ("env_steps", "frames", "cluster_env_steps") if name in row}
+    tagged |= {
+        f"charts/{name}": row[name]
+        for name in ("env_steps", "frames", "cluster_env_steps")
+        if name in row
+    }
     return {tag: value for tag, value in tagged.items() if isinstance(value, int | float)}
 
 
@@ -135,7 +153,10 @@ def parse_rows(lines: Iterable[str]) -> Iterator[dict[str, Any]]:
 
 def jsonable(row: Row) -> dict[str, Value | None]:
     """``row`` with None for NaN and infinity, which JSON doesn't have."""
-    return {key: None if isinstance(value, float) and not math.isfinite(value) else value for key, value in row.items()}
+    return {
+        key: None if isinstance(value, float) and not math.isfinite(value) else value
+        for key, value in row.items()
+    }
 
 
 def format_line(row: Row) -> str:

@@ -70,7 +70,8 @@ class ProcessFacts(BaseModel, frozen=True):
 
 def read_process_facts(directory: Path) -> ProcessFacts | None:
     """Reads the facts in the directory of a node. Returns None if run.json is missing or damaged."""
-    alive = is_locked(directory)  # in the other order, a node that ends between the two steps would seem killed
+    # in the other order, a node that ends between the two steps would seem killed
+    alive = is_locked(directory)
     try:
         facts = ProcessFacts.model_validate_json((directory / "run.json").read_bytes())
     except (OSError, ValidationError):

@@ -24,17 +24,30 @@ def is_measured(outcomes: Sequence[Outcome], measure: Measure) -> bool:
 
 def best_of(evaluations: Mapping[Path, Sequence[Outcome]], measure: Measure) -> Path | None:
     """The model with the best evaluation, the first of equal ones; None if no evaluation has a value of ``measure``."""
-    measured = {path: outcomes for path, outcomes in evaluations.items() if is_measured(outcomes, measure)}
+    measured = {
+        path: outcomes for path, outcomes in evaluations.items() if is_measured(outcomes, measure)
+    }
     if not measured:
         return None
-    values = [outcome[measure.name] for outcomes in measured.values() for outcome in outcomes if measure.name in outcome]
+    values = [
+        outcome[measure.name]
+        for outcomes in measured.values()
+        for outcome in outcomes
+        if measure.name in outcome
+    ]
     worst = min(map(measure.merit, values))
     return max(measured, key=lambda path: _rank(measured[path], measure, worst))
 
 
-def _rank(outcomes: Sequence[Outcome], measure: Measure, worst: float) -> tuple[float, float, float]:
+def _rank(
+    outcomes: Sequence[Outcome], measure: Measure, worst: float
+) -> tuple[float, float, float]:
     """A key that is higher for better evaluations. ``worst``: the merit of a crashed episode."""
     crashes = [worst for outcome in outcomes if outcome["crashed"]]
-    merits = [measure.merit(outcome[measure.name]) for outcome in outcomes if measure.name in outcome and not outcome["crashed"]]
+    merits = [
+        measure.merit(outcome[measure.name])
+        for outcome in outcomes
+        if measure.name in outcome and not outcome["crashed"]
+    ]
     crashed_share = len(crashes) / len(outcomes)
     return -max(crashed_share, CRASHED_MAX), fmean(merits + crashes), -crashed_share

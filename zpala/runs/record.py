@@ -83,7 +83,11 @@ class Record(BaseModel, frozen=True):
 
     def learning(self) -> dict[str, object]:
         """Everything that affects learning, by name and without the folders of this machine: settings, spaces and checksums of files."""
-        settings = {name: _comparable(value) for name, value in self.settings.items() if not name.startswith(_LOCAL_SETTINGS)}
+        settings = {
+            name: _comparable(value)
+            for name, value in self.settings.items()
+            if not name.startswith(_LOCAL_SETTINGS)
+        }
         checksums = {name: file.checksum for name, file in self.sources.items()}
         return {**settings, **self.spaces, **checksums}
 
@@ -93,7 +97,11 @@ class Record(BaseModel, frozen=True):
 
     def edited_files(self) -> list[str]:
         """The paths of the user's files whose content is no longer the recorded one."""
-        return [file.path for file in self.sources.values() if os.path.isfile(file.path) and checksum(Path(file.path)) != file.checksum]
+        return [
+            file.path
+            for file in self.sources.values()
+            if os.path.isfile(file.path) and checksum(Path(file.path)) != file.checksum
+        ]
 
     def to_toml(self) -> str:
         """The document that ``parse_record`` reads."""
@@ -110,7 +118,9 @@ def make_record(config: Config, spec: EnvironmentSpec) -> Record:
         spaces={name: shortened(space) for name, space in spec.spaces.items()},
         versions=package_versions(),
         sources={name: _source_file(path) for name, path in source_files(names).items()},
-        objects={name: b64encode(pickle_of(name)).decode() for name in names if is_stored_object(name)},
+        objects={
+            name: b64encode(pickle_of(name)).decode() for name in names if is_stored_object(name)
+        },
     )
 
 
@@ -120,7 +130,9 @@ def parse_record(text: str, place: Path) -> Record:
         return Record.model_validate(toml_tables(text))
     except ValueError as error:
         reason = str(error).partition("\n")[0]
-        raise RunDirectoryError(f"{place}: the record of the run is missing or damaged ({reason}). Copy the run again.") from None
+        raise RunDirectoryError(
+            f"{place}: the record of the run is missing or damaged ({reason}). Copy the run again."
+        ) from None
 
 
 def read_revisions(node: Path) -> list[Record]:
@@ -142,7 +154,10 @@ def add_revision(node: Path, record: Record) -> Record:
     """
     newest = newest_record(node)
     number = 0 if newest is None else newest.revision
-    if newest is not None and newest.to_toml() == record.model_copy(update={"revision": number}).to_toml():
+    if (
+        newest is not None
+        and newest.to_toml() == record.model_copy(update={"revision": number}).to_toml()
+    ):
         return newest
     added = record.model_copy(update={"revision": number + 1})
     file = node / _RECORDS / f"{added.revision:06d}.toml"
@@ -150,7 +165,9 @@ def add_revision(node: Path, record: Record) -> Record:
         file.parent.mkdir(exist_ok=True)
         write_atomically(file, added.to_toml())
     except OSError as error:
-        raise RunDirectoryError(f"{file}: can't write the record ({error.strerror}). Solve this, or give another --run-dir.") from None
+        raise RunDirectoryError(
+            f"{file}: can't write the record ({error.strerror}). Solve this, or give another --run-dir."
+        ) from None
     return added
 
 
@@ -166,10 +183,18 @@ def refuse_other_parts(trained: Record, now: Record, model: str) -> None:
 def warn_of_changes(trained: Record, now: Record, model: str) -> None:
     """Logs warnings for the spaces, the user's files and the versions that have changed since ``model`` was trained."""
     if changed := _differences(trained.spaces, now.spaces):
-        _log.warning("%s was trained with other spaces, so it may act wrongly: %s", model, describe_differences(changed))
+        _log.warning(
+            "%s was trained with other spaces, so it may act wrongly: %s",
+            model,
+            describe_differences(changed),
+        )
     for name, file in now.sources.items():
         if name in trained.sources and trained.sources[name].checksum != file.checksum:
-            _log.warning("%s has changed since %s was trained. The current version runs; the record has the earlier one", file.path, model)
+            _log.warning(
+                "%s has changed since %s was trained. The current version runs; the record has the earlier one",
+                file.path,
+                model,
+            )
     if changed := _differences(trained.versions, now.versions):
         _log.warning("%s was trained with other versions: %s", model, describe_differences(changed))
 
@@ -196,7 +221,9 @@ def _task(config: Config) -> str:
 
 
 def _source_file(path: Path) -> SourceFile:
-    return SourceFile(path=str(path), checksum=checksum(path), text=decode_source(path.read_bytes()))
+    return SourceFile(
+        path=str(path), checksum=checksum(path), text=decode_source(path.read_bytes())
+    )
 
 
 def _comparable(value: object) -> object:
@@ -211,7 +238,12 @@ def _comparable(value: object) -> object:
 
 def _differences(before: Mapping[str, object], now: Mapping[str, object]) -> Differences:
     pairs = {name: (before.get(name), now.get(name)) for name in sorted(before.keys() | now.keys())}
-    return {name: (old, new) for name, (old, new) in pairs.items() if old != new and digest(old) != digest(new)}  # NaN != NaN
+    # NaN != NaN
+    return {
+        name: (old, new)
+        for name, (old, new) in pairs.items()
+        if old != new and digest(old) != digest(new)
+    }
 
 
 def _revision_files(node: Path) -> list[Path]:

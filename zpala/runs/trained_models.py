@@ -36,7 +36,9 @@ Parameters = Mapping[str, NDArray[np.float32]]
 _log = logging.getLogger(__name__)
 
 
-def agents(runs: Sequence[Path], node: str | None = None, checkpoint: str | None = None) -> list[Path]:
+def agents(
+    runs: Sequence[Path], node: str | None = None, checkpoint: str | None = None
+) -> list[Path]:
     """The folders of the agents in ``runs``, for ``load_checkpoints``.
 
     Args:
@@ -50,39 +52,66 @@ def agents(runs: Sequence[Path], node: str | None = None, checkpoint: str | None
     """
     if any(map(names_best, runs)):
         if checkpoint not in (None, BEST):
-            raise ConfigError(f"--checkpoint {checkpoint}: RUN/{BEST} names another checkpoint. Give only one of them.")
+            raise ConfigError(
+                f"--checkpoint {checkpoint}: RUN/{BEST} names another checkpoint. Give only one of them."
+            )
         return agents([run.parent if names_best(run) else run for run in runs], node, BEST)
     found: dict[Path, tuple[str, Path]] = {}  # runs/latest is another name of a run
     for run in runs:
-        found |= {directory.resolve(): (name, directory) for name, directory in _agents_in(named_folder(run))}
+        found |= {
+            directory.resolve(): (name, directory)
+            for name, directory in _agents_in(named_folder(run))
+        }
     names = [name for name, _ in found.values()]
     if len(set(names)) < len(names):
         raise RunDirectoryError(
             f"{' and '.join(map(str, runs))} have nodes with the same names, so they are different runs. Name one of them."
         )
     if node is not None and directory_name(node) not in names:
-        raise ConfigError(f"{runs[0]}: there is no node {node!r}. Its nodes are {', '.join(names)}.")
-    chosen = [directory for name, directory in found.values() if node is None or name == directory_name(node)]
+        raise ConfigError(
+            f"{runs[0]}: there is no node {node!r}. Its nodes are {', '.join(names)}."
+        )
+    chosen = [
+        directory
+        for name, directory in found.values()
+        if node is None or name == directory_name(node)
+    ]
     if checkpoint is None:
         return chosen
     if checkpoint == BEST:
         best = _best_model(runs[0], [directory for _, directory in found.values()])
         if best.parents[1] not in chosen:
-            raise ConfigError(f"--node {node}: the best model is that of the node {best.parents[1].name}. Leave out --node.")
+            raise ConfigError(
+                f"--node {node}: the best model is that of the node {best.parents[1].name}. Leave out --node."
+            )
         return [best]
-    named = [path for directory in chosen if is_checkpoint(path := directory / "checkpoints" / checkpoint)]
+    named = [
+        path
+        for directory in chosen
+        if is_checkpoint(path := directory / "checkpoints" / checkpoint)
+    ]
     if not named:
-        names = sorted({path.name for directory in chosen for path in checkpoint_paths(directory / "checkpoints")})
+        names = sorted(
+            {
+                path.name
+                for directory in chosen
+                for path in checkpoint_paths(directory / "checkpoints")
+            }
+        )
         if best_checkpoint(chosen) is not None:
             names.insert(0, BEST)
-        raise ConfigError(f"{runs[0]}: there is no checkpoint {checkpoint!r}. It has {', '.join(names) or 'none'}.")
+        raise ConfigError(
+            f"{runs[0]}: there is no checkpoint {checkpoint!r}. It has {', '.join(names) or 'none'}."
+        )
     return named
 
 
 def _best_model(run: Path, directories: Sequence[Path]) -> Path:
     """The best model in the ``directories`` of nodes. Warns if ``run`` has further nodes; raises ConfigError if there is no such model."""
     present = {directory.resolve().name for directory in directories}
-    absent = ", ".join(name for name in _node_names(directories[0].resolve()) if name not in present)
+    absent = ", ".join(
+        name for name in _node_names(directories[0].resolve()) if name not in present
+    )
     best = best_checkpoint(directories)
     if best is None and absent:
         raise ConfigError(
@@ -95,7 +124,11 @@ def _best_model(run: Path, directories: Sequence[Path]) -> Path:
             "--best-by. Train with --eval-every, or use the newest checkpoint, which is the default."
         )
     if absent:
-        _log.warning("%s lacks the files of %s. If the first node was down for a time, another one may have a better model", run, absent)
+        _log.warning(
+            "%s lacks the files of %s. If the first node was down for a time, another one may have a better model",
+            run,
+            absent,
+        )
     return best
 
 
@@ -103,9 +136,13 @@ def _agents_in(folder: Path) -> list[tuple[str, Path]]:
     """Name of the node and folder of every agent in the run, node or checkpoint ``folder``."""
     place = folder.resolve()
     if is_checkpoint(folder):
-        return [(place.parents[1].name if place.parent.name == "checkpoints" else place.name, folder)]
+        return [
+            (place.parents[1].name if place.parent.name == "checkpoints" else place.name, folder)
+        ]
     if place.parent.name == "checkpoints":
-        raise RunDirectoryError(f"{folder}: there is no such checkpoint. Of old ones, only one per run.checkpoint_keep_h hours is kept.")
+        raise RunDirectoryError(
+            f"{folder}: there is no such checkpoint. Of old ones, only one per run.checkpoint_keep_h hours is kept."
+        )
     if place.parent.name == "nodes" and place.parent.is_dir():
         if not folder.is_dir():
             others = ", ".join(path.name for path in node_directories(place.parents[1]))
@@ -148,7 +185,9 @@ def trained(
     return Trained(config, mean_parameters(checkpoints), learned_of(checkpoints), record)
 
 
-def load_agents(runs: Sequence[Path], node: str | None = None, checkpoint: str | None = None) -> tuple[list[Checkpoint], list[str]]:
+def load_agents(
+    runs: Sequence[Path], node: str | None = None, checkpoint: str | None = None
+) -> tuple[list[Checkpoint], list[str]]:
     """The checkpoints of ``agents``, and why nodes of the run are missing among them. Raises as ``agents`` and ``load_checkpoints``."""
     directories = agents(runs, node, checkpoint)
     checkpoints, missing = load_checkpoints(directories)
@@ -156,15 +195,21 @@ def load_agents(runs: Sequence[Path], node: str | None = None, checkpoint: str |
     if node is not None or checkpoint == BEST or not whole_runs:
         return checkpoints, missing
     present = {name for directory in directories for name, _ in _agents_in(directory)}
-    listed = dict.fromkeys(name for run in whole_runs for name in _node_names(node_directories(run)[0]))
+    listed = dict.fromkeys(
+        name for run in whole_runs for name in _node_names(node_directories(run)[0])
+    )
     if absent := ", ".join(name for name in listed if name not in present):
         files = "no files" if checkpoint is None else f"no checkpoint {checkpoint!r}"
         run = whole_runs[0]
-        missing.append(f"{run} has {files} of {absent}. Copy the nodes of other machines into {run / 'nodes'}, if they have trained.")
+        missing.append(
+            f"{run} has {files} of {absent}. Copy the nodes of other machines into {run / 'nodes'}, if they have trained."
+        )
     return checkpoints, missing
 
 
-def load_with_warnings(run: Path, node: str | None = None, checkpoint: str | None = None) -> list[Checkpoint]:
+def load_with_warnings(
+    run: Path, node: str | None = None, checkpoint: str | None = None
+) -> list[Checkpoint]:
     """The checkpoints of ``load_agents``. Logs a warning for the nodes that are missing."""
     checkpoints, missing = load_agents([run], node, checkpoint)
     for reason in missing:
@@ -182,7 +227,9 @@ def load_checkpoints(directories: Sequence[Path]) -> tuple[list[Checkpoint], lis
     checkpoints, missing = [], []
     for directory in directories:
         if len(directories) > 1 and _left_out(directory):
-            missing.append(f"{directory}: the run's hosts.txt no longer has this node. --node {directory.name} evaluates it.")
+            missing.append(
+                f"{directory}: the run's hosts.txt no longer has this node. --node {directory.name} evaluates it."
+            )
             continue
         try:
             checkpoints.append(load_checkpoint(directory))
@@ -191,19 +238,32 @@ def load_checkpoints(directories: Sequence[Path]) -> tuple[list[Checkpoint], lis
     if not checkpoints:
         raise RunDirectoryError(missing[0])
 
-    finished_at = max((_cluster_env_steps(checkpoint) for checkpoint in checkpoints if _finished(checkpoint)), default=-1)
+    finished_at = max(
+        (_cluster_env_steps(checkpoint) for checkpoint in checkpoints if _finished(checkpoint)),
+        default=-1,
+    )
     newest = max(checkpoints, key=_cluster_env_steps)
     settings = record_of(newest).settings
-    recent_s = float(str(settings.get("run.checkpoint_interval_s", RunConfig().checkpoint_interval_s))) + LATE_S
-    trained_s = max(float(checkpoint.state.get("report", {}).get("time_s", 0.0)) for checkpoint in checkpoints)
+    recent_s = (
+        float(str(settings.get("run.checkpoint_interval_s", RunConfig().checkpoint_interval_s)))
+        + LATE_S
+    )
+    trained_s = max(
+        float(checkpoint.state.get("report", {}).get("time_s", 0.0)) for checkpoint in checkpoints
+    )
     recent = []
     for checkpoint in checkpoints:
         behind = _cluster_env_steps(newest) - _cluster_env_steps(checkpoint)
         if _run_id(checkpoint) != _run_id(newest):
-            missing.append(f"{checkpoint.path}: it belongs to another run than {newest.path}. --node {checkpoint.node} evaluates it.")
+            missing.append(
+                f"{checkpoint.path}: it belongs to another run than {newest.path}. --node {checkpoint.node} evaluates it."
+            )
         elif not _finished(checkpoint) and _cluster_env_steps(checkpoint) <= finished_at:
-            missing.append(f"{checkpoint.path}: saved before the run was finished. --node {checkpoint.node} evaluates it.")
-        elif behind * trained_s <= recent_s * _cluster_env_steps(newest):  # at the cluster's mean speed
+            missing.append(
+                f"{checkpoint.path}: saved before the run was finished. --node {checkpoint.node} evaluates it."
+            )
+        elif behind * trained_s <= recent_s * _cluster_env_steps(newest):
+            # at the cluster's mean speed
             recent.append(checkpoint)
         else:
             missing.append(
@@ -249,12 +309,22 @@ def record_of(*checkpoints: Checkpoint) -> Record:
 
 def mean_parameters(checkpoints: Sequence[Checkpoint]) -> dict[str, NDArray[np.float32]]:
     """The mean of every parameter over the nodes, name by name. Raises RunDirectoryError when names or shapes differ."""
-    shapes = [{name: array.shape for name, array in checkpoint.model.items()} for checkpoint in checkpoints]
+    shapes = [
+        {name: array.shape for name, array in checkpoint.model.items()}
+        for checkpoint in checkpoints
+    ]
     for checkpoint, shape in zip(checkpoints, shapes, strict=True):
         if shape != shapes[0]:
-            raise RunDirectoryError(f"{checkpoint.path}: its network differs from that of {checkpoints[0].path}. Evaluate one with --node.")
+            raise RunDirectoryError(
+                f"{checkpoint.path}: its network differs from that of {checkpoints[0].path}. Evaluate one with --node."
+            )
     names = checkpoints[0].model
-    return {name: np.stack([c.model[name] for c in checkpoints]).mean(axis=0, dtype=np.float64).astype(np.float32) for name in names}
+    return {
+        name: np.stack([c.model[name] for c in checkpoints])
+        .mean(axis=0, dtype=np.float64)
+        .astype(np.float32)
+        for name in names
+    }
 
 
 def learned_of(checkpoints: Sequence[Checkpoint]) -> list[Learned]:

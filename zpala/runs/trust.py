@@ -35,7 +35,8 @@ from zpala.system.user_code.objects import add_pickles
 from zpala.system.user_code.sources import source_files
 
 _ADVICE = "If you trust the run and its files, add --trust, or trust=True in Python."
-_PLAYING_SETTINGS = ("environment.", "network.", "algorithm.", "run.seed")  # a trained agent needs no others
+# a trained agent needs no others
+_PLAYING_SETTINGS = ("environment.", "network.", "algorithm.", "run.seed")
 
 _noted: set[str] = set()  # by this process, which may have no folder for its notes
 _log = logging.getLogger(__name__)
@@ -45,7 +46,11 @@ def note_as_trusted(record: Record) -> None:
     """Notes that this user trains with ``record``, so that reading it later needs no ``--trust``. Never raises."""
     if not _needing_trust(record.settings):
         return
-    checksums = {_settings_checksum(record.settings), *_object_checksums(record), *_source_checksums(record)}
+    checksums = {
+        _settings_checksum(record.settings),
+        *_object_checksums(record),
+        *_source_checksums(record),
+    }
     checksums.update(_folder_checksum(Path(file.path)) for file in record.sources.values())
     _noted.update(checksums)
     try:
@@ -54,10 +59,15 @@ def note_as_trusted(record: Record) -> None:
         for checksum in checksums:
             (folder / checksum).touch()
     except OSError as error:
-        _log.info("can't note this run as your own (%s), so zpala eval will need --trust. XDG_STATE_HOME chooses another folder", error)
+        _log.info(
+            "can't note this run as your own (%s), so zpala eval will need --trust. XDG_STATE_HOME chooses another folder",
+            error,
+        )
 
 
-def settings_for_playing(record: Record, place: Path, overrides: Mapping[str, object], *, trust: bool) -> Config:
+def settings_for_playing(
+    record: Record, place: Path, overrides: Mapping[str, object], *, trust: bool
+) -> Config:
     """The environment, network and algorithm of ``record``, which is from ``place``, with ``overrides``.
 
     With ``workers = "auto"``, each environment gets a worker if training had workers.
@@ -67,7 +77,9 @@ def settings_for_playing(record: Record, place: Path, overrides: Mapping[str, ob
         ConfigError: They are invalid.
     """
     trusted = trust or _is_own(record.settings, record)
-    settings = {name: value for name, value in record.settings.items() if name.startswith(_PLAYING_SETTINGS)}
+    settings = {
+        name: value for name, value in record.settings.items() if name.startswith(_PLAYING_SETTINGS)
+    }
     if trusted:
         settings = _with_recorded_code(settings, record, place, trust=trust)
     else:
@@ -80,7 +92,9 @@ def settings_for_playing(record: Record, place: Path, overrides: Mapping[str, ob
     return config
 
 
-def settings_for_resuming(run: Path, overrides: Mapping[str, object], environ: Mapping[str, str], *, trust: bool) -> Config:
+def settings_for_resuming(
+    run: Path, overrides: Mapping[str, object], environ: Mapping[str, str], *, trust: bool
+) -> Config:
     """The settings in the config.toml of ``run``, with the command's options and variables. The code comes from its record.
 
     Raises:
@@ -89,7 +103,8 @@ def settings_for_resuming(run: Path, overrides: Mapping[str, object], environ: M
     """
     source = file_source(run / "config.toml")
     settings = dict(source.values)
-    directories = [run, *sorted(run.glob("nodes/*"))]  # zpala launch --peers keeps a record of its own; all nodes have the same code
+    # zpala launch --peers keeps a record of its own; all nodes have the same code
+    directories = [run, *sorted(run.glob("nodes/*"))]
     record = next(filter(None, map(newest_record, directories)), None)
     given = {**variables_source(environ).values, **overrides}
     if not trust and not _is_own(settings, record):
@@ -101,7 +116,9 @@ def settings_for_resuming(run: Path, overrides: Mapping[str, object], environ: M
     return load_config(Source(source.name, settings, source.places), overrides, environ)
 
 
-def _without_code(settings: Mapping[str, Any], given: Mapping[str, object], place: Path) -> dict[str, Any]:
+def _without_code(
+    settings: Mapping[str, Any], given: Mapping[str, object], place: Path
+) -> dict[str, Any]:
     """Returns ``settings`` without those that need trust. Raises RunDirectoryError unless the command has ``given`` all of them anew."""
     replaced = _entries(given)
     untrusted = _needing_trust(settings)
@@ -113,7 +130,9 @@ def _without_code(settings: Mapping[str, Any], given: Mapping[str, object], plac
     return {name: value for name, value in settings.items() if name not in untrusted}
 
 
-def _refuse_unknown_files(settings: Mapping[str, Any], given: Mapping[str, object], place: Path) -> None:
+def _refuse_unknown_files(
+    settings: Mapping[str, Any], given: Mapping[str, object], place: Path
+) -> None:
     """Raises RunDirectoryError if the ``settings`` of a run would import a file that this user has not trained with here.
 
     A name such as ``env:make`` is easy to guess, and means another file in the folder that a stranger has sent. Files may have been edited
@@ -125,8 +144,12 @@ def _refuse_unknown_files(settings: Mapping[str, Any], given: Mapping[str, objec
             names += value if isinstance(value, list) else [str(value)]
     calls = [absolute_file(name.partition("(")[0]) for name in names]
     for name, path in source_files(calls).items():
-        if not _is_noted(_folder_checksum(path)) and not _is_noted(_source_checksum(name, decode_source(path.read_bytes()))):
-            raise RunDirectoryError(f"{place}: this run would import {path}, which you have not trained with on this machine. {_ADVICE}")
+        if not _is_noted(_folder_checksum(path)) and not _is_noted(
+            _source_checksum(name, decode_source(path.read_bytes()))
+        ):
+            raise RunDirectoryError(
+                f"{place}: this run would import {path}, which you have not trained with on this machine. {_ADVICE}"
+            )
 
 
 def _needing_trust(settings: Mapping[str, Any]) -> dict[str, object]:
@@ -212,7 +235,9 @@ def _folder_checksum(file: Path) -> str:
     return digest(["folder", str(import_root(file))])
 
 
-def _with_recorded_code(settings: Mapping[str, Any], record: Record, place: Path, *, trust: bool) -> dict[str, Any]:
+def _with_recorded_code(
+    settings: Mapping[str, Any], record: Record, place: Path, *, trust: bool
+) -> dict[str, Any]:
     """Makes the objects of a trusted record available, and copies of its missing files. Returns ``settings`` with the paths of those."""
     add_pickles({name: b64decode(pickle) for name, pickle in record.objects.items()})
     if all(os.path.exists(file.path) for file in record.sources.values()):
@@ -234,15 +259,23 @@ def _write_copies(record: Record, place: Path) -> dict[str, Path]:
         for name, file in record.sources.items():
             copy = (folder / name).resolve()
             if not copy.is_relative_to(folder):
-                raise RunDirectoryError(f"{place}: the record is damaged: {name!r} is not the name of a source file. Copy the run again.")
+                raise RunDirectoryError(
+                    f"{place}: the record is damaged: {name!r} is not the name of a source file. Copy the run again."
+                )
             copy.parent.mkdir(parents=True, exist_ok=True)
             copy.write_text(file.text, encoding="utf-8")
             copies[file.path] = copy
     except OSError as error:
-        raise RunDirectoryError(f"{place}: can't write the recorded copies of missing files ({error}). Set TMPDIR to a folder.") from None
+        raise RunDirectoryError(
+            f"{place}: can't write the recorded copies of missing files ({error}). Set TMPDIR to a folder."
+        ) from None
     sys.path.append(str(folder))
     missing = ", ".join(path for path in copies if not os.path.exists(path))
-    _log.warning("this machine doesn't have %s: unless the working directory has them, the copies in the record of %s run", missing, place)
+    _log.warning(
+        "this machine doesn't have %s: unless the working directory has them, the copies in the record of %s run",
+        missing,
+        place,
+    )
     return copies
 
 

@@ -31,7 +31,8 @@ class WandbUpload:
     """
 
     def __init__(self, node_directory: Path, project: str) -> None:
-        self._directory = node_directory.resolve()  # an environment may change the working directory
+        # an environment may change the working directory
+        self._directory = node_directory.resolve()
         self._project = project
         self._closing = Event()
         self._warned = False
@@ -75,7 +76,8 @@ class WandbUpload:
             # wandb's exit function waits for the network, too, and only these two timeouts end it.
             init_timeout=NETWORK_TIMEOUT_S,
             finish_timeout=NETWORK_TIMEOUT_S,
-            stop_fn=lambda: None,  # by default, the stop button of the web page sends SIGINT to the node
+            # by default, the stop button of the web page sends SIGINT to the node
+            stop_fn=lambda: None,
         )
         retry_s = FIRST_RETRY_S
         while True:
@@ -88,7 +90,9 @@ class WandbUpload:
                     reinit="create_new",  # never a run of the user's own code
                     group=self._directory.parent.parent.name,
                     name=self._directory.name,
-                    config=tomllib.loads((self._directory / "config.toml").read_text(encoding="utf-8")),
+                    config=tomllib.loads(
+                        (self._directory / "config.toml").read_text(encoding="utf-8")
+                    ),
                     settings=settings,
                 )
             except CommError as error:
@@ -96,7 +100,8 @@ class WandbUpload:
             if self._closing.wait(retry_s):
                 return None
             retry_s = min(2 * retry_s, LONGEST_RETRY_S)
-            wandb.teardown()  # its service process still reserves the run's id for the failed attempt
+            # its service process still reserves the run's id for the failed attempt
+            wandb.teardown()
             _set_up_wandb()
 
     def _run_id(self) -> str:
@@ -120,7 +125,9 @@ class WandbUpload:
         if not self._warned:
             self._warned = True
             reason = " ".join(str(error).split()) or type(error).__name__
-            _log.warning("can't write to Weights & Biases (%s); training continues without it", reason)
+            _log.warning(
+                "can't write to Weights & Biases (%s); training continues without it", reason
+            )
 
 
 def with_growing_steps(rows: Iterable[Row]) -> Iterator[tuple[int, dict[str, float]]]:
@@ -135,12 +142,17 @@ def with_growing_steps(rows: Iterable[Row]) -> Iterator[tuple[int, dict[str, flo
             yield step, scalars(row)
         elif EVAL_RETURN in row:
             step += 1
-            yield step, {name: value for name, value in scalars(row).items() if name.startswith(EVAL)}
+            yield (
+                step,
+                {name: value for name, value in scalars(row).items() if name.startswith(EVAL)},
+            )
 
 
 def _set_up_wandb() -> None:
     """Imports wandb and starts its service process. Needs no network."""
-    os.environ.setdefault("WANDB_ERROR_REPORTING", "false")  # wandb sends its own telemetry at the exit, and waits for the network
+    # wandb sends its own telemetry at the exit, and waits for the network
+    os.environ.setdefault("WANDB_ERROR_REPORTING", "false")
     import wandb
 
-    wandb.setup(wandb.Settings(silent=True))  # prints nothing, and doesn't ask for a key on the terminal
+    # prints nothing, and doesn't ask for a key on the terminal
+    wandb.setup(wandb.Settings(silent=True))

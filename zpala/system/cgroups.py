@@ -28,7 +28,9 @@ def cpu_quota(root: Path = Path("/")) -> float | None:
     for folder in group_folders("cpu", root):
         for names in (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us")):
             with suppress(OSError, ValueError):  # no such file, or no limit: "max"
-                quota, period = (int(word) for name in names for word in (folder / name).read_text().split())
+                quota, period = (
+                    int(word) for name in names for word in (folder / name).read_text().split()
+                )
                 if quota > 0 and period > 0:  # -1: no limit
                     quotas.append(quota / period)
     return min(quotas, default=None)
@@ -43,14 +45,20 @@ def group_folders(controller: str, root: Path = Path("/")) -> Iterator[Path]:
             if not controllers or controller in controllers.split(","):
                 mounts.add(controllers)  # "cpu,cpuacct"
                 groups.add(group)
-    around = {folder for group in groups for folder in (Path(group.lstrip("/")), *Path(group.lstrip("/")).parents)}
+    around = {
+        folder
+        for group in groups
+        for folder in (Path(group.lstrip("/")), *Path(group.lstrip("/")).parents)
+    }
     return (root / "sys/fs/cgroup" / mount / folder for mount in mounts for folder in around)
 
 
 def cpu_name() -> str:
     """Returns the model name of the processor."""
     with suppress(OSError):
-        for line in Path("/proc/cpuinfo").read_text(encoding="utf-8", errors="replace").splitlines():
+        for line in (
+            Path("/proc/cpuinfo").read_text(encoding="utf-8", errors="replace").splitlines()
+        ):
             if line.startswith("model name"):
                 return line.partition(":")[2].strip()
     return platform.processor() or "unknown CPU"

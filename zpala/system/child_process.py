@@ -45,11 +45,13 @@ from zpala.system.watchdog import MARK, kill_marked
 
 StartMethod = Literal["spawn", "forkserver"]
 
-CAN_FORK = sys.platform == "linux"  # elsewhere, a copy of a process that has imported PyTorch can crash
+# elsewhere, a copy of a process that has imported PyTorch can crash
+CAN_FORK = sys.platform == "linux"
 START_LIMIT_S = 300.0  # importing PyTorch from a network drive takes minutes
 _KILL_LIMIT_S = 15.0  # a process that waits for a disk doesn't end even after SIGKILL
 _POLL_S = 0.02
-_TEMPORARY_FOLDER_MAX = 60  # characters; the server's socket lies below it, and the path of a Unix socket has at most 107
+# characters; the server's socket lies below it, and the path of a Unix socket has at most 107
+_TEMPORARY_FOLDER_MAX = 60
 _WATCHDOG = Path(__file__).with_name("watchdog.py")
 
 _lock = ForkSafeLock()  # multiprocessing keeps global state, and doesn't protect it from threads
@@ -106,7 +108,12 @@ class ChildProcess:
                     self.stdout, streams[STDOUT] = self._open_stream(stdout, child_ends)
                 if stderr is not None:
                     self.stderr, streams[STDERR] = self._open_stream(stderr, child_ends)
-                setup = _Setup(self._watchdog.pid, streams, _environment({**(variables or {}), MARK: self._mark}), cwd or Path.cwd())
+                setup = _Setup(
+                    self._watchdog.pid,
+                    streams,
+                    _environment({**(variables or {}), MARK: self._mark}),
+                    cwd or Path.cwd(),
+                )
                 self._process = _start(start_method, setup, connection)
             self.pid: int = self._process.pid
             lifeline.write(f"{self.pid}\n".encode())
@@ -133,7 +140,8 @@ class ChildProcess:
         """Waits at most ``limit_s`` seconds for the end of the child, and returns the result of ``poll``."""
         deadline = time.monotonic() + limit_s
         while self.poll() is None and time.monotonic() < deadline:
-            time.sleep(_POLL_S)  # ``Process.join`` would also wait for the processes that the child has started
+            # ``Process.join`` would also wait for the processes that the child has started
+            time.sleep(_POLL_S)
         return self.poll()
 
     def send_signal(self, number: int) -> None:
@@ -144,7 +152,8 @@ class ChildProcess:
 
     def kill(self) -> None:
         """Kills the child and all processes that it has started. Any thread may call this."""
-        if self._watchdog.returncode is None:  # until ``close`` has waited for the watchdog, no other group gets its number
+        # until ``close`` has waited for the watchdog, no other group gets its number
+        if self._watchdog.returncode is None:
             with suppress(ProcessLookupError):
                 os.killpg(self._watchdog.pid, signal.SIGKILL)
             kill_marked(self._mark)
@@ -153,13 +162,16 @@ class ChildProcess:
         """Kills what is left of the process group, and closes the pipes. ``poll`` still works afterwards."""
         self.kill()
         if self._process is not None:
-            self.send_signal(signal.SIGKILL)  # it may have left its group, or not have joined it yet
+            # it may have left its group, or not have joined it yet
+            self.send_signal(signal.SIGKILL)
             self.wait(_KILL_LIMIT_S)
         self._watchdog.wait(_KILL_LIMIT_S)
         self._parent_ends.close()
         _children.discard(self)
 
-    def _open_stream(self, target: int, child_ends: ExitStack) -> tuple[BinaryIO | None, Connection]:
+    def _open_stream(
+        self, target: int, child_ends: ExitStack
+    ) -> tuple[BinaryIO | None, Connection]:
         """Returns the reading end if ``target`` asks for a pipe, and the descriptor for the child in a form that can be sent to it."""
         reader = None
         if target == subprocess.PIPE:
@@ -185,7 +197,8 @@ def end_programs_with_this_process() -> None:
     if MARK not in os.environ:
         mark = secrets.token_hex(8)
         watchdog: Any = _start_watchdog(0.0, mark)
-        os.register_at_fork(after_in_child=lambda: watchdog.stdin.close())  # see ``_close_parent_ends``; this also keeps the pipe open here
+        # see ``_close_parent_ends``; this also keeps the pipe open here
+        os.register_at_fork(after_in_child=lambda: watchdog.stdin.close())
         os.environ[MARK] = mark
 
 
@@ -259,23 +272,32 @@ class _Setup:
 
 def _environment(variables: Mapping[str, str]) -> dict[str, str]:
     with _lock:  # another thread may be within ``_program_hidden``
-        inherited = {name: value for name, value in os.environ.items() if not name.startswith("ZPALA_")}
+        inherited = {
+            name: value for name, value in os.environ.items() if not name.startswith("ZPALA_")
+        }
     return {**torch_variables(), **inherited, **variables}
 
 
 def _start_watchdog(grace_s: float, mark: str) -> subprocess.Popen[bytes]:
     command = [sys.executable, "-I", "-S", str(_WATCHDOG), str(grace_s), mark]
     null = subprocess.DEVNULL
-    return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=null, stderr=null, bufsize=0, process_group=0)
+    return subprocess.Popen(
+        command, stdin=subprocess.PIPE, stdout=null, stderr=null, bufsize=0, process_group=0
+    )
 
 
-def _start(start_method: StartMethod, setup: _Setup, connection: Connection) -> multiprocessing.Process:
+def _start(
+    start_method: StartMethod, setup: _Setup, connection: Connection
+) -> multiprocessing.Process:
     context: Any = multiprocessing.get_context(start_method)
-    process: multiprocessing.Process = context.Process(target=_run, args=(setup, connection), daemon=False)
+    process: multiprocessing.Process = context.Process(
+        target=_run, args=(setup, connection), daemon=False
+    )
     parent = multiprocessing.current_process()
     with _lock, _program_hidden(), ExitStack() as stack:
         stack.callback(setattr, parent, "daemon", parent.daemon)
-        parent.daemon = False  # a worker of a ``multiprocessing.Pool`` may train, too; the watchdog ends its children
+        # a worker of a ``multiprocessing.Pool`` may train, too; the watchdog ends its children
+        parent.daemon = False
         _in_new_thread(process.start)
     return process
 
@@ -290,7 +312,8 @@ def _in_new_thread(start: Callable[[], Any]) -> Any:
     def run() -> None:
         try:
             signal.pthread_sigmask(signal.SIG_BLOCK, ending_signals())
-            resource_tracker.ensure_running()  # multiprocessing would start it later, which unblocks signals
+            # multiprocessing would start it later, which unblocks signals
+            resource_tracker.ensure_running()
             signal.pthread_sigmask(signal.SIG_BLOCK, ending_signals())
             result.set_result(start())
         except BaseException as error:
@@ -309,11 +332,17 @@ def _program_hidden() -> Iterator[None]:
     """
     script = sys.modules["__main__"]
     without_file = ModuleType("__main__")
-    vars(without_file).update({name: value for name, value in vars(script).copy().items() if not name.startswith("__")})
+    vars(without_file).update(
+        {name: value for name, value in vars(script).copy().items() if not name.startswith("__")}
+    )
     with ExitStack() as stack:
         stack.callback(sys.modules.update, __main__=script)
         sys.modules["__main__"] = without_file
-        stack.callback(multiprocessing.set_start_method, multiprocessing.get_start_method(allow_none=True), force=True)
+        stack.callback(
+            multiprocessing.set_start_method,
+            multiprocessing.get_start_method(allow_none=True),
+            force=True,
+        )
         multiprocessing.set_start_method(None, force=True)
         if MARK in os.environ:
             stack.callback(os.environ.__setitem__, MARK, os.environ.pop(MARK))
@@ -362,7 +391,8 @@ def _run(setup: _Setup, connection: Connection) -> None:
     os.environ.clear()
     os.environ.update(setup.environment)
     os.chdir(setup.cwd)
-    multiprocessing.set_start_method(None, force=True)  # the user's code chooses its own, as in a new program
+    # the user's code chooses its own, as in a new program
+    multiprocessing.set_start_method(None, force=True)
     os.set_inheritable(connection.fileno(), False)
     connection.send_bytes(b"ready")
     function, arguments, pickles = connection.recv()

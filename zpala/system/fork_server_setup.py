@@ -21,7 +21,8 @@ def _exit_at_once() -> None:
 
 def _before_fork() -> None:
     if os.getpid() == _SERVER:
-        gc.freeze()  # otherwise the first collection of each child would copy most pages that it shares with the server
+        # otherwise the first collection of each child would copy most pages that it shares with the server
+        gc.freeze()
 
 
 def _after_fork_in_child() -> None:

@@ -32,11 +32,20 @@ def own_settings_kept(*, importing: bool = False) -> Iterator[None]:
             files.
     """
     global _directory_of_environments
-    errors, filters, folder, place = np.geterr(), list(warnings.filters), os.getcwd(), locale.setlocale(locale.LC_ALL)
-    with _lock:  # a thread's first call fixes its number, and must not see the one that ``torch_threads`` sets for a moment
+    errors, filters, folder, place = (
+        np.geterr(),
+        list(warnings.filters),
+        os.getcwd(),
+        locale.setlocale(locale.LC_ALL),
+    )
+    # a thread's first call fixes its number, and must not see the one that ``torch_threads`` sets for a moment
+    with _lock:
         threads = torch.get_num_threads()
     device, gradients = torch.get_default_device(), torch.is_grad_enabled()
-    handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP)}
+    handlers = {
+        number: signal.getsignal(number)
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP)
+    }
     begun_in = folder if importing else _directory_of_environments or folder
     os.chdir(begun_in)
     try:
@@ -47,7 +56,8 @@ def own_settings_kept(*, importing: bool = False) -> Iterator[None]:
         os.chdir(folder)
         for number, handler in handlers.items():
             if signal.getsignal(number) != handler:
-                with suppress(ValueError):  # not the main thread, so the caller's program has changed it meanwhile
+                # not the main thread, so the caller's program has changed it meanwhile
+                with suppress(ValueError):
                     signal.signal(number, handler)
         if np.geterr() != errors:
             np.seterr(**errors)

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import deque
 
 PIPE_BYTES = 1 << 16  # capacity of a pipe
-LINE_MAX = 1000  # bytes; longer lines are split, so that output without newlines doesn't fill the memory
+# bytes; longer lines are split, so that output without newlines doesn't fill the memory
+LINE_MAX = 1000
 KEPT_LINES = 30
 SHOWN_LINES = 50  # within ``INTERVAL_S``
 INTERVAL_S = 10.0
@@ -52,7 +53,9 @@ class ProcessOutput:
                 self._hidden.clear()
                 continue
             if self._shown == SHOWN_LINES + 1:
-                shown.append(f"(more than {SHOWN_LINES} lines of output in {INTERVAL_S:g} s: the others are not shown)")
+                shown.append(
+                    f"(more than {SHOWN_LINES} lines of output in {INTERVAL_S:g} s: the others are not shown)"
+                )
             self._hidden.append(line)
         return shown
 

@@ -32,13 +32,15 @@ def restore_loggers() -> None:
         return
     if silenced_level := logging.root.manager.disable:
         logging.disable(logging.NOTSET)
-        logging.root.setLevel(max(logging.root.level, silenced_level + 1))  # so that the user's libraries stay quiet
+        # so that the user's libraries stay quiet
+        logging.root.setLevel(max(logging.root.level, silenced_level + 1))
     for name, logger in logging.root.manager.loggerDict.copy().items():
         if name.startswith("zpala.") and isinstance(logger, logging.Logger):
             _enable(logger, logging.NOTSET, propagate=True)
     _enable(_LOGGER, logging.INFO, propagate=False)
     for handler in _handlers:
-        _LOGGER.addHandler(handler)  # ``dictConfig`` also closes handlers, but a ``FileHandler`` opens its file again
+        # ``dictConfig`` also closes handlers, but a ``FileHandler`` opens its file again
+        _LOGGER.addHandler(handler)
 
 
 def _enable(logger: logging.Logger, level: int, *, propagate: bool) -> None:

@@ -15,11 +15,17 @@ from zpala.system.cgroups import group_folders
 
 LOOK_S: Final = 1.0
 STOP_SHARE: Final = 0.9  # of the available memory, unless there is a limit in MB
-RESERVE_MAX: Final = 2 * 10**9  # bytes; on a large machine, less than 10 % is enough for the last checkpoints
+# bytes; on a large machine, less than 10 % is enough for the last checkpoints
+RESERVE_MAX: Final = 2 * 10**9
 WARN_SHARE: Final = 0.8  # of the limit
-GROUP_FILES: Final = (  # of cgroup v2 and v1: the limit, the usage, and the lines of memory.stat with pages of files, subgroups included
+# of cgroup v2 and v1: the limit, the usage, and the lines of memory.stat with pages of files, subgroups included
+GROUP_FILES: Final = (
     ("memory.max", "memory.current", ("inactive_file", "active_file")),
-    ("memory.limit_in_bytes", "memory.usage_in_bytes", ("total_inactive_file", "total_active_file")),
+    (
+        "memory.limit_in_bytes",
+        "memory.usage_in_bytes",
+        ("total_inactive_file", "total_active_file"),
+    ),
 )
 
 _log = logging.getLogger(__name__)
@@ -27,7 +33,12 @@ _log = logging.getLogger(__name__)
 
 def available_bytes(root: Path = Path("/")) -> int:
     """Bytes of memory of this machine, or the smallest limit of this process's control groups (cgroup v2 and v1). ``root``: for tests."""
-    return min([os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), *(limit for limit, _ in _control_groups(root))])
+    return min(
+        [
+            os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"),
+            *(limit for limit, _ in _control_groups(root)),
+        ]
+    )
 
 
 def free_bytes(root: Path = Path("/")) -> int:
@@ -53,7 +64,11 @@ def _control_groups(root: Path) -> Iterator[tuple[int, int]]:
 
 def _numbers(file: Path) -> dict[str, str]:
     """The second word of every line, by the first."""
-    return {words[0]: words[1] for words in map(str.split, file.read_text().splitlines()) if len(words) > 1}
+    return {
+        words[0]: words[1]
+        for words in map(str.split, file.read_text().splitlines())
+        if len(words) > 1
+    }
 
 
 def used_bytes() -> int:
@@ -88,12 +103,22 @@ class MemoryLimit:
             text = f"this node's memory is {used / 1e6:.0f} MB; "
             if self._limit is not None:
                 text += f"its limit is {self._limit / 1e6:.0f} MB (node.max_memory_mb)"
-                self.passed, near, then = used > self._limit, used > WARN_SHARE * self._limit, "above the limit"
+                self.passed, near, then = (
+                    used > self._limit,
+                    used > WARN_SHARE * self._limit,
+                    "above the limit",
+                )
             else:
                 free, least = free_bytes(), min(self._reserve, used)
                 text += f"all processes leave {free / 1e6:.0f} MB free on this machine or in its control group"
-                self.passed, near, then = free < least, free < 2 * least, f"below {least / 1e6:.0f} MB"
+                self.passed, near, then = (
+                    free < least,
+                    free < 2 * least,
+                    f"below {least / 1e6:.0f} MB",
+                )
             if self.passed or (near and not self._warned):
                 self._warned = True
-                _log.warning("%s%s", text, "" if self.passed else f": {then} it saves a checkpoint and stops")
+                _log.warning(
+                    "%s%s", text, "" if self.passed else f": {then} it saves a checkpoint and stops"
+                )
         return self.passed

@@ -18,7 +18,9 @@ def user_path(text: str | os.PathLike[str]) -> Path:
     """
     expanded = Path(os.path.expanduser(text))
     if expanded.parts[:1] == ("~",):
-        raise ConfigError(f"{os.fspath(text)}: ~ needs the variable HOME, which is not set. Set it, or write the full path")
+        raise ConfigError(
+            f"{os.fspath(text)}: ~ needs the variable HOME, which is not set. Set it, or write the full path"
+        )
     return expanded
 
 
@@ -36,7 +38,9 @@ def decode_text(content: bytes) -> str:
     Raises:
         UnicodeDecodeError: the file has another encoding.
     """
-    text = content.decode("utf-16" if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig")
+    text = content.decode(
+        "utf-16" if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
+    )
     if "\0" in text:
         at = content.index(0)
         raise UnicodeDecodeError("utf-8", content, at, at + 1, "a zero byte")

@@ -42,9 +42,12 @@ class Programs:
         If it has started more programs than any other simulator, one of them may serve all, such as a display. Then none is killed.
         """
         own = self._started[simulator] & _children_of_this_thread()
-        others = [len(started) for number, started in enumerate(self._started) if number != simulator]
+        others = [
+            len(started) for number, started in enumerate(self._started) if number != simulator
+        ]
         is_shared = bool(others) and len(own) > max(others)
-        doomed = [] if is_shared else _with_descendants(own)  # before the block, which may end a parent and orphan its children
+        # before the block, which may end a parent and orphan its children
+        doomed = [] if is_shared else _with_descendants(own)
         try:
             yield
         finally:

@@ -8,7 +8,8 @@ from collections.abc import Sequence
 
 from zpala.errors import ExitCode
 
-SAME_SIGNAL_S = 0.5  # tools signal a process and its group, so Ctrl-C may come twice within this time
+# tools signal a process and its group, so Ctrl-C may come twice within this time
+SAME_SIGNAL_S = 0.5
 
 
 def ending_signals() -> tuple[signal.Signals, ...]:

@@ -45,9 +45,11 @@ def separate_output() -> None:
         _open_if_closed(descriptor)
     if sys.stdout is not None:
         sys.stdout.flush()
-    _own = _Streams(_open(os.dup(STDOUT), sys.stdout), _open(os.dup(STDERR), sys.stderr))  # child processes don't inherit these
+    # child processes don't inherit these
+    _own = _Streams(_open(os.dup(STDOUT), sys.stdout), _open(os.dup(STDERR), sys.stderr))
     if isinstance(sys.stdout, io.TextIOWrapper):  # buffering and encoding errors as for stderr
-        sys.stdout.reconfigure(line_buffering=True, errors="backslashreplace")  # seeks in a file, which is not possible after dup2
+        # seeks in a file, which is not possible after dup2
+        sys.stdout.reconfigure(line_buffering=True, errors="backslashreplace")
     os.dup2(STDERR, STDOUT)
     if not faulthandler.is_enabled():
         faulthandler.enable(_own.stderr, all_threads=False)
@@ -137,4 +139,6 @@ def _open(descriptor: int, like: IO[str] | None) -> IO[str]:
     """Returns a stream to ``descriptor`` with the encoding of ``like``. It encodes any text, and stays open until the process ends."""
     _open_if_closed(descriptor)
     encoding = getattr(like, "encoding", "utf-8")
-    return open(descriptor, "w", buffering=1, encoding=encoding, errors="backslashreplace", closefd=False)
+    return open(
+        descriptor, "w", buffering=1, encoding=encoding, errors="backslashreplace", closefd=False
+    )

@@ -43,7 +43,13 @@ class Worker:
         failure: Class of the error for a thread that raised an exception, which is then its ``__cause__``, or that timed out.
     """
 
-    def __init__(self, name: str, body: Callable[[Worker], None], supervisor: Supervisor, failure: type[Error] = Error) -> None:
+    def __init__(
+        self,
+        name: str,
+        body: Callable[[Worker], None],
+        supervisor: Supervisor,
+        failure: type[Error] = Error,
+    ) -> None:
         self.name = name
         self.stopping = threading.Event()
         self._body = body
@@ -110,7 +116,9 @@ class Worker:
         return failure
 
 
-def call_in_thread(function: Callable[[], T], limit_s: float, progress: Callable[[], bool] = lambda: False) -> T:
+def call_in_thread(
+    function: Callable[[], T], limit_s: float, progress: Callable[[], bool] = lambda: False
+) -> T:
     """Calls ``function``, which uses an environment, in a new thread, as a run does. Returns its result or raises its exception.
 
     Raises TimeoutError after ``limit_s`` seconds without ``progress``, see ``Worker.start``.

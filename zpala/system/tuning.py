@@ -13,11 +13,17 @@ import torch
 
 from zpala.system.cgroups import available_cores
 
-SWITCH_INTERVAL_S = 0.0002  # longest time that a thread keeps the GIL, so that the proxy answers within milliseconds
+# longest time that a thread keeps the GIL, so that the proxy answers within milliseconds
+SWITCH_INTERVAL_S = 0.0002
 _TRIM_THRESHOLD = -1  # glibc, malloc.h: M_TRIM_THRESHOLD and M_MMAP_THRESHOLD
 _MMAP_THRESHOLD = -3
 _LARGEST_KEPT_BYTES = (2**30, 2**25)  # older versions refuse more than half of a heap of 64 MiB
-_TUNED_BY_USER = ("GLIBC_TUNABLES", "MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_", "MALLOC_TOP_PAD_")
+_TUNED_BY_USER = (
+    "GLIBC_TUNABLES",
+    "MALLOC_TRIM_THRESHOLD_",
+    "MALLOC_MMAP_THRESHOLD_",
+    "MALLOC_TOP_PAD_",
+)
 
 
 def prepare_process(threads: int, *, deterministic: bool = False) -> None:
@@ -36,7 +42,8 @@ def prepare_process(threads: int, *, deterministic: bool = False) -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))  # every peer needs some
     if not any(name in os.environ for name in _TUNED_BY_USER):
         keep_freed_memory()
-    torch.set_flush_denormal(True)  # arithmetic on denormal numbers is tens of times slower; also in PyTorch's own threads
+    # arithmetic on denormal numbers is tens of times slower; also in PyTorch's own threads
+    torch.set_flush_denormal(True)
     torch.set_num_threads(threads)
 
 

@@ -41,7 +41,13 @@ from zpala.gossip.hosts import Host, HostList, parse_hosts
 from zpala.network.binding import PortInUse, claim_line
 from zpala.network.keys import read_key
 from zpala.network.status_client import THREADS, ask
-from zpala.runs.checkpoints import BEST, checkpoint_paths, fingerprint, newest_env_steps, portable_files
+from zpala.runs.checkpoints import (
+    BEST,
+    checkpoint_paths,
+    fingerprint,
+    newest_env_steps,
+    portable_files,
+)
 from zpala.runs.directory import directory_name, is_locked, lock, node_path
 from zpala.system.line_buffer import PIPE_BYTES
 from zpala.system.stdio import STDERR, STDOUT

@@ -16,7 +16,13 @@ from pydantic import Field
 from torch import Tensor
 
 from zpala.rl.learning.algorithm import Algorithm, Fixed, Statistics
-from zpala.rl.learning.hyperparameters import AlgorithmSettings, OptimizerName, Schedule, Weight, value_at
+from zpala.rl.learning.hyperparameters import (
+    AlgorithmSettings,
+    OptimizerName,
+    Schedule,
+    Weight,
+    value_at,
+)
 from zpala.rl.learning.optimizers import Optimizer, apply_step, backward_and_clip
 from zpala.rl.learning.returns import Batch, discounts, lambda_returns, truncated_values
 from zpala.rl.models.distributions import Evaluated
@@ -34,12 +40,23 @@ class PolicyGradientSettings(AlgorithmSettings):
     """Settings that A2C and PPO share."""
 
     gae_lambda: float = Field(
-        1.0, ge=0, le=1, description="Lambda of generalised advantage estimation; 1: n-step returns, 0: one-step targets."
+        1.0,
+        ge=0,
+        le=1,
+        description="Lambda of generalised advantage estimation; 1: n-step returns, 0: one-step targets.",
     )
-    entropy_coefficient: Weight = Field(0.01, description="Weight of the mean entropy in the loss; can change as lr.")
-    value_coefficient: float = Field(0.5, ge=0, description="Weight of the mean squared error of the values in the loss.")
-    normalize_advantage: bool = Field(False, description="Normalise advantages: a2c per rollout, ppo per minibatch.")
-    scale_with_nodes: bool = Field(True, description="Divide the run among the live nodes, and increase lr with their number.")
+    entropy_coefficient: Weight = Field(
+        0.01, description="Weight of the mean entropy in the loss; can change as lr."
+    )
+    value_coefficient: float = Field(
+        0.5, ge=0, description="Weight of the mean squared error of the values in the loss."
+    )
+    normalize_advantage: bool = Field(
+        False, description="Normalise advantages: a2c per rollout, ppo per minibatch."
+    )
+    scale_with_nodes: bool = Field(
+        True, description="Divide the run among the live nodes, and increase lr with their number."
+    )
 
 
 class ActInputs(NamedTuple):
@@ -60,11 +77,21 @@ class PolicyGradient(Algorithm):
     Settings = PolicyGradientSettings
     network: ActorCritic
 
-    def __init__(self, network: Network, flat: FlatParameters, optimizer: Optimizer, settings: Any, *, seed: int) -> None:
+    def __init__(
+        self,
+        network: Network,
+        flat: FlatParameters,
+        optimizer: Optimizer,
+        settings: Any,
+        *,
+        seed: int,
+    ) -> None:
         super().__init__(network, flat, optimizer, settings, seed=seed)
         self.policy = self.network.distribution
         self._entropy_coefficient = torch.zeros((), dtype=torch.float32, device=self.device)
-        self._generator = self._streams["generator"] = torch.Generator(self.device).manual_seed(seed)
+        self._generator = self._streams["generator"] = torch.Generator(self.device).manual_seed(
+            seed
+        )
         self._kept: tuple[str, ...] = ()  # tensors that ``act`` stores in the rollout
         self._noise = torch.empty(0)
         self._remembered: Tensor | None = None  # f32[B, S], in evaluation
@@ -81,7 +108,11 @@ class PolicyGradient(Algorithm):
         """Draws the noise of the whole rollout: actions don't depend on how the environments are grouped."""
         shape = (rollout.num_steps, rollout.num_envs, *self.policy.noise_shape)
         if self._noise.shape != shape:
-            self._kept = tuple(name for name in self.per_step() if name in (STATES, DRAWS, LOG_PROBABILITIES, VALUES))
+            self._kept = tuple(
+                name
+                for name in self.per_step()
+                if name in (STATES, DRAWS, LOG_PROBABILITIES, VALUES)
+            )
             self._noise = torch.empty(shape, dtype=torch.float32, device=self.device)
         self.policy.fill(self._noise, self._generator)
         self._entropy_coefficient.fill_(value_at(self.settings.entropy_coefficient, progress))
@@ -94,20 +125,28 @@ class PolicyGradient(Algorithm):
                 # Row t - 1 tells whether an episode has ended. For row 0 it is the last row, which still belongs to the last rollout.
                 # In a new buffer every episode has just ended.
                 fresh = self._move(_ended(rollout, t - 1)[start:stop])
-                state = torch.where(fresh.unsqueeze(-1), 0.0, rollout.extra[STATES][t - 1, start:stop])
+                state = torch.where(
+                    fresh.unsqueeze(-1), 0.0, rollout.extra[STATES][t - 1, start:stop]
+                )
                 rollout.extra[STATES_BEFORE][cells] = state
-            inputs = ActInputs(self._observation(rollout, t, start, stop), self._noise[cells], fresh, state)
+            inputs = ActInputs(
+                self._observation(rollout, t, start, stop), self._noise[cells], fresh, state
+            )
             actions, *kept = self.executor.act(self._act, inputs, {})
             for name, tensor in zip(self._kept, kept, strict=True):
                 rollout.extra[name][cells] = tensor
         return actions
 
     @torch.inference_mode()
-    def choose(self, observations: Tensor, begins: Tensor, sampler: torch.Generator | None) -> Tensor:
+    def choose(
+        self, observations: Tensor, begins: Tensor, sampler: torch.Generator | None
+    ) -> Tensor:
         observations = self._move(observations)
         if self.network.state_size:
             if self._remembered is None or len(self._remembered) != len(begins):
-                self._remembered = torch.zeros((len(begins), self.network.state_size), dtype=torch.float32, device=self.device)
+                self._remembered = torch.zeros(
+                    (len(begins), self.network.state_size), dtype=torch.float32, device=self.device
+                )
             step = self.network.step(observations, self._move(begins), self._remembered)
             outputs, self._remembered = step.policy.cpu(), step.state
         else:
@@ -123,7 +162,9 @@ class PolicyGradient(Algorithm):
         """Draws an action for each row; returns the actions and the tensors ``_kept`` for the rollout."""
         found: dict[str, Tensor] = {}
         if inputs.fresh is not None and inputs.state is not None:
-            outputs, found[VALUES], found[STATES] = self.network.step(inputs.observation, inputs.fresh, inputs.state)
+            outputs, found[VALUES], found[STATES] = self.network.step(
+                inputs.observation, inputs.fresh, inputs.state
+            )
         elif VALUES in self._kept:
             outputs, found[VALUES] = self.network(inputs.observation)
         else:
@@ -139,12 +180,21 @@ class PolicyGradient(Algorithm):
         columns = rollout.rewards, rollout.terminated, rollout.truncated, rollout.valid
         states = None
         if self.network.state_size:  # where an episode ended, the bootstrap value is not used
-            states = torch.where(self._move(_ended(rollout, -1)).unsqueeze(-1), 0.0, rollout.extra[STATES][-1])
+            states = torch.where(
+                self._move(_ended(rollout, -1)).unsqueeze(-1), 0.0, rollout.extra[STATES][-1]
+            )
         if not rollout.truncated.any():
-            return Batch(actions, *columns, None, self.executor.run(self._values, (rollout.observations[-1], states), {}))
+            return Batch(
+                actions,
+                *columns,
+                None,
+                self.executor.run(self._values, (rollout.observations[-1], states), {}),
+            )
 
         def values(observations: Tensor, truncated: tuple[Tensor, ...]) -> Tensor:
-            all_states = None if states is None else torch.cat([states, rollout.extra[STATES][truncated]])
+            all_states = (
+                None if states is None else torch.cat([states, rollout.extra[STATES][truncated]])
+            )
             return self._values((observations, all_states), {})
 
         return Batch(actions, *columns, *truncated_values(rollout, self.device, values))
@@ -155,7 +205,11 @@ class PolicyGradient(Algorithm):
         observations, states = inputs
         if states is None:
             return self.network.values(observations)
-        return self.network.step(observations, torch.zeros(len(observations), dtype=torch.bool, device=self.device), states).values
+        return self.network.step(
+            observations,
+            torch.zeros(len(observations), dtype=torch.bool, device=self.device),
+            states,
+        ).values
 
     def _fixed(self, rollout: Rollout) -> Fixed:
         """Tensors for learning whose addresses on the device don't change."""
@@ -175,7 +229,14 @@ class PolicyGradient(Algorithm):
     def _returns(self, batch: Batch, values: Tensor) -> Tensor:
         """The targets of ``values`` f32[T, N]; minus ``values`` they are the advantages."""
         discount = discounts(batch.terminated, batch.truncated, self.settings.gamma)
-        return lambda_returns(batch.rewards, discount, values, batch.final_values, batch.bootstrap_values, self.settings.gae_lambda)
+        return lambda_returns(
+            batch.rewards,
+            discount,
+            values,
+            batch.final_values,
+            batch.bootstrap_values,
+            self.settings.gae_lambda,
+        )
 
 
 def _ended(rollout: Rollout, t: int | slice) -> Tensor:
@@ -248,14 +309,22 @@ def a2c_loss(
     policy = -torch.dot(chosen, advantage * weight)
     value = torch.dot(error.square(), weight)
     entropy = torch.dot(entropies, weight)
-    return A2CLoss(policy + value_coefficient * value - entropy_coefficient * entropy, policy, value, entropy)
+    return A2CLoss(
+        policy + value_coefficient * value - entropy_coefficient * entropy, policy, value, entropy
+    )
 
 
 class A2C(PolicyGradient):
     """One optimiser step per rollout. Averaged: all parameters. Local: the optimiser's state, the random stream. See ``Algorithm``."""
 
     ONE_STEP = True
-    STATISTICS: ClassVar[tuple[str, ...]] = ("policy_loss", "value_loss", "entropy", "explained_variance", "grad_norm")
+    STATISTICS: ClassVar[tuple[str, ...]] = (
+        "policy_loss",
+        "value_loss",
+        "entropy",
+        "explained_variance",
+        "grad_norm",
+    )
     Settings = A2CSettings
     settings: A2CSettings
 
@@ -266,7 +335,9 @@ class A2C(PolicyGradient):
         """
         if not rollout.valid.any():
             return Statistics(True, {})
-        found = self.executor.learn(self._learn, self._batch(rollout), self._fixed(rollout)).tolist()
+        found = self.executor.learn(
+            self._learn, self._batch(rollout), self._fixed(rollout)
+        ).tolist()
         finite = apply_step(found, self.flat, self.optimizer, learning_rate)
         _, grad_norm, *numbers = found
         return Statistics(finite, dict(zip(self.STATISTICS, (*numbers, grad_norm), strict=True)))
@@ -275,7 +346,10 @@ class A2C(PolicyGradient):
         """The gradient, and the result of ``backward_and_clip`` with the statistics."""
         outputs, values = self._forward(fixed)
         evaluated = self.policy.evaluate(outputs, batch.actions.flatten(0, 1))
-        returns, valid = self._returns(batch, values.detach().view_as(batch.rewards)).flatten(), batch.valid.flatten()
+        returns, valid = (
+            self._returns(batch, values.detach().view_as(batch.rewards)).flatten(),
+            batch.valid.flatten(),
+        )
         loss = a2c_loss(
             evaluated,
             values,
@@ -286,4 +360,9 @@ class A2C(PolicyGradient):
             normalize_advantage=self.settings.normalize_advantage,
         )
         explained = explained_variance(values.detach(), returns, valid)
-        return backward_and_clip(self.flat, loss.total, self.max_grad_norm, (loss.policy, loss.value, loss.entropy, explained))
+        return backward_and_clip(
+            self.flat,
+            loss.total,
+            self.max_grad_norm,
+            (loss.policy, loss.value, loss.entropy, explained),
+        )

@@ -31,8 +31,15 @@ class DQNSettings(QLearningSettings, ReplaySettings):
     num_steps: int = 4
     lr: Schedule = 1e-4
     max_grad_norm: float = 10.0
-    n_steps: int = Field(1, ge=1, description="Steps of the n-step target; fewer at the end of an episode and at the newest step.")
-    prioritized: bool = Field(False, description="Prioritised replay: sample transitions by their error, with importance weights.")
+    n_steps: int = Field(
+        1,
+        ge=1,
+        description="Steps of the n-step target; fewer at the end of an episode and at the newest step.",
+    )
+    prioritized: bool = Field(
+        False,
+        description="Prioritised replay: sample transitions by their error, with importance weights.",
+    )
 
 
 class DQN(OffPolicy, QLearning):
@@ -49,7 +56,9 @@ class DQN(OffPolicy, QLearning):
         found = super().update(rollout, learning_rate, progress)
         return Statistics(found.finite, {**found.named, "epsilon": self.exploration.mean_epsilon})
 
-    def _learn(self, replay: Replay, learning_rate: float, progress: float) -> tuple[bool, list[float]]:
+    def _learn(
+        self, replay: Replay, learning_rate: float, progress: float
+    ) -> tuple[bool, list[float]]:
         settings = self.settings
         beta = PRIORITY_BETA + (1.0 - PRIORITY_BETA) * min(progress, 1.0)
         batch = self._drawn(replay, beta=beta, n_steps=settings.n_steps)
@@ -63,11 +72,17 @@ class DQN(OffPolicy, QLearning):
 
     def _descent(self, batch: Transitions, fixed: Fixed) -> tuple[Tensor, Tensor]:
         """The gradient, the result of ``backward_and_clip`` with the mean value of the actions taken, and the errors f32[B]."""
-        targets = torch.addcmul(batch.rewards, batch.discounts * ~batch.terminated, self._best_values(batch.next_observations))
+        targets = torch.addcmul(
+            batch.rewards,
+            batch.discounts * ~batch.terminated,
+            self._best_values(batch.next_observations),
+        )
         values = self.network(batch.observations)
         chosen = values.gather(-1, batch.actions.unsqueeze(-1)).squeeze(-1)
         loss = q_loss(chosen, targets, batch.weights, self.settings.loss)
-        return backward_and_clip(self.flat, loss, self.settings.max_grad_norm, (chosen.mean(),)), targets - chosen.detach()
+        return backward_and_clip(
+            self.flat, loss, self.settings.max_grad_norm, (chosen.mean(),)
+        ), targets - chosen.detach()
 
     @staticmethod
     def _priority_alpha(settings: DQNSettings) -> float:

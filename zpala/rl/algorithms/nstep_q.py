@@ -34,7 +34,9 @@ class NStepQSettings(QLearningSettings):
         description="Final values of epsilon, each for an equal share of the environments; []: all have that of epsilon, "
         "which is the default if you set epsilon.",
     )
-    scale_with_nodes: bool = Field(True, description="Divide the run among the live nodes, and increase lr with their number.")
+    scale_with_nodes: bool = Field(
+        True, description="Divide the run among the live nodes, and increase lr with their number."
+    )
 
     @model_validator(mode="before")
     @classmethod
@@ -59,19 +61,37 @@ class NStepQ(QLearning):
         epsilon = self.exploration.mean_epsilon
         if not rollout.valid.any():
             return Statistics(True, {"epsilon": epsilon})
-        found = self.executor.learn(self._learn, self._batch(rollout), {"observations": self._seen(rollout)}).tolist()
+        found = self.executor.learn(
+            self._learn, self._batch(rollout), {"observations": self._seen(rollout)}
+        ).tolist()
         finite = self._step(found, learning_rate)
         td_loss, grad_norm, mean_q = found
-        return Statistics(finite, {"td_loss": td_loss, "mean_q": mean_q, "epsilon": epsilon, "grad_norm": grad_norm})
+        return Statistics(
+            finite,
+            {"td_loss": td_loss, "mean_q": mean_q, "epsilon": epsilon, "grad_norm": grad_norm},
+        )
 
     def _final_epsilons(self, settings: NStepQSettings) -> Sequence[float]:
         return settings.final_epsilons or super()._final_epsilons(settings)
 
     def _batch(self, rollout: Rollout) -> Batch:
-        columns = rollout.actions, rollout.rewards, rollout.terminated, rollout.truncated, rollout.valid
+        columns = (
+            rollout.actions,
+            rollout.rewards,
+            rollout.terminated,
+            rollout.truncated,
+            rollout.valid,
+        )
         if rollout.truncated.any():
-            return Batch(*columns, *truncated_values(rollout, self.device, lambda observations, _: self._best_values(observations)))
-        return Batch(*columns, None, self.executor.run(self._bootstrap, (rollout.observations[-1],), {}))
+            return Batch(
+                *columns,
+                *truncated_values(
+                    rollout, self.device, lambda observations, _: self._best_values(observations)
+                ),
+            )
+        return Batch(
+            *columns, None, self.executor.run(self._bootstrap, (rollout.observations[-1],), {})
+        )
 
     def _bootstrap(self, inputs: tuple[Tensor], fixed: Fixed) -> Tensor:
         return self._best_values(inputs[0])
@@ -82,9 +102,13 @@ class NStepQ(QLearning):
         weights = valid.float()
         weights = weights / weights.sum().clamp_(min=1.0)
         discount = discounts(batch.terminated, batch.truncated, self.settings.gamma)
-        returns = n_step_returns(batch.rewards, discount, batch.final_values, batch.bootstrap_values).flatten()
+        returns = n_step_returns(
+            batch.rewards, discount, batch.final_values, batch.bootstrap_values
+        ).flatten()
         with self._learning():
             values = self.network(fixed["observations"].flatten(0, 1))
         chosen = values.gather(-1, actions.where(valid, 0).unsqueeze(-1)).squeeze(-1)
         loss = q_loss(chosen, returns, weights, self.settings.loss)
-        return backward_and_clip(self.flat, loss, self.settings.max_grad_norm, (torch.dot(chosen, weights),))
+        return backward_and_clip(
+            self.flat, loss, self.settings.max_grad_norm, (torch.dot(chosen, weights),)
+        )

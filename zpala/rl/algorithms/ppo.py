@@ -40,13 +40,16 @@ from zpala.rl.models.distributions import Evaluated
 from zpala.rl.models.networks import Output
 from zpala.rl.rollout import PerStep, Rollout
 
-KL_TOLERANCE = 1.5  # stable-baselines3, ppo.py: an update stops when the approximate KL exceeds this multiple of target_kl
+# stable-baselines3, ppo.py: an update stops when the approximate KL exceeds this multiple of target_kl
+KL_TOLERANCE = 1.5
 STEPS_MIN = 4  # of a divided rollout
 LSTM_STEPS_MIN = 32  # the gradient of an LSTM reaches back only to the beginning of its rollout
 OBSERVATIONS, ACTIONS, RETURNS = "observations", "actions", "returns"
 ADVANTAGES = "advantages"  # in ``fixed``, if they are normalised over the rollout
-LEARNT = ACTIONS, LOG_PROBABILITIES, VALUES, RETURNS, ADVANTAGES  # tensors of the rollout in the loss
-NUMBERS = ("policy_loss", "value_loss", "entropy", "approx_kl", "clip_fraction", "grad_norm")  # of a minibatch: see ``PPOLoss``
+# tensors of the rollout in the loss
+LEARNT = ACTIONS, LOG_PROBABILITIES, VALUES, RETURNS, ADVANTAGES
+# of a minibatch: see ``PPOLoss``
+NUMBERS = ("policy_loss", "value_loss", "entropy", "approx_kl", "clip_fraction", "grad_norm")
 KL = NUMBERS.index("approx_kl")
 
 
@@ -60,10 +63,23 @@ class PPOSettings(PolicyGradientSettings):
     entropy_coefficient: float = 0.0
     normalize_advantage: bool = True
     epochs: int = Field(10, ge=1, description="Passes over each rollout.")
-    minibatch_size: int = Field(64, ge=1, description="Approximate env_steps per optimiser step; a rollout is split into equal parts.")
-    clip_range: Schedule = Field(0.2, description="Clip the ratio of new to old probability to 1 - clip_range .. 1 + clip_range.")
-    clip_range_values: float | None = Field(None, gt=0, description="Clip the change of a value to this.")
-    target_kl: float | None = Field(None, gt=0, description="Stop an update early when the KL divergence exceeds 1.5 times this value.")
+    minibatch_size: int = Field(
+        64,
+        ge=1,
+        description="Approximate env_steps per optimiser step; a rollout is split into equal parts.",
+    )
+    clip_range: Schedule = Field(
+        0.2,
+        description="Clip the ratio of new to old probability to 1 - clip_range .. 1 + clip_range.",
+    )
+    clip_range_values: float | None = Field(
+        None, gt=0, description="Clip the change of a value to this."
+    )
+    target_kl: float | None = Field(
+        None,
+        gt=0,
+        description="Stop an update early when the KL divergence exceeds 1.5 times this value.",
+    )
 
 
 class PPOLoss(NamedTuple):
@@ -145,7 +161,8 @@ def _normalized(advantage: Tensor, weight: Tensor) -> Tensor:
 class Minibatch(NamedTuple):
     """Steps to learn from. Their number B depends only on the rollout's size, so that few CUDA graphs are recorded."""
 
-    chosen: Tensor  # i64[B], cells of the flattened rollout; of a recurrent network i64[C], environments with all T steps, B = T * C
+    # i64[B], cells of the flattened rollout; of a recurrent network i64[C], environments with all T steps, B = T * C
+    chosen: Tensor
     valid: Tensor  # bool[B], False: a reset step, or padding
     clip_range: Tensor | None  # f32 scalar; None: that of the settings
 
@@ -166,8 +183,12 @@ class PPO(PolicyGradient):
         """Returns about twice the horizon of the advantages, 1 / (1 - gamma lambda). A subclass with its own loop gets None."""
         if not self.SUPPORTS_UNEVEN_STEPS or type(self).update is not PPO.update:
             return None
-        horizon = 1.0 / max(1.0 - self.settings.gamma * self.settings.gae_lambda, 1.0 / self.settings.num_steps)
-        return max(math.floor(2.0 * horizon), LSTM_STEPS_MIN if self.network.state_size else STEPS_MIN)
+        horizon = 1.0 / max(
+            1.0 - self.settings.gamma * self.settings.gae_lambda, 1.0 / self.settings.num_steps
+        )
+        return max(
+            math.floor(2.0 * horizon), LSTM_STEPS_MIN if self.network.state_size else STEPS_MIN
+        )
 
     def update(self, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
         """``epochs`` passes over the valid steps of the rollout.
@@ -180,46 +201,67 @@ class PPO(PolicyGradient):
         batch, fixed = self._batch(rollout), self._fixed(rollout)
         returns, variance = self.executor.run(self._look_back, batch, fixed)
         explained = float(variance)
-        fixed = {**fixed, RETURNS: self.executor.hold(RETURNS, returns), ACTIONS: self.executor.hold(ACTIONS, batch.actions)}
+        fixed = {
+            **fixed,
+            RETURNS: self.executor.hold(RETURNS, returns),
+            ACTIONS: self.executor.hold(ACTIONS, batch.actions),
+        }
         if self.share < 1.0 and settings.normalize_advantage:
-            advantages = _normalized((returns - fixed[VALUES]).flatten(), _weights(self._move(batch.valid).flatten()))
+            advantages = _normalized(
+                (returns - fixed[VALUES]).flatten(), _weights(self._move(batch.valid).flatten())
+            )
             fixed[ADVANTAGES] = self.executor.hold(ADVANTAGES, advantages.view_as(returns))
         clip_range = None
         if not isinstance(settings.clip_range, int | float):
             clip_range = torch.tensor(value_at(settings.clip_range, progress), dtype=torch.float32)
         sums, used, finite = [0.0] * len(NUMBERS), 0, True
-        divergences: deque[float] = deque(maxlen=round(1.0 / self.share))  # together they have the steps of a whole minibatch
+        # together they have the steps of a whole minibatch
+        divergences: deque[float] = deque(maxlen=round(1.0 / self.share))
         for found in self._gradients(rollout, clip_range, fixed):
             _, grad_norm, *numbers = found
             divergences.append(numbers[KL])
-            if settings.target_kl is not None and fmean(divergences) > KL_TOLERANCE * settings.target_kl:
+            if (
+                settings.target_kl is not None
+                and fmean(divergences) > KL_TOLERANCE * settings.target_kl
+            ):
                 break
             finite = apply_step(found, self.flat, self.optimizer, learning_rate)
             sums, used = [a + b for a, b in zip(sums, (*numbers, grad_norm), strict=True)], used + 1
             if not finite:
                 break
             self.average()
-        means = {name: total / used for name, total in zip(NUMBERS, sums, strict=True)} if used else {}
-        return Statistics(finite, {**means, "explained_variance": explained, "minibatches": float(used)})
+        means = (
+            {name: total / used for name, total in zip(NUMBERS, sums, strict=True)} if used else {}
+        )
+        return Statistics(
+            finite, {**means, "explained_variance": explained, "minibatches": float(used)}
+        )
 
     def _look_back(self, batch: Batch, fixed: Fixed) -> tuple[Tensor, Tensor]:
         """The returns f32[T, N], and the explained variance of the old values."""
         returns = self._returns(batch, fixed[VALUES])
         return returns, explained_variance(fixed[VALUES], returns, batch.valid)
 
-    def _gradients(self, rollout: Rollout, clip_range: Tensor | None, fixed: Fixed) -> Iterator[list[float]]:
+    def _gradients(
+        self, rollout: Rollout, clip_range: Tensor | None, fixed: Fixed
+    ) -> Iterator[list[float]]:
         """Computes the gradient of every minibatch, in ``epochs`` random orders; yields the results of ``backward_and_clip``.
 
         Args:
             fixed: the rollout on the device, [T, N, ...] each.
         """
         recurrent = self.network.state_size > 0
-        split, learn = (self._environments, self._learn_sequences) if recurrent else (self._steps, self._learn)
-        valid = rollout.valid if recurrent else rollout.valid.flatten().nonzero().squeeze(-1)  # on the host, which needs their number
+        split, learn = (
+            (self._environments, self._learn_sequences) if recurrent else (self._steps, self._learn)
+        )
+        # on the host, which needs their number
+        valid = rollout.valid if recurrent else rollout.valid.flatten().nonzero().squeeze(-1)
         valid = self._move(valid)
         for _ in range(self.settings.epochs):
             for chosen, learnt in split(valid, rollout):
-                yield self.executor.learn(learn, Minibatch(chosen, learnt, clip_range), fixed).tolist()
+                yield self.executor.learn(
+                    learn, Minibatch(chosen, learnt, clip_range), fixed
+                ).tolist()
 
     def _steps(self, valid: Tensor, rollout: Rollout) -> Iterator[tuple[Tensor, Tensor]]:
         """One epoch: the cells ``valid`` i64[V] in nearly equal parts, padded to the size that they have in a rollout without resets."""
@@ -228,7 +270,8 @@ class PPO(PolicyGradient):
         places = torch.arange(size, device=self.device)
         everywhere = places < size
         parts = math.ceil(len(valid) / size)
-        if self.share < 1.0:  # nodes that make equally many steps end their updates together, and so begin their rollouts together
+        # nodes that make equally many steps end their updates together, and so begin their rollouts together
+        if self.share < 1.0:
             parts = min(self._parts(rollout), len(valid))
         for part in order.tensor_split(parts):
             length = part.numel()
@@ -252,13 +295,23 @@ class PPO(PolicyGradient):
     def _learn(self, minibatch: Minibatch, fixed: Fixed) -> Tensor:
         # Whole rows: indexing would copy byte by byte.
         output = self.network(fixed[OBSERVATIONS].flatten(0, 1).index_select(0, minibatch.chosen))
-        steps = {name: fixed[name].flatten(0, 1)[minibatch.chosen] for name in LEARNT if name in fixed}
+        steps = {
+            name: fixed[name].flatten(0, 1)[minibatch.chosen] for name in LEARNT if name in fixed
+        }
         return self._descent(output, steps, minibatch)
 
     def _learn_sequences(self, minibatch: Minibatch, fixed: Fixed) -> Tensor:
         columns = minibatch.chosen
-        output = self.network.unroll(fixed[OBSERVATIONS][:, columns], fixed[BEGINS][:, columns], fixed[STATES_BEFORE][:, columns])
-        return self._descent(output, {name: fixed[name][:, columns].flatten(0, 1) for name in LEARNT if name in fixed}, minibatch)
+        output = self.network.unroll(
+            fixed[OBSERVATIONS][:, columns],
+            fixed[BEGINS][:, columns],
+            fixed[STATES_BEFORE][:, columns],
+        )
+        return self._descent(
+            output,
+            {name: fixed[name][:, columns].flatten(0, 1) for name in LEARNT if name in fixed},
+            minibatch,
+        )
 
     def _descent(self, output: Output, steps: Fixed, minibatch: Minibatch) -> Tensor:
         """The gradient, and the result of ``backward_and_clip`` with the statistics, from the network's output for ``steps`` [B, ...]."""
@@ -270,11 +323,14 @@ class PPO(PolicyGradient):
             steps[VALUES],
             steps[RETURNS],
             minibatch.valid,
-            clip_range=value_at(settings.clip_range, 0.0) if minibatch.clip_range is None else minibatch.clip_range,
+            clip_range=value_at(settings.clip_range, 0.0)
+            if minibatch.clip_range is None
+            else minibatch.clip_range,
             clip_range_values=settings.clip_range_values,
             entropy_coefficient=self._entropy_coefficient,
             value_coefficient=settings.value_coefficient,
             normalize_advantage=settings.normalize_advantage,
             advantages=steps.get(ADVANTAGES),
         )
-        return backward_and_clip(self.flat, loss.total, settings.max_grad_norm, loss[1:])  # the same with more nodes
+        # the same with more nodes
+        return backward_and_clip(self.flat, loss.total, settings.max_grad_norm, loss[1:])

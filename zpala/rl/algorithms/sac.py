@@ -45,15 +45,31 @@ class SACSettings(ReplaySettings):
     min_train_frequency: float = 0.25
     learning_starts: int = 100
     target_update_weight: float = Field(
-        0.005, gt=0, le=1, description="Soft-update factor of the target critics (tau), applied at every optimiser step."
+        0.005,
+        gt=0,
+        le=1,
+        description="Soft-update factor of the target critics (tau), applied at every optimiser step.",
     )
-    policy_delay: int = Field(1, ge=1, description="Policy and temperature learn in every Nth optimiser step, the critics in all.")
+    policy_delay: int = Field(
+        1,
+        ge=1,
+        description="Policy and temperature learn in every Nth optimiser step, the critics in all.",
+    )
     policy_value: Literal["min", "mean"] = Field(
-        "min", description="The policy maximises the smaller one of the two critics' values, or their mean. Targets always use the smaller."
+        "min",
+        description="The policy maximises the smaller one of the two critics' values, or their mean. Targets always use the smaller.",
     )
-    critic_dropout: float = Field(0.0, ge=0, lt=1, description="Dropout rate in the hidden layers of the critics while they learn.")
+    critic_dropout: float = Field(
+        0.0,
+        ge=0,
+        lt=1,
+        description="Dropout rate in the hidden layers of the critics while they learn.",
+    )
     initial_temperature: float = Field(
-        1.0, gt=0, allow_inf_nan=False, description="Weight of the entropy at the start of a run; the temperature is learned from then on."
+        1.0,
+        gt=0,
+        allow_inf_nan=False,
+        description="Weight of the entropy at the start of a run; the temperature is learned from then on.",
     )
 
 
@@ -67,8 +83,12 @@ class DropoutMasks:
     def __init__(self, rate: float, largest_batch: int, units: int, device: torch.device) -> None:
         self._units = units
         length = 2 * largest_batch * units + MASK_OFFSETS
-        uniform = torch.rand(length, generator=torch.Generator().manual_seed(0), dtype=torch.float32)
-        self._sequence = torch.full_like(uniform, 1.0 / (1.0 - rate)).where(uniform >= rate, 0.0).to(device)
+        uniform = torch.rand(
+            length, generator=torch.Generator().manual_seed(0), dtype=torch.float32
+        )
+        self._sequence = (
+            torch.full_like(uniform, 1.0 / (1.0 - rate)).where(uniform >= rate, 0.0).to(device)
+        )
 
     def draw(self, batch_size: int, generator: torch.Generator) -> Tensor:
         """Returns a mask f32[2, batch_size, units], which must not be changed. ``generator`` is one of the CPU."""
@@ -112,16 +132,32 @@ class SAC(OffPolicy, TargetAlgorithm):
     settings: SACSettings
     network: TwinCritics
 
-    def __init__(self, network: Network, flat: FlatParameters, optimizer: Optimizer, settings: SACSettings, *, seed: int) -> None:
+    def __init__(
+        self,
+        network: Network,
+        flat: FlatParameters,
+        optimizer: Optimizer,
+        settings: SACSettings,
+        *,
+        seed: int,
+    ) -> None:
         super().__init__(network, flat, optimizer, settings, seed=seed)
         self.policy = self.network.distribution
         self.target = TargetNetwork(self.network.critics, flat, 1, settings.target_update_weight)
-        self._generator = self._streams["generator"] = torch.Generator(self.device).manual_seed(seed)
-        if self.network.log_temperature.item() == 0.0:  # a trained network, as in an evaluation, keeps its temperature
+        self._generator = self._streams["generator"] = torch.Generator(self.device).manual_seed(
+            seed
+        )
+        # a trained network, as in an evaluation, keeps its temperature
+        if self.network.log_temperature.item() == 0.0:
             self.network.log_temperature.detach().fill_(math.log(settings.initial_temperature))
-        optimizer.delay = Delay(flat.span(self.network.critics).start, settings.policy_delay)  # the critics come last in the vector
+        # the critics come last in the vector
+        optimizer.delay = Delay(flat.span(self.network.critics).start, settings.policy_delay)
         units = sum(self.network.critics.mlp.hidden_sizes)
-        self._masks = DropoutMasks(settings.critic_dropout, settings.batch_size, units, self.device) if settings.critic_dropout else None
+        self._masks = (
+            DropoutMasks(settings.critic_dropout, settings.batch_size, units, self.device)
+            if settings.critic_dropout
+            else None
+        )
 
     def begin(self, rollout: Rollout, progress: float) -> None:
         """Draws the noise of the whole rollout: actions don't depend on how the environments are grouped."""
@@ -131,17 +167,25 @@ class SAC(OffPolicy, TargetAlgorithm):
 
     def act(self, rollout: Rollout, t: int, start: int, stop: int) -> Tensor:
         with self._acting(rollout, t, start, stop):
-            return self.executor.act(self._act, (self._observation(rollout, t, start, stop), self._noise[t, start:stop]), {})
+            return self.executor.act(
+                self._act,
+                (self._observation(rollout, t, start, stop), self._noise[t, start:stop]),
+                {},
+            )
 
     @torch.inference_mode()
-    def choose(self, observations: Tensor, begins: Tensor, sampler: torch.Generator | None) -> Tensor:
+    def choose(
+        self, observations: Tensor, begins: Tensor, sampler: torch.Generator | None
+    ) -> Tensor:
         return self.policy.choose(self.network.policies(self._move(observations)).cpu(), sampler)
 
     def _act(self, inputs: tuple[Tensor, Tensor], fixed: Fixed) -> Tensor:
         observation, noise = inputs
         return self.policy.actions(self.policy.draw(self.network.policies(observation), noise))
 
-    def _learn(self, replay: Replay, learning_rate: float, progress: float) -> tuple[bool, list[float]]:
+    def _learn(
+        self, replay: Replay, learning_rate: float, progress: float
+    ) -> tuple[bool, list[float]]:
         learns_policy = self.optimizer.steps % self.settings.policy_delay == 0
         descent = self._descent if learns_policy else self._critic_descent
         found: list[float] = self.executor.learn(descent, self._step_inputs(replay), {}).tolist()
@@ -152,16 +196,27 @@ class SAC(OffPolicy, TargetAlgorithm):
         size = len(batch.rewards)
         noise = torch.empty((2, size, *self.policy.noise_shape), dtype=torch.float32)
         self.policy.fill(noise, self._draws)
-        masks = [None if self._masks is None else self._masks.draw(size, self._draws) for _ in range(3)]
+        masks = [
+            None if self._masks is None else self._masks.draw(size, self._draws) for _ in range(3)
+        ]
         return StepInputs(
-            batch.observations, batch.actions, batch.rewards, batch.next_observations, batch.terminated, batch.discounts, noise, *masks
+            batch.observations,
+            batch.actions,
+            batch.rewards,
+            batch.next_observations,
+            batch.terminated,
+            batch.discounts,
+            noise,
+            *masks,
         )
 
     def _critic_descent(self, inputs: StepInputs, fixed: Fixed) -> Tensor:
         """Computes the gradient of the critics alone. Returns the result of ``backward_and_clip``."""
         features = self.network.critics.features(self.network.critic_inputs(inputs.observations))
         critic_loss, mean_q = self._critic_loss(inputs, features)
-        return backward_and_clip(self.flat, critic_loss, self.settings.max_grad_norm, (critic_loss, mean_q))
+        return backward_and_clip(
+            self.flat, critic_loss, self.settings.max_grad_norm, (critic_loss, mean_q)
+        )
 
     def _descent(self, inputs: StepInputs, fixed: Fixed) -> Tensor:
         """Computes the gradient of critics, policy and temperature. Returns the result of ``backward_and_clip``."""
@@ -171,16 +226,31 @@ class SAC(OffPolicy, TargetAlgorithm):
         target_entropy = -inputs.actions.shape[-1]
         temperature_loss = self.network.log_temperature.squeeze() * (entropy - target_entropy)
         numbers = (critic_loss, mean_q, actor_loss, entropy, self._temperature())
-        return backward_and_clip(self.flat, critic_loss + actor_loss + temperature_loss, self.settings.max_grad_norm, numbers)
+        return backward_and_clip(
+            self.flat,
+            critic_loss + actor_loss + temperature_loss,
+            self.settings.max_grad_norm,
+            numbers,
+        )
 
     def _critic_loss(self, inputs: StepInputs, features: Tensor) -> tuple[Tensor, Tensor]:
         """Returns the sum of both critics' losses, and their mean value of the actions taken."""
         with torch.no_grad():
-            next_actions, log_probabilities = self._sample(inputs.next_observations, inputs.noise[1])
-            next_values = self.target(self.network.critic_inputs(inputs.next_observations), next_actions, inputs.target_dropout)
+            next_actions, log_probabilities = self._sample(
+                inputs.next_observations, inputs.noise[1]
+            )
+            next_values = self.target(
+                self.network.critic_inputs(inputs.next_observations),
+                next_actions,
+                inputs.target_dropout,
+            )
             soft_values = next_values.amin(0) - self._temperature() * log_probabilities
-            targets = inputs.rewards + inputs.discounts * soft_values.masked_fill(inputs.terminated, 0.0)
-        values = self.network.critics.mlp(features, self.policy.bounds.in_units(inputs.actions), inputs.critic_dropout)
+            targets = inputs.rewards + inputs.discounts * soft_values.masked_fill(
+                inputs.terminated, 0.0
+            )
+        values = self.network.critics.mlp(
+            features, self.policy.bounds.in_units(inputs.actions), inputs.critic_dropout
+        )
         return 0.5 * (values - targets).square().mean(-1).sum(), values.detach().mean()
 
     def _actor_loss(self, inputs: StepInputs, features: Tensor) -> tuple[Tensor, Tensor]:
@@ -188,9 +258,13 @@ class SAC(OffPolicy, TargetAlgorithm):
         actions, log_probabilities = self._sample(inputs.observations, inputs.noise[0])
         mlp = self.network.critics.mlp
         constants = {name: parameter.detach() for name, parameter in mlp.named_parameters()}
-        values = functional_call(mlp, constants, (features, actions, inputs.actor_dropout), tie_weights=False)
+        values = functional_call(
+            mlp, constants, (features, actions, inputs.actor_dropout), tie_weights=False
+        )
         value = values.amin(0) if self.settings.policy_value == "min" else values.mean(0)
-        return (self._temperature() * log_probabilities - value).mean(), -log_probabilities.detach().mean()
+        return (
+            self._temperature() * log_probabilities - value
+        ).mean(), -log_probabilities.detach().mean()
 
     def _sample(self, observations: Tensor, noise: Tensor) -> tuple[Tensor, Tensor]:
         return self.policy.sample_in_units(self.network.policies(observations), noise)

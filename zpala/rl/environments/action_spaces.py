@@ -23,7 +23,8 @@ from numpy.typing import ArrayLike, NDArray
 Actions = NDArray[Any]  # [N, *space.shape] of the space's dtype
 
 CHOICES_MAX = 1_000_000  # the network has an output for each
-NO_BOUND = 2.0**30  # bounds from here on stand for missing ones, such as the largest float32; also of observations
+# bounds from here on stand for missing ones, such as the largest float32; also of observations
+NO_BOUND = 2.0**30
 _WHOLE_MAX = 2.0**53  # float64 can't represent all whole numbers above it
 
 
@@ -83,7 +84,10 @@ class Box:
 
     def sample(self, rng: np.random.Generator, *size: int) -> Actions:
         """Random actions [*size, D], distributed as in Gymnasium."""
-        low, high = (np.broadcast_to(np.array(bounds, np.float32), (*size, *self.shape)) for bounds in (self.low, self.high))
+        low, high = (
+            np.broadcast_to(np.array(bounds, np.float32), (*size, *self.shape))
+            for bounds in (self.low, self.high)
+        )
         return spaces.Box(low, high, seed=rng).sample()
 
 
@@ -95,7 +99,11 @@ def action_space(space: spaces.Space[Any]) -> ActionSpace | None:
     if isinstance(space, spaces.Discrete | spaces.MultiDiscrete | spaces.MultiBinary):
         if not 0 < sum(sizes(space)) <= CHOICES_MAX:
             return None
-        return Discrete(int(space.n)) if isinstance(space, spaces.Discrete) else MultiDiscrete(sizes(space))
+        return (
+            Discrete(int(space.n))
+            if isinstance(space, spaces.Discrete)
+            else MultiDiscrete(sizes(space))
+        )
     if not isinstance(space, spaces.Box) or 0 in space.shape:
         return None
     low, high = (tuple(map(float, bounds.reshape(-1))) for bounds in (space.low, space.high))
@@ -112,7 +120,9 @@ def for_simulator(space: spaces.Space[Any]) -> Callable[[Actions], Actions]:
     shape, dtype = tuple(space.shape or ()), np.dtype(space.dtype)
     if not isinstance(space, spaces.Box):
         start = starts(space)
-        return lambda actions: (actions.reshape(-1, len(start)) + start).astype(dtype, copy=False).reshape(-1, *shape)
+        return lambda actions: (
+            (actions.reshape(-1, len(start)) + start).astype(dtype, copy=False).reshape(-1, *shape)
+        )
     # In the type of the space, because conversion changes bounds: 0.1 as a float32 is above 0.1.
     between = np.result_type(np.float32, space.dtype)
     low, high = space.low.reshape(-1).astype(between), space.high.reshape(-1).astype(between)
@@ -120,7 +130,9 @@ def for_simulator(space: spaces.Space[Any]) -> Callable[[Actions], Actions]:
 
     def clip(actions: Actions) -> Actions:
         clipped: Actions = np.clip(actions.astype(between), low, high)
-        return (np.rint(clipped) if whole else clipped).astype(dtype, copy=False).reshape(-1, *shape)
+        return (
+            (np.rint(clipped) if whole else clipped).astype(dtype, copy=False).reshape(-1, *shape)
+        )
 
     return clip
 

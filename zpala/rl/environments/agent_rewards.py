@@ -24,7 +24,9 @@ class InnerAgentRewards(BaseParallelWrapper):  # type: ignore[misc]
         returned = values_of("step", self.env.step(actions), "as a ParallelEnv, ")
         try:
             for agent, reward in returned[1].items():
-                self._totals[agent] = self._totals.get(agent, 0.0) + single_number(reward, "the step")
+                self._totals[agent] = self._totals.get(agent, 0.0) + single_number(
+                    reward, "the step"
+                )
         except UnsupportedEnvironment:  # a wrapper may make one number of several
             self._several = True
         return returned

@@ -19,7 +19,8 @@ from zpala.rl.environments.plain import PlainEnvironments
 from zpala.rl.environments.returned_values import single_number, values_of
 from zpala.rl.environments.stepping import MASK, NOT_FINITE, Episode, StepRow
 
-_PADDING = {"observation_space": "pad_observations_v0", "action_space": "pad_action_space_v0"}  # SuperSuit's wrappers
+# SuperSuit's wrappers
+_PADDING = {"observation_space": "pad_observations_v0", "action_space": "pad_action_space_v0"}
 _REWARD_MAX = float(np.finfo(np.float32).max)
 
 
@@ -34,7 +35,8 @@ class Outcome(NamedTuple):
 class Scene(NamedTuple):
     """The observation of a ``Simulation``. Agents are numbered by their position in ``possible_agents``."""
 
-    observations: dict[int, Any]  # of the agents that are present or have just left; the latter may be missing
+    # of the agents that are present or have just left; the latter may be missing
+    observations: dict[int, Any]
     masks: dict[int, Any]  # the action mask of each observation, or None
     present: NDArray[np.bool_]  # [A] the agents that decide in the next step
     outcome: Outcome | None  # None after a reset
@@ -67,7 +69,8 @@ class Simulation(gymnasium.Env[Any, Any]):
         self._numbers = {agent: number for number, agent in enumerate(self.possible_agents)}
         self._inner = inner
         self._present: list[Hashable] = []
-        self._returns: dict[Hashable, float] = {}  # of the agents that have been present in this episode
+        # of the agents that have been present in this episode
+        self._returns: dict[Hashable, float] = {}
         self._last_infos: dict[Hashable, Any] = {}  # of the agents that have left
         self._return = 0.0
         self._steps = 0
@@ -76,11 +79,15 @@ class Simulation(gymnasium.Env[Any, Any]):
     def unwrapped(self) -> Any:
         return self.env.unwrapped
 
-    def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[Scene, dict[str, Any]]:
+    def reset(
+        self, *, seed: int | None = None, options: dict[str, Any] | None = None
+    ) -> tuple[Scene, dict[str, Any]]:
         observations, infos = _dictionaries("reset", self.env.reset(seed=seed))
         self._present = [agent for agent in self._listed() if agent in observations]
         if not self._present:
-            raise UnsupportedEnvironment("the reset returned no observation for any agent in env.agents. An episode needs at least one")
+            raise UnsupportedEnvironment(
+                "the reset returned no observation for any agent in env.agents. An episode needs at least one"
+            )
         if self._inner is not None:
             self._inner.taken({})  # rewards of steps that a wrapper has made in the reset
         self._returns = dict.fromkeys(self._present, 0.0)
@@ -94,13 +101,19 @@ class Simulation(gymnasium.Env[Any, Any]):
         observations, rewards, terminations, truncations, infos = _dictionaries("step", returned)
         self._steps += 1
         acted = self._present
-        staying = [agent for agent in self._listed() if not terminations.get(agent) and not truncations.get(agent)]
+        staying = [
+            agent
+            for agent in self._listed()
+            if not terminations.get(agent) and not truncations.get(agent)
+        ]
         if self._steps == self._max_episode_steps:
             staying = []
         self._present = [agent for agent in staying if agent in observations]
 
         count = len(self.possible_agents)
-        outcome = Outcome(np.zeros(count, np.float32), np.zeros(count, np.bool_), np.zeros(count, np.bool_))
+        outcome = Outcome(
+            np.zeros(count, np.float32), np.zeros(count, np.bool_), np.zeros(count, np.bool_)
+        )
         for agent in acted:
             number = self._numbers[agent]
             outcome.reward[number] = _reward_of(agent, rewards)
@@ -109,7 +122,9 @@ class Simulation(gymnasium.Env[Any, Any]):
                 outcome.truncated[number] = not terminations.get(agent)
                 self._last_infos[agent] = _copied(infos.get(agent))
             elif agent not in observations:
-                raise UnsupportedEnvironment(f"the step returned no observation for the agent {agent!r}, which is still in env.agents")
+                raise UnsupportedEnvironment(
+                    f"the step returned no observation for the agent {agent!r}, which is still in env.agents"
+                )
 
         gain = self._add_to_return(rewards if self._inner is None else self._inner.taken(rewards))
         scene = self._scene([*acted, *self._present], observations, infos, outcome)
@@ -130,7 +145,9 @@ class Simulation(gymnasium.Env[Any, Any]):
         space_of = getattr(self.env, method)
         space = space_of(first) if callable(space_of) else None
         if not isinstance(space, gymnasium.Space):
-            raise UnsupportedEnvironment(f"{method} must be a method that takes an agent and returns a space of gymnasium.spaces")
+            raise UnsupportedEnvironment(
+                f"{method} must be a method that takes an agent and returns a space of gymnasium.spaces"
+            )
         for agent in others:
             if space_of(agent) != space:
                 raise UnsupportedEnvironment(
@@ -144,7 +161,9 @@ class Simulation(gymnasium.Env[Any, Any]):
         agents = list(self.env.agents)
         for agent in agents:
             if agent not in self._numbers:
-                raise UnsupportedEnvironment(f"the agent {agent!r} is not in possible_agents. List all agents that can ever appear there")
+                raise UnsupportedEnvironment(
+                    f"the agent {agent!r} is not in possible_agents. List all agents that can ever appear there"
+                )
         return agents
 
     def _add_to_return(self, rewards: Mapping[Hashable, Any]) -> float:
@@ -157,13 +176,21 @@ class Simulation(gymnasium.Env[Any, Any]):
         self._return = sum(self._returns.values()) / len(self._returns)
         return self._return - before
 
-    def _scene(self, agents: list[Hashable], observations: Mapping[Any, Any], infos: Mapping[Any, Any], outcome: Outcome | None) -> Scene:
+    def _scene(
+        self,
+        agents: list[Hashable],
+        observations: Mapping[Any, Any],
+        infos: Mapping[Any, Any],
+        outcome: Outcome | None,
+    ) -> Scene:
         scene = Scene({}, {}, np.zeros(len(self.possible_agents), np.bool_), outcome)
         scene.present[[self._numbers[agent] for agent in self._present]] = True
         for agent in agents:
             if observations.get(agent) is not None:
                 scene.observations[self._numbers[agent]] = observations[agent]
-                scene.masks[self._numbers[agent]] = agent_mask(observations[agent], infos.get(agent))
+                scene.masks[self._numbers[agent]] = agent_mask(
+                    observations[agent], infos.get(agent)
+                )
         return scene
 
 
@@ -177,7 +204,8 @@ class AgentEnvironments(PlainEnvironments):
     def reset(self, observation_out: NDArray[Any]) -> None:
         cells = (self.num_envs, self.spec.agents)
         self._present = np.zeros(cells, np.bool_)
-        self._newest = np.zeros((*cells, *self.spec.observation_shape), self.spec.observation_dtype)  # observation of each agent
+        # observation of each agent
+        self._newest = np.zeros((*cells, *self.spec.observation_shape), self.spec.observation_dtype)
         super().reset(self._by_simulation(observation_out))
 
     def step(self, actions: NDArray[Any], row: StepRow) -> list[Episode]:
@@ -210,7 +238,9 @@ class AgentEnvironments(PlainEnvironments):
     def _step_all(self, actions: NDArray[Any], row: StepRow) -> NDArray[np.float64]:
         return super()._step_all(self._by_simulation(actions), row)
 
-    def _store(self, i: int, observation: Scene, info: Any, rows: NDArray[Any], terminated: bool = False) -> None:
+    def _store(
+        self, i: int, observation: Scene, info: Any, rows: NDArray[Any], terminated: bool = False
+    ) -> None:
         scene = observation
         if len(scene.present) != self.spec.agents:
             raise UnsupportedEnvironment(
@@ -223,7 +253,9 @@ class AgentEnvironments(PlainEnvironments):
                 raise UnsupportedEnvironment(f"{self._name(i, number)}: {error}") from None
         rows[i] = self._newest[i]
         if scene.outcome is not None:
-            self._agents.reward[i], self._agents.terminated[i], self._agents.truncated[i] = scene.outcome
+            self._agents.reward[i], self._agents.terminated[i], self._agents.truncated[i] = (
+                scene.outcome
+            )
             self._agents.final_observation[i] = self._newest[i]
         self._present[i] = scene.present
         if scene.present.any():
@@ -262,7 +294,9 @@ def _dictionaries(call: str, returned: Any) -> list[Mapping[Any, Any]]:
     values[-1] = values[-1] or {}  # infos may be None
     for value in values:
         if not isinstance(value, Mapping):
-            raise UnsupportedEnvironment(f"the {call} returned {value!r}. A ParallelEnv returns dictionaries with the agents as keys")
+            raise UnsupportedEnvironment(
+                f"the {call} returned {value!r}. A ParallelEnv returns dictionaries with the agents as keys"
+            )
     return values
 
 

@@ -33,9 +33,13 @@ class AtariSettings:
     life_loss: bool = False
 
 
-def atari_vector(rom: str, num_envs: int, num_threads: int, atari: AtariSettings, *, colour: bool = False) -> VectorEnv[Any, Any, Any]:
+def atari_vector(
+    rom: str, num_envs: int, num_threads: int, atari: AtariSettings, *, colour: bool = False
+) -> VectorEnv[Any, Any, Any]:
     """ALE's vector environment. ``colour``: observations u8[1, 210, 160, 3] for films, instead of the last four small grey frames."""
-    pictures: dict[str, Any] = {"img_height": 210, "img_width": 160, "grayscale": False, "stack_num": 1} if colour else {}
+    pictures: dict[str, Any] = (
+        {"img_height": 210, "img_width": 160, "grayscale": False, "stack_num": 1} if colour else {}
+    )
     env: VectorEnv[Any, Any, Any] = AtariVectorEnv(
         rom,
         num_envs,
@@ -80,7 +84,9 @@ class AtariEnvironments(VectorEnvironments):
         self._lives = np.zeros(self.num_envs, dtype=np.int32)
 
     def _attribute(self, name: str) -> Any:
-        raise UnsupportedEnvironment(f"environment {self.spec.id!r}: Atari games have no attributes that can change")
+        raise UnsupportedEnvironment(
+            f"environment {self.spec.id!r}: Atari games have no attributes that can change"
+        )
 
     def reset(self, observation_out: NDArray[Any]) -> None:
         super().reset(observation_out)
@@ -91,8 +97,14 @@ class AtariEnvironments(VectorEnvironments):
         # After the end of an episode, the lives are those of the next one. Some games (Qbert) have 0 lives for some frames before the
         # episode ends; this counts as one end, as in OpenAI baselines' EpisodicLifeEnv.
         lives = self._info["lives"]
-        lost = (lives < self._lives) & (lives > 0) & ~(row.terminated | row.truncated) & self._life_loss
-        cut = self._lengths >= self._max_episode_steps  # the length is 0 where an episode has just ended
+        lost = (
+            (lives < self._lives)
+            & (lives > 0)
+            & ~(row.terminated | row.truncated)
+            & self._life_loss
+        )
+        # the length is 0 where an episode has just ended
+        cut = self._lengths >= self._max_episode_steps
         row.terminated[lost] = True
         row.truncated[cut] = True
         row.final_observation[lost | cut] = row.next_observation[lost | cut]

@@ -15,7 +15,9 @@ MISSING = object()  # stands for an attribute that doesn't exist
 
 def owner_of(env: Any, name: str) -> Any:
     """The outermost wrapper that stores the attribute ``name``, or the environment itself."""
-    while (inner := wrapped_by(env)) is not None and (isinstance(env, InnerRewards) or not _stores(env, name)):
+    while (inner := wrapped_by(env)) is not None and (
+        isinstance(env, InnerRewards) or not _stores(env, name)
+    ):
         env = inner
     return env
 
@@ -26,7 +28,9 @@ def _stores(holder: Any, name: str) -> bool:
     if isinstance(attribute, property):
         return attribute.fset is not None
     if attribute is MISSING:
-        return getattr_static(holder, "__setattr__") is not object.__setattr__ and hasattr(holder, name)
+        return getattr_static(holder, "__setattr__") is not object.__setattr__ and hasattr(
+            holder, name
+        )
     return True
 
 
@@ -53,5 +57,7 @@ def changeable(spec: EnvironmentSpec, name: str, value: Any) -> Any:
     """``value`` of the attribute ``name``. Raises UnsupportedEnvironment if it is missing or a method."""
     if value is MISSING or callable(value):
         problem = "has no attribute" if value is MISSING else "has a method, not an attribute,"
-        raise UnsupportedEnvironment(f"environment {spec.id!r} {problem} {name!r}. Set it in __init__ of the environment or a wrapper")
+        raise UnsupportedEnvironment(
+            f"environment {spec.id!r} {problem} {name!r}. Set it in __init__ of the environment or a wrapper"
+        )
     return value

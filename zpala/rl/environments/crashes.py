@@ -25,7 +25,8 @@ from zpala.system.user_code.imports import raised_at
 REPLACEMENTS_MAX = 6
 _TOLERATED = 5  # crashes, beyond one for each environment, that both rules about episodes ignore
 _TOLERATED_WITH_PENALTY = 200  # with a penalty, the policy must first find a safe action by chance
-_TYPOS = (NameError, AttributeError, TypeError, ImportError)  # no safe action is to be expected after these
+# no safe action is to be expected after these
+_TYPOS = (NameError, AttributeError, TypeError, ImportError)
 _RECENT_EPISODES = 1000
 _DEVIATIONS = 3.0  # by which crashes must outnumber other episodes
 _FIRST_LINES = 20  # crashes that are all logged
@@ -56,10 +57,25 @@ class Crash:
     is_typo: bool = False
 
     @classmethod
-    def of(cls, error: BaseException, environment: int | None, where: str, *, in_step: bool = False, fatal: bool = False) -> Crash:
+    def of(
+        cls,
+        error: BaseException,
+        environment: int | None,
+        where: str,
+        *,
+        in_step: bool = False,
+        fatal: bool = False,
+    ) -> Crash:
         """Describes the exception ``error``. ``where`` begins the text."""
         text = f"{where} {type(error).__name__}: {error}{raised_at(error)}"
-        return cls(environment, text, "".join(traceback.format_exception(error)).rstrip(), in_step, fatal, isinstance(error, _TYPOS))
+        return cls(
+            environment,
+            text,
+            "".join(traceback.format_exception(error)).rstrip(),
+            in_step,
+            fatal,
+            isinstance(error, _TYPOS),
+        )
 
     def cause(self) -> SimulatorTraceback | None:
         """Returns the ``__cause__`` for an error about this crash."""
@@ -85,7 +101,8 @@ class CrashMonitor:
         self.penalty = penalty
         self.has_finished = False
         self._num_envs = num_envs
-        self._crashed: deque[bool] = deque(maxlen=_RECENT_EPISODES + 2 * num_envs)  # of the recent episodes, the newest first
+        # of the recent episodes, the newest first
+        self._crashed: deque[bool] = deque(maxlen=_RECENT_EPISODES + 2 * num_envs)
         self._count = 0
         self._longest = 0  # steps of the longest episode, finished or not
         self._shortest_crashed = math.inf  # steps of the shortest episode that has crashed
@@ -114,12 +131,20 @@ class CrashMonitor:
             self._crashed.appendleft(not self.penalises(crash))
             self._shortest_crashed = min(self._shortest_crashed, length)
             stuck = not self.has_finished and self._longest <= self._shortest_crashed
-            tolerated = _TOLERATED_WITH_PENALTY if self.penalises(crash) and not crash.is_typo else _TOLERATED
+            tolerated = (
+                _TOLERATED_WITH_PENALTY
+                if self.penalises(crash) and not crash.is_typo
+                else _TOLERATED
+            )
             if stuck and len(self._crashed) > self._num_envs + tolerated:
                 problem = f"All {len(self._crashed)} episodes so far have crashed in this step"
-                raise EnvironmentFailed(f"{crash.text}. {problem}{self._advice(crash)}") from crash.cause()
+                raise EnvironmentFailed(
+                    f"{crash.text}. {problem}{self._advice(crash)}"
+                ) from crash.cause()
             if self._most_episodes_crash():
-                raise EnvironmentFailed(f"{crash.text}. Most episodes crash{self._advice(crash)}") from crash.cause()
+                raise EnvironmentFailed(
+                    f"{crash.text}. Most episodes crash{self._advice(crash)}"
+                ) from crash.cause()
 
     def replacement_failed(self, crash: Crash, attempts: int) -> None:
         """Logs that a new instance could not be created or reset. Raises EnvironmentFailed after too many ``attempts`` in a row."""

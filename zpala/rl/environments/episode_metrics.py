@@ -17,9 +17,24 @@ _VALUE_MAX = 3e38  # of a 32-bit float, as TensorBoard has them; sums of such va
 WHOLE = "info of each environment"  # by its index, in the info of a vector environment
 # Written by Gymnasium, its wrappers, Stable-Baselines3, ALE, EnvPool and ManiSkill.
 _OTHERS = frozenset(
-    {"episode", "final_info", "final_obs", "final_observation", "terminal_observation", "TimeLimit.truncated", "action_mask"}
+    {
+        "episode",
+        "final_info",
+        "final_obs",
+        "final_observation",
+        "terminal_observation",
+        "TimeLimit.truncated",
+        "action_mask",
+    }
 )
-_OTHERS |= {"lives", "frame_number", "episode_frame_number", "env_id", "elapsed_step", "elapsed_steps"}
+_OTHERS |= {
+    "lives",
+    "frame_number",
+    "episode_frame_number",
+    "env_id",
+    "elapsed_step",
+    "elapsed_steps",
+}
 
 _log = logging.getLogger(__name__)
 
@@ -38,7 +53,10 @@ def metrics_of(info: Any) -> dict[str, float]:
 
 def mean_info(infos: Iterable[Mapping[str, Any]]) -> dict[str, float]:
     """The mean of every number in the ``infos`` of several agents, over the agents that have it."""
-    return metric_means({name: number for name, value in info.items() if (number := _number(value)) is not None} for info in infos)
+    return metric_means(
+        {name: number for name, value in info.items() if (number := _number(value)) is not None}
+        for info in infos
+    )
 
 
 def last_info(infos: Any, environment: int, num_envs: int) -> Any:
@@ -57,7 +75,8 @@ def last_info(infos: Any, environment: int, num_envs: int) -> Any:
     return {
         name: _element(values, environment, num_envs)
         for name, values in infos.items()
-        if name not in masks and (f"_{name}" not in infos or _element(infos[f"_{name}"], environment, num_envs))
+        if name not in masks
+        and (f"_{name}" not in infos or _element(infos[f"_{name}"], environment, num_envs))
     }
 
 
@@ -73,12 +92,18 @@ class MetricFilter:
         kept = {}
         for name, value in metrics.items():
             if name not in self._names and len(self._names) >= NAMES_MAX:
-                self._warn("", f"info has more than {NAMES_MAX} numbers: {name} and further ones are not reported")
+                self._warn(
+                    "",
+                    f"info has more than {NAMES_MAX} numbers: {name} and further ones are not reported",
+                )
             elif abs(value) <= _VALUE_MAX:
                 self._names.add(name)
                 kept[name] = value
             else:
-                self._warn(name, f"{name} was {value} at the end of an episode; its mean leaves out such values")
+                self._warn(
+                    name,
+                    f"{name} was {value} at the end of an episode; its mean leaves out such values",
+                )
         return kept
 
     def _warn(self, about: str, text: str) -> None:

@@ -19,7 +19,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-PARAMETER = "zpala_instance"  # of a factory; scheduling and routing environments have a parameter "instance" of their own
+# of a factory; scheduling and routing environments have a parameter "instance" of their own
+PARAMETER = "zpala_instance"
 BLOCK = 256
 EVALUATION_MAX = 16  # instances of one evaluation
 TRAINING_MAX = BLOCK - 2 * EVALUATION_MAX  # instances of one node
@@ -44,13 +45,20 @@ class Instance:
     evaluation: bool = False
 
 
-def numbered_instances(first: int, count: int, folder: Path, *, evaluation: bool = False) -> list[Instance]:
+def numbered_instances(
+    first: int, count: int, folder: Path, *, evaluation: bool = False
+) -> list[Instance]:
     """Returns ``count`` instances from the index ``first`` on. A directory below ``folder`` is created only when a factory asks for it."""
-    return [Instance(index, folder.absolute() / str(index), evaluation) for index in range(first, first + count)]
+    return [
+        Instance(index, folder.absolute() / str(index), evaluation)
+        for index in range(first, first + count)
+    ]
 
 
 @contextmanager
-def temporary_instances(count: int, first: int = FIRST_OF_COMMANDS, *, evaluation: bool = False) -> Iterator[list[Instance]]:
+def temporary_instances(
+    count: int, first: int = FIRST_OF_COMMANDS, *, evaluation: bool = False
+) -> Iterator[list[Instance]]:
     """Yields instances whose directories are deleted at the end of the block."""
     folder = temporary_folder()
     try:

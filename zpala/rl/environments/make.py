@@ -83,12 +83,19 @@ def make_environments(
     if isinstance(named, AtariGame):
         words = ["atari", named.rom, *(f"{name}={value}" for name, value in asdict(atari).items())]
     else:
-        words = [named.name if isinstance(named, Factory) else named, *(f"{key}={args[key]!r}" for key in sorted(args))]
+        words = [
+            named.name if isinstance(named, Factory) else named,
+            *(f"{key}={args[key]!r}" for key in sorted(args)),
+        ]
     if max_episode_steps is not None:
         words.append(f"max_episode_steps={max_episode_steps}")
     words += map(wrapper_label, wrappers)
 
-    def spec_of(observation: spaces.Space[Any], action: spaces.Space[Any], unwrapped: spaces.Space[Any] | None = None) -> EnvironmentSpec:
+    def spec_of(
+        observation: spaces.Space[Any],
+        action: spaces.Space[Any],
+        unwrapped: spaces.Space[Any] | None = None,
+    ) -> EnvironmentSpec:
         packing, actions = _packing(env_id, observation), action_space(action)
         if actions is None:
             raise UnsupportedEnvironment(
@@ -97,7 +104,16 @@ def make_environments(
             )
         stored = packing.shape, packing.dtype
         frame_skip = atari.frame_skip if is_atari else 1
-        spec = EnvironmentSpec(env_id, *stored, actions, frame_skip, is_atari, " ".join(words), packing.parts, packing.divisor)
+        spec = EnvironmentSpec(
+            env_id,
+            *stored,
+            actions,
+            frame_skip,
+            is_atari,
+            " ".join(words),
+            packing.parts,
+            packing.divisor,
+        )
         spec = replace(spec, spaces=describe_spaces(observation, action, unwrapped))
         return spec.with_masks() if action_masks else spec
 
@@ -128,18 +144,30 @@ def make_environments(
 
     def create_simulator(environment: int) -> Any:
         with programs.started_by(environment):
-            return plain_environment(env_id, wrappers=wrappers, instance=instances[environment], **making)
+            return plain_environment(
+                env_id, wrappers=wrappers, instance=instances[environment], **making
+            )
 
     if monitor is not None and not workers:
         return ReplacingEnvironments(create_here, seeds, 1, monitor, alive)
     vector = vector_environment(
-        env_id, num_envs, num_threads=num_threads, atari=atari, single=single, instance=instances[0], node_envs=node_envs, **making
+        env_id,
+        num_envs,
+        num_threads=num_threads,
+        atari=atari,
+        single=single,
+        instance=instances[0],
+        node_envs=node_envs,
+        **making,
     )
     if vector is None and workers and stepped:
         return ReplacingEnvironments(create_worker, seeds, min(workers, num_envs), monitor, alive)
-    envs: list[Any] = _create_simulators(create_simulator, num_envs, alive) if vector is None else [vector]
+    envs: list[Any] = (
+        _create_simulators(create_simulator, num_envs, alive) if vector is None else [vector]
+    )
     if not isinstance(envs[0], VectorEnv):
-        unwrapped = getattr(envs[0].unwrapped, "observation_space", None)  # a wrapper may be the first to have one
+        # a wrapper may be the first to have one
+        unwrapped = getattr(envs[0].unwrapped, "observation_space", None)
         spec = spec_of(envs[0].observation_space, envs[0].action_space, unwrapped)
         if isinstance(envs[0], Simulation):
             spec = replace(spec, agents=len(envs[0].possible_agents), parallel=True)
@@ -157,14 +185,24 @@ def make_environments(
         seeds = [(seeds[0] + number) % 2**31 for number in range(vector.num_envs)]
         instances = [instances[0]] * vector.num_envs
     if is_atari:
-        return numbered(AtariEnvironments(vector, spec, np.array(seeds), atari.life_loss, max_episode_steps, alive))
-    if type(vector) is SyncVectorEnv and vector.observation_mode == "same" and vector.autoreset_mode == AutoresetMode.SAME_STEP:
+        return numbered(
+            AtariEnvironments(
+                vector, spec, np.array(seeds), atari.life_loss, max_episode_steps, alive
+            )
+        )
+    if (
+        type(vector) is SyncVectorEnv
+        and vector.observation_mode == "same"
+        and vector.autoreset_mode == AutoresetMode.SAME_STEP
+    ):
         # Its own loop returns the last observation of an episode only after the reset, which may have written into the same array.
         return numbered(PlainEnvironments(vector.envs, spec, seeds, alive))
     return numbered(VectorEnvironments(vector, spec, seeds[0], alive))
 
 
-def _create_simulators(create: Callable[[int], Any], count: int, alive: Callable[[], None]) -> list[Any]:
+def _create_simulators(
+    create: Callable[[int], Any], count: int, alive: Callable[[], None]
+) -> list[Any]:
     """Creates ``count`` single environments, or only one if it turns out to be a vector environment."""
     envs: list[Any] = []
     try:
@@ -206,12 +244,16 @@ def environment_spec(
 
 
 @contextmanager
-def probed_environment(env_id: str, *, instance: Instance | None, **options: Any) -> Iterator[Environments]:
+def probed_environment(
+    env_id: str, *, instance: Instance | None, **options: Any
+) -> Iterator[Environments]:
     """Yields one environment in this process, whose spec has action masks if it offers any. ``options``: see ``make_environments``.
 
     A reset shows whether there are action masks; Atari games and Box actions have none.
     """
-    environments = make_environments(env_id, 1, seeds=[0], instances=[instance] if instance else (), stepped=False, **options)
+    environments = make_environments(
+        env_id, 1, seeds=[0], instances=[instance] if instance else (), stepped=False, **options
+    )
     with closing(environments), own_settings_kept():
         environments.learned()  # raises if a checkpoint couldn't have it
         if not environments.spec.atari and environments.offers_masks(seed=0):
@@ -227,16 +269,28 @@ def _packing(env_id: str, space: spaces.Space[Any]) -> Packing:
         advice = " or ".join(f'--wrapper "{wrapper}"' for wrapper in helpful_wrappers(space))
         raise UnsupportedEnvironment(
             f"environment {env_id!r}: {error}; zpala supports Box, Discrete, MultiDiscrete, MultiBinary, and Dict and Tuple of these. "
-            + (f"Use {advice}" if advice else "Write a gymnasium.ObservationWrapper and name it: --wrapper path/to/file.py:Class")
+            + (
+                f"Use {advice}"
+                if advice
+                else "Write a gymnasium.ObservationWrapper and name it: --wrapper path/to/file.py:Class"
+            )
         ) from None
 
 
 def helpful_wrappers(space: spaces.Space[Any]) -> list[str]:
     """Wrappers that convert unsupported observations of ``space`` to supported ones."""
-    kept = [key for key, inner in space.spaces.items() if _can_be_stored(inner)] if isinstance(space, spaces.Dict) else []
+    kept = (
+        [key for key, inner in space.spaces.items() if _can_be_stored(inner)]
+        if isinstance(space, spaces.Dict)
+        else []
+    )
     found = [f"FilterObservation({kept})"] if kept else []
     with suppress(NotImplementedError):  # a space of the user's own
-        if space.is_np_flattenable and spaces.flatdim(space) <= ONE_HOT_MAX and _can_be_stored(spaces.flatten_space(space)):
+        if (
+            space.is_np_flattenable
+            and spaces.flatdim(space) <= ONE_HOT_MAX
+            and _can_be_stored(spaces.flatten_space(space))
+        ):
             found.append("FlattenObservation")
     return found
 

@@ -60,7 +60,9 @@ def resolve(env_id: str) -> AtariGame | Factory | str:
         raise ConfigError(_unknown(env_id))
     if str(registered.entry_point).startswith(ale_py.__name__):
         if registered.kwargs.get("obs_type", "rgb") == "ram":
-            raise UnsupportedEnvironment(f"environment {env_id!r} has RAM observations; zpala supports only images for Atari")
+            raise UnsupportedEnvironment(
+                f"environment {env_id!r} has RAM observations; zpala supports only images for Atari"
+            )
         return AtariGame(str(registered.kwargs["game"]))
     return env_id
 
@@ -75,9 +77,12 @@ def _resolve_in_module(env_id: str) -> Factory | str:
         raise ConfigError(f"environment {env_id!r}: {error}") from error
     if callable(loaded):
         return Factory(file_label(env_id), loaded)
-    registered = loaded if is_stored_object(env_id) else attribute  # a program can store an id with its registration
+    # a program can store an id with its registration
+    registered = loaded if is_stored_object(env_id) else attribute
     if registered not in gymnasium.registry:
-        raise ConfigError(f"environment {env_id!r}: {attribute} is a {type(loaded).__name__}. Name a function or class that creates one.")
+        raise ConfigError(
+            f"environment {env_id!r}: {attribute} is a {type(loaded).__name__}. Name a function or class that creates one."
+        )
     return str(registered)
 
 
@@ -85,17 +90,24 @@ def _registered_by(module: ModuleType, env_id: str) -> str:
     """Returns the id at the end of ``env_id``, after ``module`` has registered it."""
     module_name, _, attribute = env_id.rpartition(":")
     _register_plugin(attribute)
-    if attribute not in gymnasium.registry and hasattr(module, "register_envs"):  # not called by the import
+    # not called by the import
+    if attribute not in gymnasium.registry and hasattr(module, "register_envs"):
         module.register_envs()
     if attribute not in gymnasium.registry and hasattr(module, "register"):
         with suppress(TypeError):  # it needs arguments, as Gymnasium's own function of that name
             module.register()
     if attribute in gymnasium.registry:
         return attribute
-    callables = [name for name, value in vars(module).items() if callable(value) and not name.startswith("_")]
+    callables = [
+        name for name, value in vars(module).items() if callable(value) and not name.startswith("_")
+    ]
     close = difflib.get_close_matches(attribute, [*gymnasium.registry, *callables], n=3)
     hint = f" Did you mean {', '.join(close)}?" if close else ""
-    hint += f" If it registers them in the older package gym, {OLD_GYM}." if "gym" in sys.modules else ""
+    hint += (
+        f" If it registers them in the older package gym, {OLD_GYM}."
+        if "gym" in sys.modules
+        else ""
+    )
     raise ConfigError(
         f"environment {env_id!r}: {module_name} has no function {attribute!r} and registers no environment of that name.{hint}"
     )
@@ -103,16 +115,24 @@ def _registered_by(module: ModuleType, env_id: str) -> str:
 
 def _register_plugin(env_id: str) -> None:
     """Imports the package with the namespace of ``env_id`` ("MinAtar" of "MinAtar/Breakout-v1"), which registers its environments."""
-    for plugin in () if env_id in gymnasium.registry else metadata.entry_points(group="gymnasium.envs", name=env_id.partition("/")[0]):
+    for plugin in (
+        ()
+        if env_id in gymnasium.registry
+        else metadata.entry_points(group="gymnasium.envs", name=env_id.partition("/")[0])
+    ):
         try:
             plugin.load()()
         except Exception as error:  # whatever it raises is its own error
-            raise ConfigError(f"environment {env_id!r}: {plugin.value} failed: {type(error).__name__}: {error}") from error
+            raise ConfigError(
+                f"environment {env_id!r}: {plugin.value} failed: {type(error).__name__}: {error}"
+            ) from error
 
 
 def _unknown(env_id: str) -> str:
     names = {name.lower(): name for name in [*gymnasium.registry, *roms.get_all_rom_ids()]}
-    close = [names[name] for name in difflib.get_close_matches(env_id.lower(), names, n=4, cutoff=0.6)]
+    close = [
+        names[name] for name in difflib.get_close_matches(env_id.lower(), names, n=4, cutoff=0.6)
+    ]
     hint = f"Did you mean {', '.join(close)}?" if close else "No registered name is close to it."
     return (
         f"unknown environment {env_id!r}. {hint} Name environments of other packages package:ID, such as "

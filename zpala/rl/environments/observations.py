@@ -108,7 +108,9 @@ class Packing:
         first = self.leaves[0]
         self.parts: tuple[ObservationPart, ...] = ()
         self.shape, self.dtype, self.divisor = first.shape, first.dtype, first.divisor
-        self._as_given = isinstance(space, spaces.Box) and self.shape == space.shape and not self.divisor
+        self._as_given = (
+            isinstance(space, spaces.Box) and self.shape == space.shape and not self.divisor
+        )
         if isinstance(space, spaces.Dict | spaces.Tuple):
             offset = 0
             for leaf in self.leaves:
@@ -123,8 +125,14 @@ class Packing:
         Raises:
             UnsupportedEnvironment: they don't match the space.
         """
-        if self._as_given and type(observations) is np.ndarray and observations.dtype == self.dtype and observations.shape == self.shape:
-            rows[...] = observations  # several times as fast as the checks, if the observations are valid
+        if (
+            self._as_given
+            and type(observations) is np.ndarray
+            and observations.dtype == self.dtype
+            and observations.shape == self.shape
+        ):
+            # several times as fast as the checks, if the observations are valid
+            rows[...] = observations
             return
         for leaf, into in zip(self.leaves, self._views(rows), strict=True):
             leaf.write(leaf.read(observations, len(rows)), into)
@@ -140,7 +148,9 @@ class Packing:
         return unpack(self.parts, rows).values() if self.parts else [rows]
 
 
-def leaves(space: spaces.Space[Any], above: tuple[str | int, ...] = ()) -> Iterator[tuple[tuple[str | int, ...], spaces.Space[Any]]]:
+def leaves(
+    space: spaces.Space[Any], above: tuple[str | int, ...] = ()
+) -> Iterator[tuple[tuple[str | int, ...], spaces.Space[Any]]]:
     """Every space inside ``space`` that is no ``Dict`` or ``Tuple``, with the keys and indices that lead there.
 
     Keys are sorted, so that a network gets the same input whatever their order in the ``Dict``.
@@ -172,7 +182,9 @@ class Leaf(ABC):
     dtype: np.dtype[Any] = np.dtype(np.float32)
     divisor = ""
 
-    def __init__(self, path: tuple[str | int, ...], given: tuple[int, ...], given_dtype: np.dtype[Any]) -> None:
+    def __init__(
+        self, path: tuple[str | int, ...], given: tuple[int, ...], given_dtype: np.dtype[Any]
+    ) -> None:
         self._path, self.name = path, ".".join(map(str, path))
         self.called = f"the observation {self.name!r}" if path else "the observation"
         self.given, self.given_dtype = given, given_dtype
@@ -184,9 +196,14 @@ class Leaf(ABC):
     def read(self, observations: Any, count: int) -> NDArray[Any]:
         """Its array [count, *given] in ``observations``. Raises UnsupportedEnvironment for wrong shapes and lossy conversions."""
         for key in self._path:
-            places = range(len(observations)) if isinstance(observations, tuple | list) else observations
-            if not isinstance(places, Mapping | range) or key not in places:  # a Dict may have whole numbers as its keys
-                raise UnsupportedEnvironment(f"the observation is {observations!r}, its space says that it has the part {key!r}")
+            places = (
+                range(len(observations)) if isinstance(observations, tuple | list) else observations
+            )
+            # a Dict may have whole numbers as its keys
+            if not isinstance(places, Mapping | range) or key not in places:
+                raise UnsupportedEnvironment(
+                    f"the observation is {observations!r}, its space says that it has the part {key!r}"
+                )
             observations = observations[key]
         array = np.asarray(observations)
         expected = (count, *self.given)
@@ -201,7 +218,9 @@ class Leaf(ABC):
         if array.dtype == self.given_dtype:
             return array
         if array.dtype.kind not in "biuf":
-            raise UnsupportedEnvironment(f"{self.called} has the type {array.dtype}, its space says {self.given_dtype}")
+            raise UnsupportedEnvironment(
+                f"{self.called} has the type {array.dtype}, its space says {self.given_dtype}"
+            )
         if self.given_dtype.kind != "f":  # fractions of 0 to 1 would all become 0
             with np.errstate(invalid="ignore"):
                 lost = array != array.astype(self.given_dtype)
@@ -217,7 +236,11 @@ class Numbers(Leaf):
 
     def __init__(self, path: tuple[str | int, ...], space: spaces.Box | spaces.MultiBinary) -> None:
         super().__init__(path, tuple(space.shape), np.dtype(space.dtype))
-        low, high = (space.low, space.high) if isinstance(space, spaces.Box) else (np.zeros(self.given), np.ones(self.given))
+        low, high = (
+            (space.low, space.high)
+            if isinstance(space, spaces.Box)
+            else (np.zeros(self.given), np.ones(self.given))
+        )
         is_bytes = self.given_dtype == np.uint8 and bool((low == 0).all() and (high == 255).all())
         self.order = _image_order(self.given, low, high)
         self.shape = self.given or (1,)
@@ -228,10 +251,14 @@ class Numbers(Leaf):
         if is_bytes and self.order is not None:
             self.dtype = np.dtype(np.uint8)
         elif self.order is not None or (self.given_dtype.kind != "f" and not is_bytes):
-            largest = np.maximum(np.abs(low.astype(np.float64)), np.abs(high.astype(np.float64))).reshape(self.shape)
+            largest = np.maximum(
+                np.abs(low.astype(np.float64)), np.abs(high.astype(np.float64))
+            ).reshape(self.shape)
             if self.order is not None:
                 largest = largest.max()
-            self.divisors = np.where((largest > 1.0) & (largest < NO_BOUND), largest, 1.0).astype(np.float32)
+            self.divisors = np.where((largest > 1.0) & (largest < NO_BOUND), largest, 1.0).astype(
+                np.float32
+            )
             if (self.divisors != 1.0).any():
                 self.divisor = in_words(self.divisors)
 
@@ -248,29 +275,38 @@ class Numbers(Leaf):
 class Choices(Leaf):
     """Numbers with few values each, as one-hot vectors: a cell is 1 where its ``number`` has its ``value``."""
 
-    def __init__(self, path: tuple[str | int, ...], space: spaces.Discrete | spaces.MultiDiscrete[Any]) -> None:
+    def __init__(
+        self, path: tuple[str | int, ...], space: spaces.Discrete | spaces.MultiDiscrete[Any]
+    ) -> None:
         super().__init__(path, tuple(space.shape or ()), np.dtype(space.dtype))
         count, start = sizes(space), starts(space)
         self.number = np.repeat(np.arange(len(count)), count)
-        self.value = np.concatenate([np.arange(first, first + n) for first, n in zip(start, count, strict=True)])
+        self.value = np.concatenate(
+            [np.arange(first, first + n) for first, n in zip(start, count, strict=True)]
+        )
         self.shape = (len(self.value),)
 
     def write(self, values: NDArray[Any], into: NDArray[Any]) -> None:
         values = values.reshape(len(into), -1)
         marks = values[:, self.number] == self.value
         if np.count_nonzero(marks) != values.size:
-            raise UnsupportedEnvironment(f"{self.called} has the value {values.tolist()}, which its space does not have")
+            raise UnsupportedEnvironment(
+                f"{self.called} has the value {values.tolist()}, which its space does not have"
+            )
         into[...] = marks
 
 
-def describe_spaces(observation: spaces.Space[Any], action: spaces.Space[Any], unwrapped: spaces.Space[Any] | None) -> dict[str, str]:
+def describe_spaces(
+    observation: spaces.Space[Any], action: spaces.Space[Any], unwrapped: spaces.Space[Any] | None
+) -> dict[str, str]:
     """Describes the action space and every part of the observation space. ``unwrapped`` is the observation space without wrappers."""
     described = {"action space": _describe(action)}
     for path, leaf in leaves(observation):
         name = " ".join(["observation space", *map(str, path)])
         described[name] = _describe(leaf)
     if isinstance(unwrapped, spaces.Dict) and isinstance(observation, spaces.Box):
-        described["observation space"] += f", made of {_key_list(unwrapped)}"  # FlattenObservation follows the order of the keys
+        # FlattenObservation follows the order of the keys
+        described["observation space"] += f", made of {_key_list(unwrapped)}"
     return described
 
 
@@ -303,7 +339,9 @@ def _stored(path: tuple[str | int, ...], space: spaces.Space[Any]) -> Leaf:
     return Numbers(path, space)
 
 
-def _image_order(shape: tuple[int, ...], low: NDArray[Any], high: NDArray[Any]) -> tuple[int, ...] | None:
+def _image_order(
+    shape: tuple[int, ...], low: NDArray[Any], high: NDArray[Any]
+) -> tuple[int, ...] | None:
     """The axes of an image in the order (stack, channels, height, width); None: it is no image."""
     if len(shape) == 2:
         same_bounds = (low == low[0, 0]).all() and (high == high[0, 0]).all()

@@ -41,7 +41,9 @@ class PlainEnvironments(Environments):
         create: Callable[[int], Any] | None = None,
         programs: Programs | None = None,
     ) -> None:
-        super().__init__(envs, spec, len(envs), (envs[0].observation_space, envs[0].action_space), alive)
+        super().__init__(
+            envs, spec, len(envs), (envs[0].observation_space, envs[0].action_space), alive
+        )
         self._seeds = seeds
         self._create = create
         self._programs = programs or Programs(len(envs))
@@ -74,7 +76,9 @@ class PlainEnvironments(Environments):
         except ConfigError:
             raise
         except (Exception, SystemExit) as error:  # of any type
-            self._crashes[i] = Crash.of(error, i, f"creating environment {self.indices[i]} ({self.spec.id}):")
+            self._crashes[i] = Crash.of(
+                error, i, f"creating environment {self.indices[i]} ({self.spec.id}):"
+            )
             with self._programs.killed_after(i):
                 return False
         self._claim(self._simulators[i])
@@ -89,8 +93,11 @@ class PlainEnvironments(Environments):
         self._env_steps[i] = self._lengths[i] = self._returns[i] = 0
         self._began_with[i] = self._given
         args = deepcopy(dict(self._given))
-        self._pending[i] = {name: value for name, value in args.items() if hasattr(owner_of(env, name), name)}
-        late = {name: value for name, value in args.items() if name not in self._pending[i]}  # these exist only after a reset
+        self._pending[i] = {
+            name: value for name, value in args.items() if hasattr(owner_of(env, name), name)
+        }
+        # these exist only after a reset
+        late = {name: value for name, value in args.items() if name not in self._pending[i]}
         self._begin(i, observation_out, seed=seed)
         self._pending[i] |= late
         self._check_observations(observation_out, self._none, stepped=self._none)
@@ -105,14 +112,22 @@ class PlainEnvironments(Environments):
         for i, (env, action) in enumerate(zip(self._simulators, actions, strict=True)):
             self.before_call(i, True)
             try:
-                observation, reward, terminated, truncated, info = values_of("step", env.step(action))
+                observation, reward, terminated, truncated, info = values_of(
+                    "step", env.step(action)
+                )
                 rewards[i] = single_number(reward, "the step")
                 if self._raw_rewards is not None:
                     self._raw_rewards[i] = self._inner[i].taken(rewards[i])
                 if ended := bool(terminated or truncated):
                     row.terminated[i], row.truncated[i] = bool(terminated), bool(truncated)
                     self._metrics[i] = metrics_of(info)
-                self._store(i, observation, info, row.final_observation if ended else row.next_observation, bool(terminated))
+                self._store(
+                    i,
+                    observation,
+                    info,
+                    row.final_observation if ended else row.next_observation,
+                    bool(terminated),
+                )
             except (Exception, SystemExit) as error:  # of any type
                 self._fail(i, error, in_step=True)
                 ended = False
@@ -126,25 +141,38 @@ class PlainEnvironments(Environments):
         self.before_call(i, False)
         try:
             set_attributes(self._simulators[i], self._pending[i])
-            with self._programs.started_by(i) if seed or self._programs.any_started else nullcontext():  # looking costs 50 microseconds
+            # looking costs 50 microseconds
+            with (
+                self._programs.started_by(i)
+                if seed or self._programs.any_started
+                else nullcontext()
+            ):
                 observation, info = values_of("reset", self._simulators[i].reset(**seed))
             self._store(i, observation, info, observation_out)
             if self._inner:
                 self._inner[i].taken()  # of steps that a wrapper has made in the reset
         except (Exception, SystemExit) as error:  # of any type
             if isinstance(error, TypeError) and "argument 'seed'" in str(error):
-                error = UnsupportedEnvironment(f"{error}. Write reset(self, *, seed=None, options=None), or {OLD_GYM}")
+                error = UnsupportedEnvironment(
+                    f"{error}. Write reset(self, *, seed=None, options=None), or {OLD_GYM}"
+                )
             self._fail(i, error, in_step=False)
         self._alive()
 
     def _attribute(self, name: str) -> Any:
         return attribute_of(self.spec, self._simulators[0], name)
 
-    def _store(self, i: int, observation: Any, info: Any, rows: NDArray[Any], terminated: bool = False) -> None:
+    def _store(
+        self, i: int, observation: Any, info: Any, rows: NDArray[Any], terminated: bool = False
+    ) -> None:
         """Writes what environment ``i`` shows, and its action mask if it has them."""
         self.pack(observation, rows[i : i + 1])
         if self.spec.masked is not None:
-            self.pack_mask(rows[i], None if terminated else mask_of(self._simulators[i], observation, info), terminated)
+            self.pack_mask(
+                rows[i],
+                None if terminated else mask_of(self._simulators[i], observation, info),
+                terminated,
+            )
 
     def _fail(self, i: int, error: BaseException, in_step: bool) -> None:
         """Notes ``error`` as a crash. Raises it with the environment and its step if it is a mistake that no replacement would mend."""

@@ -25,7 +25,8 @@ from zpala.rl.environments.wrapper_state import Learned
 from zpala.rl.seeding import next_seed
 from zpala.system.threads import LOOK_S
 
-_PAUSE_S = 0.2  # after the first replacement that fails; it doubles, because a port or a licence may need time to become free
+# after the first replacement that fails; it doubles, because a port or a licence may need time to become free
+_PAUSE_S = 0.2
 
 
 class ReplacingEnvironments(Environments):
@@ -94,14 +95,24 @@ class ReplacingEnvironments(Environments):
                 group.begin_step(actions[columns])
         episodes: list[Episode] = []
         for number, (share, columns) in enumerate(zip(self._shares, self._columns, strict=True)):
-            ended = self._step_group(number, actions[columns], StepRow._make(array[columns] for array in row))
-            episodes += [episode._replace(environment=share.start + episode.environment) for episode in ended]
+            ended = self._step_group(
+                number, actions[columns], StepRow._make(array[columns] for array in row)
+            )
+            episodes += [
+                episode._replace(environment=share.start + episode.environment) for episode in ended
+            ]
         self._collect_learned()
         return episodes
 
     def running(self, environment: int) -> Episode:
-        number = next(number for number, share in enumerate(self._shares) if environment < share.stop)
-        return self._groups[number].running(environment - self._shares[number].start)._replace(environment=environment)
+        number = next(
+            number for number, share in enumerate(self._shares) if environment < share.stop
+        )
+        return (
+            self._groups[number]
+            .running(environment - self._shares[number].start)
+            ._replace(environment=environment)
+        )
 
     def learned(self) -> list[Learned]:
         return [state for group in self._groups for state in group.learned()]
@@ -137,7 +148,9 @@ class ReplacingEnvironments(Environments):
             worker.close()
             attempts += 1
             self._pause(attempts)
-            self._groups[number] = self._create(self._shares[number], self._seeds[self._shares[number]])
+            self._groups[number] = self._create(
+                self._shares[number], self._seeds[self._shares[number]]
+            )
 
     def _workers(self) -> list[WorkerEnvironments]:
         return [group for group in self._groups if isinstance(group, WorkerEnvironments)]
@@ -161,10 +174,19 @@ class ReplacingEnvironments(Environments):
         if episodes:
             monitor.episodes_finished(len(episodes))
         elif not monitor.has_finished:
-            monitor.episode_reached(max(group.running(environment).length for environment in range(group.num_envs)))
+            monitor.episode_reached(
+                max(group.running(environment).length for environment in range(group.num_envs))
+            )
         return episodes
 
-    def _recover(self, monitor: CrashMonitor, number: int, crashed: Crashed, acting: NDArray[np.bool_], row: StepRow) -> list[Episode]:
+    def _recover(
+        self,
+        monitor: CrashMonitor,
+        number: int,
+        crashed: Crashed,
+        acting: NDArray[np.bool_],
+        row: StepRow,
+    ) -> list[Episode]:
         """Completes a step in which simulators have crashed. ``acting`` marks the columns that were to make a step."""
         group = self._groups[number]
         running = [group.running(environment) for environment in range(group.num_envs)]
@@ -173,10 +195,13 @@ class ReplacingEnvironments(Environments):
         culprits = {crash.environment for crash in crashed.crashes}
         longest = max(episode.length for episode in running)
         monitor.episode_reached(longest)
-        if unharmed := finished - culprits:  # for the monitor, an episode has crashed if the reset after it fails
+        # for the monitor, an episode has crashed if the reset after it fails
+        if unharmed := finished - culprits:
             monitor.episodes_finished(len(unharmed))
         for crash in crashed.crashes:
-            monitor.crashed(crash, longest if crash.environment is None else running[crash.environment].length)
+            monitor.crashed(
+                crash, longest if crash.environment is None else running[crash.environment].length
+            )
         penalised = {crash.environment for crash in crashed.crashes if monitor.penalises(crash)}
 
         replaced = self._replace(monitor, number, crashed.crashes, row.next_observation)
@@ -188,13 +213,22 @@ class ReplacingEnvironments(Environments):
             if monitor.penalty is not None and environment in penalised:
                 row.valid[columns] = row.terminated[columns] = acting[columns]
                 row.reward[columns] = np.where(acting[columns], -monitor.penalty, 0.0)
-                row.final_observation[columns] = row.next_observation[columns]  # its value isn't used, but it must be finite
-                episode = episode._replace(return_=episode.return_ - monitor.penalty, length=episode.length + 1)
+                # its value isn't used, but it must be finite
+                row.final_observation[columns] = row.next_observation[columns]
+                episode = episode._replace(
+                    return_=episode.return_ - monitor.penalty, length=episode.length + 1
+                )
             if episode.length or environment in culprits or None in culprits:
                 episodes.append(episode)
         return episodes
 
-    def _replace(self, monitor: CrashMonitor, number: int, crashes: Sequence[Crash], observation_out: NDArray[Any]) -> set[int]:
+    def _replace(
+        self,
+        monitor: CrashMonitor,
+        number: int,
+        crashes: Sequence[Crash],
+        observation_out: NDArray[Any],
+    ) -> set[int]:
         """Replaces instances of a group until all have begun an episode. Returns their numbers within the group."""
         replaced: set[int] = set()
         attempts = 0
@@ -203,7 +237,11 @@ class ReplacingEnvironments(Environments):
             if group.can_renew and not any(crash.fatal for crash in crashes):
                 lost = [crash.environment for crash in crashes if crash.environment is not None]
                 replaced.update(lost)
-                crashes = [crash for environment in lost for crash in self._renew(number, environment, observation_out)]
+                crashes = [
+                    crash
+                    for environment in lost
+                    for crash in self._renew(number, environment, observation_out)
+                ]
             else:
                 replaced.update(range(group.num_envs))
                 crashes = self._replace_group(number, observation_out)
@@ -213,7 +251,9 @@ class ReplacingEnvironments(Environments):
             monitor.replacement_failed(crashes[0], attempts)
             self._pause(attempts)
 
-    def _renew(self, number: int, environment: int, observation_out: NDArray[Any]) -> Sequence[Crash]:
+    def _renew(
+        self, number: int, environment: int, observation_out: NDArray[Any]
+    ) -> Sequence[Crash]:
         """Replaces one instance of a group. Returns the crashes of this attempt."""
         position = self._shares[number].start + environment
         self._seeds[position] = next_seed(self._seeds[position])
@@ -233,7 +273,14 @@ class ReplacingEnvironments(Environments):
         except (ConfigError, Interrupted):
             raise
         except (Exception, SystemExit) as error:  # of any type
-            return [Crash.of(error, None, f"creating environment {old.indices[0]} ({self.spec.id}):", fatal=True)]
+            return [
+                Crash.of(
+                    error,
+                    None,
+                    f"creating environment {old.indices[0]} ({self.spec.id}):",
+                    fatal=True,
+                )
+            ]
         new.load_learned(old.recent_learned, fixed=self._fixed)
         early = _try_set_args(new, self._given)
         crashes: Sequence[Crash] = []

@@ -9,7 +9,10 @@ import numpy as np
 from zpala.errors import UnsupportedEnvironment
 from zpala.rl.environments.names import OLD_GYM
 
-_VALUES = {"reset": ("observation", "info"), "step": ("observation", "reward", "terminated", "truncated", "info")}
+_VALUES = {
+    "reset": ("observation", "info"),
+    "step": ("observation", "reward", "terminated", "truncated", "info"),
+}
 
 
 def values_of(call: str, returned: Any, where: str = "") -> Any:

@@ -47,7 +47,9 @@ def vector_environment(
         ConfigError, UnsupportedEnvironment.
     """
     named, atari = resolve(env_id), atari or AtariSettings()
-    if single and (isinstance(named, AtariGame) or (isinstance(named, Factory) and _is_vector_factory(named))):
+    if single and (
+        isinstance(named, AtariGame) or (isinstance(named, Factory) and _is_vector_factory(named))
+    ):
         raise needs_single(env_id, single)
     if isinstance(named, AtariGame):
         if args:
@@ -64,10 +66,16 @@ def vector_environment(
         given["max_episode_steps"] = max_episode_steps
     if isinstance(named, str):
         registered = gymnasium.registry[named]
-        if single or registered.vector_entry_point is None or (max_episode_steps is not None and registered.max_episode_steps is None):
+        if (
+            single
+            or registered.vector_entry_point is None
+            or (max_episode_steps is not None and registered.max_episode_steps is None)
+        ):
             return None
         with _packages_named(env_id):
-            return gymnasium.make_vec(named, num_envs=num_envs, vectorization_mode="vector_entry_point", **given)
+            return gymnasium.make_vec(
+                named, num_envs=num_envs, vectorization_mode="vector_entry_point", **given
+            )
     if not _is_vector_factory(named):
         return None
     given |= _identity(env_id, instance)
@@ -81,7 +89,9 @@ def vector_environment(
     return _vector_of(env_id, named, node_envs, given)
 
 
-def _vector_of(env_id: str, factory: Factory, num_envs: int, args: Mapping[str, Any]) -> VectorEnv[Any, Any, Any]:
+def _vector_of(
+    env_id: str, factory: Factory, num_envs: int, args: Mapping[str, Any]
+) -> VectorEnv[Any, Any, Any]:
     with own_settings_kept(), registrations_of(env_id):
         env = factory.make(num_envs=num_envs, **args)
     if not isinstance(env, VectorEnv) or env.num_envs < 1:
@@ -103,7 +113,9 @@ def needs_single(env_id: str, setting: str) -> UnsupportedEnvironment:
     named = resolve(env_id)
     instead = "name a factory that returns one gymnasium.Env"
     if isinstance(named, AtariGame):
-        instead = f"use --env gymnasium:make --env-arg id=ALE/{named.rom.title().replace('_', '')}-v5"
+        instead = (
+            f"use --env gymnasium:make --env-arg id=ALE/{named.rom.title().replace('_', '')}-v5"
+        )
     return UnsupportedEnvironment(
         f"environment {env_id!r} steps all its environments in one call, so {setting} can't be used. Leave it out, or {instead}"
     )
@@ -132,14 +144,18 @@ def plain_environment(
         if max_episode_steps is not None:
             given["max_episode_steps"] = max_episode_steps
         with _packages_named(env_id):  # without Gymnasium's checker: zpala has its own checks
-            env = gymnasium.make(named, **{"disable_env_checker": True, **given}, **_identity(env_id, instance))
+            env = gymnasium.make(
+                named, **{"disable_env_checker": True, **given}, **_identity(env_id, instance)
+            )
         return wrap(env, wrappers)
     with own_settings_kept(), registrations_of(env_id):
         env = named.make(**given, **_identity(env_id, instance))
     if isinstance(env, VectorEnv):
         if wrappers or max_episode_steps is not None:
             env.close()
-            raise needs_single(env_id, "environment.wrappers" if wrappers else "environment.max_episode_steps")
+            raise needs_single(
+                env_id, "environment.wrappers" if wrappers else "environment.max_episode_steps"
+            )
         return as_gymnasium_vector(env)
     if is_parallel(env):
         return wrap_agents(env, wrappers, max_episode_steps)
@@ -149,7 +165,11 @@ def plain_environment(
             "return pettingzoo.utils.aec_to_parallel(env). For a game against an opponent, see examples/board_game.py"
         )
     if not isinstance(env, gymnasium.Env):
-        advice = f". For environments of the older package gym, {OLD_GYM}" if hasattr(env, "step") else ""
+        advice = (
+            f". For environments of the older package gym, {OLD_GYM}"
+            if hasattr(env, "step")
+            else ""
+        )
         raise UnsupportedEnvironment(
             f"environment {env_id!r}: the factory must return a gymnasium.Env, a gymnasium.vector.VectorEnv or a "
             f"pettingzoo.ParallelEnv, not {env!r}{_vector_advice(env) or advice}"
@@ -190,7 +210,9 @@ def _packages_named(env_id: str) -> Iterator[None]:
         with own_settings_kept(), registrations_of(env_id):
             yield
     except gymnasium.error.DependencyNotInstalled as error:
-        raise UnsupportedEnvironment(f"environment {env_id!r} needs a package that is not installed: {error}") from error
+        raise UnsupportedEnvironment(
+            f"environment {env_id!r} needs a package that is not installed: {error}"
+        ) from error
 
 
 def _is_vector_factory(factory: Factory) -> bool:

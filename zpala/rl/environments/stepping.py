@@ -31,13 +31,21 @@ from numpy.typing import NDArray
 from zpala.errors import EnvironmentFailed, UnsupportedEnvironment
 from zpala.rl.environments.action_spaces import ActionSpace, Box, for_simulator
 from zpala.rl.environments.crashes import Crash
-from zpala.rl.environments.observations import ObservationPart, Packing, aligned, describe_array, is_image, unpack
+from zpala.rl.environments.observations import (
+    ObservationPart,
+    Packing,
+    aligned,
+    describe_array,
+    is_image,
+    unpack,
+)
 from zpala.rl.environments.wrapper_state import Learned, learned, load_learned
 
 NOT_FINITE = "which is not a finite number"
 _REMEMBER_S = 1.0  # between two copies of the wrappers' state
 _REMEMBER_SHARE = 0.05  # of the time that these copies may take
-MASK, MASK_METHOD = "action_mask", "action_masks"  # in ``info`` or an observation, and of the environment
+# in ``info`` or an observation, and of the environment
+MASK, MASK_METHOD = "action_mask", "action_masks"
 
 
 class MaskedRow(NamedTuple):
@@ -94,22 +102,41 @@ class EnvironmentSpec:
         """The same environment with action masks beside its observations."""
         if isinstance(self.actions, Box):
             raise ValueError(f"{self.id}: Box actions have no masks")
-        observation = ObservationPart("observation", self.observation_shape, self.observation_dtype, 0)
-        mask = ObservationPart(MASK, (sum(self.actions.sizes),), np.dtype(np.uint8), aligned(observation.nbytes))
+        observation = ObservationPart(
+            "observation", self.observation_shape, self.observation_dtype, 0
+        )
+        mask = ObservationPart(
+            MASK, (sum(self.actions.sizes),), np.dtype(np.uint8), aligned(observation.nbytes)
+        )
         row_bytes = aligned(mask.offset + mask.nbytes)
-        return replace(self, observation_shape=(row_bytes,), observation_dtype=mask.dtype, masked=MaskedRow(observation, mask))
+        return replace(
+            self,
+            observation_shape=(row_bytes,),
+            observation_dtype=mask.dtype,
+            masked=MaskedRow(observation, mask),
+        )
 
     def without_masks(self) -> EnvironmentSpec:
         """The spec without masks, for the network."""
         if self.masked is None:
             return self
         observation = self.masked.observation
-        return replace(self, observation_shape=observation.shape, observation_dtype=observation.dtype, masked=None)
+        return replace(
+            self,
+            observation_shape=observation.shape,
+            observation_dtype=observation.dtype,
+            masked=None,
+        )
 
     @property
     def images(self) -> bool:
         """Whether an observation is an image or has one."""
-        return any(is_image(shape) for shape in ([part.shape for part in self.parts] or [self.without_masks().observation_shape]))
+        return any(
+            is_image(shape)
+            for shape in (
+                [part.shape for part in self.parts] or [self.without_masks().observation_shape]
+            )
+        )
 
     def observation(self) -> str:
         """Shape and type of an observation and its parts, in one line."""
@@ -120,7 +147,11 @@ class EnvironmentSpec:
 
     def agreement(self) -> dict[str, str]:
         """Settings that must be equal on all nodes."""
-        return {"observation": self.observation(), "action": self.actions.describe(), "environment": self.protocol}
+        return {
+            "observation": self.observation(),
+            "action": self.actions.describe(),
+            "environment": self.protocol,
+        }
 
 
 class Episode(NamedTuple):
@@ -169,7 +200,8 @@ class Environments:
 
     resets_on_next_step = False  # autoreset mode NEXT_STEP
     can_renew = False  # whether ``renew`` can replace one simulator, and keep the others
-    recent_learned: Sequence[Learned] = ()  # the result of ``learned`` about a second of stepping ago; any thread may read it
+    # the result of ``learned`` about a second of stepping ago; any thread may read it
+    recent_learned: Sequence[Learned] = ()
 
     def __init__(
         self,
@@ -185,18 +217,24 @@ class Environments:
         self._env_steps = np.zeros(num_envs, np.int64)  # since the reset
         self._lengths = np.zeros(num_envs, np.int64)  # of the episodes, in env_steps
         self._returns = np.zeros(num_envs)  # so far; raw, as those of episodes
-        self._raw_rewards: NDArray[np.float64] | None = None  # f64[n] of this step, where wrappers may change them for learning
-        self._metrics: list[Mapping[str, float]] = [{}] * num_envs  # of the episodes that ended last
+        # f64[n] of this step, where wrappers may change them for learning
+        self._raw_rewards: NDArray[np.float64] | None = None
+        # of the episodes that ended last
+        self._metrics: list[Mapping[str, float]] = [{}] * num_envs
         self._none = np.zeros(num_envs, np.bool_)
         self._resetting = self._none  # environments whose next step only resets them
         self._first_args: dict[str, Any] = {}  # before ``set_args`` changed them
         self._given: Mapping[str, Any] = {}  # to ``set_args``
-        self._began_with: list[Mapping[str, Any]] = [{}] * num_envs  # ``_given`` at the beginning of the present episodes
-        self._pending: list[dict[str, Any]] = [{} for _ in range(num_envs)]  # attributes that each environment gets at its next reset
+        # ``_given`` at the beginning of the present episodes
+        self._began_with: list[Mapping[str, Any]] = [{}] * num_envs
+        # attributes that each environment gets at its next reset
+        self._pending: list[dict[str, Any]] = [{} for _ in range(num_envs)]
         self._simulators = list(simulators)
-        self.before_call: Callable[[int, bool], None] = lambda environment, in_step: None  # of a single simulator's step or reset
+        # of a single simulator's step or reset
+        self.before_call: Callable[[int, bool], None] = lambda environment, in_step: None
         self._crashes: dict[int, Crash] = {}  # by environment, until it is renewed
-        self._states: list[Learned] = [{} for _ in simulators]  # of each simulator's wrappers, as last read
+        # of each simulator's wrappers, as last read
+        self._states: list[Learned] = [{} for _ in simulators]
         self._fixed = False  # as given to ``load_learned``
         self._remember_at = 0.0
         self._claimed: list[int] = []
@@ -269,7 +307,13 @@ class Environments:
 
     def running(self, environment: int) -> Episode:
         """The episode of ``environment`` so far."""
-        return Episode(environment, float(self._returns[environment]), int(self._lengths[environment]), {}, self._began_with[environment])
+        return Episode(
+            environment,
+            float(self._returns[environment]),
+            int(self._lengths[environment]),
+            {},
+            self._began_with[environment],
+        )
 
     def acting(self) -> NDArray[np.bool_]:
         """Marks the columns whose next step will be valid, unless it crashes."""
@@ -284,7 +328,9 @@ class Environments:
             return True
         try:
             observation, info = env.reset(seed=seed)
-            return info.get(MASK) is not None or np.shape(observation[MASK]) == (sum(actions.sizes),)
+            return info.get(MASK) is not None or np.shape(observation[MASK]) == (
+                sum(actions.sizes),
+            )
         except Exception:  # of any type
             return False
 
@@ -293,7 +339,11 @@ class Environments:
 
         A simulator that has crashed is not asked; its last good state is used.
         """
-        lost = self._crashes.keys() if len(self._simulators) == self.num_envs or not self._crashes else {0}
+        lost = (
+            self._crashes.keys()
+            if len(self._simulators) == self.num_envs or not self._crashes
+            else {0}
+        )
         for number, simulator in enumerate(self._simulators):
             if number not in lost:
                 self._states[number] = learned(simulator)
@@ -305,7 +355,9 @@ class Environments:
         ``fixed``: running statistics no longer change, as evaluation needs them.
         """
         self._fixed = fixed
-        for number, (simulator, state) in enumerate(zip(self._simulators, cycle(states), strict=False)):
+        for number, (simulator, state) in enumerate(
+            zip(self._simulators, cycle(states), strict=False)
+        ):
             load_learned(simulator, state, fixed=fixed)
             self._states[number] = state
 
@@ -338,7 +390,8 @@ class Environments:
         while self._claimed:
             _owners.pop(self._claimed.pop(), None)
         while self._simulators:
-            with suppress(Exception):  # the steps are done, and some packages raise where nothing is open
+            # the steps are done, and some packages raise where nothing is open
+            with suppress(Exception):
                 self._simulators.pop().close()
 
     def _claim(self, env: Any) -> None:
@@ -378,7 +431,9 @@ class Environments:
         """Notes a number that is not finite as a crash, unless ``environment`` has crashed before it returned that number."""
         known = self._crashes.get(environment)
         if known is None or (in_step and not known.in_step):
-            self._crashes[environment] = Crash(environment, f"{self._where(environment)} {value}, {NOT_FINITE}", in_step=in_step)
+            self._crashes[environment] = Crash(
+                environment, f"{self._where(environment)} {value}, {NOT_FINITE}", in_step=in_step
+            )
 
     def _attribute(self, name: str) -> Any:
         """The value of an attribute in the first environment. Raises UnsupportedEnvironment without one."""
@@ -407,16 +462,26 @@ class Environments:
         if self.spec.masked is None or isinstance(self.spec.actions, Box):
             return
         part, sizes = self.spec.masked.mask, self.spec.actions.sizes
-        mask = np.ones(part.shape) if terminated else np.hstack(given) if isinstance(given, tuple | list) else np.asarray(given)
+        mask = (
+            np.ones(part.shape)
+            if terminated
+            else np.hstack(given)
+            if isinstance(given, tuple | list)
+            else np.asarray(given)
+        )
         if mask.shape != part.shape or mask.dtype.kind not in "biuf":
-            raise UnsupportedEnvironment(f"the action mask is {given!r}; it must have one number for each action, {part.shape[0]} in all")
+            raise UnsupportedEnvironment(
+                f"the action mask is {given!r}; it must have one number for each action, {part.shape[0]} in all"
+            )
         legal = mask != 0
         legal |= np.repeat(~np.logical_or.reduceat(legal, np.cumsum((0, *sizes[:-1]))), sizes)
         row[part.offset : part.offset + part.nbytes] = legal
 
     def _seen(self, rows: NDArray[Any]) -> NDArray[Any]:
         """The observations in ``rows`` without their masks: a view."""
-        return rows if self.spec.masked is None else unpack(self.spec.masked[:1], rows)["observation"]
+        return (
+            rows if self.spec.masked is None else unpack(self.spec.masked[:1], rows)["observation"]
+        )
 
     def _finish(self, ended: NDArray[np.bool_]) -> list[Episode]:
         """The episodes of the environments ``ended``; new ones begin."""
@@ -434,7 +499,9 @@ class Environments:
         at = f"env_step {step:,}" if step else "the first reset"
         return f"environment {self.indices[environment]} ({self.spec.id}), {at}:"
 
-    def _check_observations(self, rows: NDArray[Any], terminated: NDArray[np.bool_], stepped: NDArray[np.bool_]) -> None:
+    def _check_observations(
+        self, rows: NDArray[Any], terminated: NDArray[np.bool_], stepped: NDArray[np.bool_]
+    ) -> None:
         """Notes NaN and infinity in the observations ``rows`` [n, ...] as crashes: of a step where ``stepped``, else of a reset.
 
         After ``terminated`` they become 0 instead: some simulators end an episode when its physics diverges, and the value of such an

@@ -32,7 +32,9 @@ class SuperSuitVector(VectorEnv[Any, Any, Any]):
         self.observation_space = batch_space(env.observation_space, env.num_envs)
         self.action_space = batch_space(env.action_space, env.num_envs)
 
-    def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[Any, dict[str, Any]]:
+    def reset(
+        self, *, seed: int | None = None, options: dict[str, Any] | None = None
+    ) -> tuple[Any, dict[str, Any]]:
         observations, infos = self.env.reset(seed=seed)
         return observations, _by_name(infos)
 
@@ -40,8 +42,12 @@ class SuperSuitVector(VectorEnv[Any, Any, Any]):
         observations, rewards, terminated, truncated, infos = self.env.step(actions)
         named = _by_name(infos)
         if np.any(terminated) or np.any(truncated):
-            newest = iterate(self.observation_space, observations)  # for an agent that ends before the others
-            named["final_obs"] = [info.get("terminal_observation", observation) for info, observation in zip(infos, newest, strict=True)]
+            # for an agent that ends before the others
+            newest = iterate(self.observation_space, observations)
+            named["final_obs"] = [
+                info.get("terminal_observation", observation)
+                for info, observation in zip(infos, newest, strict=True)
+            ]
             named["final_info"] = _by_name(infos)
         return observations, rewards, terminated, truncated, named
 

@@ -27,14 +27,24 @@ class VectorEnvironments(Environments):
     """
 
     def __init__(
-        self, env: VectorEnv[Any, Any, Any], spec: EnvironmentSpec, reset_seed: Any, alive: Callable[[], None] = lambda: None
+        self,
+        env: VectorEnv[Any, Any, Any],
+        spec: EnvironmentSpec,
+        reset_seed: Any,
+        alive: Callable[[], None] = lambda: None,
     ) -> None:
         mode = env.metadata.get("autoreset_mode")
         if mode not in (AutoresetMode.SAME_STEP, AutoresetMode.NEXT_STEP):
             raise UnsupportedEnvironment(
                 f"environment {spec.id!r}: autoreset_mode is {mode}; zpala needs AutoresetMode.SAME_STEP or NEXT_STEP in the metadata"
             )
-        super().__init__([env], spec, env.num_envs, (env.single_observation_space, env.single_action_space), alive)
+        super().__init__(
+            [env],
+            spec,
+            env.num_envs,
+            (env.single_observation_space, env.single_action_space),
+            alive,
+        )
         if type(env) in (SyncVectorEnv, AsyncVectorEnv):
             # Gymnasium puts the infos of all environments into arrays, which fails where a value changes its type.
             env._add_info = _needed  # type: ignore[assignment,method-assign]  # noqa: SLF001  # no public hook comes before that
@@ -53,7 +63,11 @@ class VectorEnvironments(Environments):
                 f"environment {self.spec.id!r}: a wrapper forwards attributes with __getattr__, so set_attr would change {name!r} only in "
                 "that wrapper. Remove __getattr__, or name a factory of one environment and use --workers"
             )
-        return changeable(self.spec, name, env.get_attr(name)[0] if all(env.call("has_wrapper_attr", name)) else MISSING)
+        return changeable(
+            self.spec,
+            name,
+            env.get_attr(name)[0] if all(env.call("has_wrapper_attr", name)) else MISSING,
+        )
 
     def _set_args(self, resetting: NDArray[np.bool_]) -> None:
         """Gives the environments ``resetting`` their new attributes."""
@@ -85,11 +99,17 @@ class VectorEnvironments(Environments):
     def _step_all(self, actions: NDArray[Any], row: StepRow) -> NDArray[np.float64]:
         self._set_args(self._resetting if self.resets_on_next_step else ~self._none)
         returned = self._call("step", actions)
-        observation, reward, terminated, truncated, self._info = values_of("step", returned, f"environment {self.spec.id!r}: ")
+        observation, reward, terminated, truncated, self._info = values_of(
+            "step", returned, f"environment {self.spec.id!r}: "
+        )
         self._alive()
         self.pack(observation, row.next_observation)
         row.terminated[...], row.truncated[...] = terminated, truncated
-        self._pack_masks(row.next_observation, self._info, row.terminated if self.resets_on_next_step else self._none)
+        self._pack_masks(
+            row.next_observation,
+            self._info,
+            row.terminated if self.resets_on_next_step else self._none,
+        )
         for i in np.flatnonzero(row.terminated | row.truncated).tolist():
             self._metrics[i] = metrics_of(last_info(self._info, i, self.num_envs))
             if not self.resets_on_next_step:
@@ -98,7 +118,9 @@ class VectorEnvironments(Environments):
                         f"environment {self.spec.id!r}: autoreset: a step ended an episode (SAME_STEP), but its info has no final_obs"
                     )
                 self.pack(self._info["final_obs"][i], row.final_observation[i : i + 1])
-                self._pack_masks(row.final_observation, self._info.get("final_info", {}), row.terminated, i)
+                self._pack_masks(
+                    row.final_observation, self._info.get("final_info", {}), row.terminated, i
+                )
         return np.asarray(reward, dtype=np.float64).reshape(self.num_envs)
 
     def _call(self, method: str, *arguments: Any, **keywords: Any) -> Any:
@@ -109,14 +131,23 @@ class VectorEnvironments(Environments):
         except UnsupportedEnvironment:
             raise
         except (Exception, SystemExit) as error:  # of any type
-            if isinstance(env.unwrapped, AsyncVectorEnv) and isinstance(error, EOFError | ConnectionError):
-                for process in env.unwrapped.processes:  # one has died, and ``close`` would wait forever for replies of the others
+            if isinstance(env.unwrapped, AsyncVectorEnv) and isinstance(
+                error, EOFError | ConnectionError
+            ):
+                # one has died, and ``close`` would wait forever for replies of the others
+                for process in env.unwrapped.processes:
                     process.kill()
             where = f"environments {self.indices[0]} to {self.indices[-1]} ({self.spec.id}), a {method}:"
             self._crashes[0] = crash = Crash.of(error, None, where, fatal=True)
             raise Crashed([crash]) from error
 
-    def _pack_masks(self, rows: NDArray[Any], info: Mapping[str, Any], terminated: NDArray[np.bool_], only: int | None = None) -> None:
+    def _pack_masks(
+        self,
+        rows: NDArray[Any],
+        info: Mapping[str, Any],
+        terminated: NDArray[np.bool_],
+        only: int | None = None,
+    ) -> None:
         """Writes the action masks of all environments, or of one, if there are any."""
         if self.spec.masked is None:
             return
@@ -135,5 +166,8 @@ def _needed(infos: dict[str, Any], info: dict[str, Any], environment: int) -> di
         if name in info:
             infos.setdefault(name, {})[environment] = info[name]
     if "final_info" in info:
-        infos["final_info"] = _needed(infos.get("final_info", {}), dict(info["final_info"]), environment)  # the reset may change it
+        # the reset may change it
+        infos["final_info"] = _needed(
+            infos.get("final_info", {}), dict(info["final_info"]), environment
+        )
     return infos

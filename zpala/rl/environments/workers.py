@@ -32,7 +32,8 @@ from zpala.system.signals import ending_signals
 from zpala.system.threads import LOOK_S
 
 PATIENCE = 4.0  # the timeout of a call is at least this multiple of the longest call so far
-_CREATION_S = 30.0  # in addition to the timeout, for the imports of a new process and the start of its simulators
+# in addition to the timeout, for the imports of a new process and the start of its simulators
+_CREATION_S = 30.0
 _CLOSE_S = 2.0  # for the ``close`` of a worker's environments
 _WRAPPER_STATE_S = 10.0  # timeout of a worker that is asked for the state of its wrappers
 _ABANDON = signal.SIGUSR2  # makes a worker leave the call of its simulator, so that it can close it
@@ -192,13 +193,17 @@ class WorkerEnvironments(Environments):
         self._fatal: Crash | None = None
         self._state_requests = 0
         self._close_by = math.inf
-        self._process = ChildProcess(_serve, make, name, list(seeds), instances, start_method=start_fork_server(__name__))
+        self._process = ChildProcess(
+            _serve, make, name, list(seeds), instances, start_method=start_fork_server(__name__)
+        )
         _limit_transfers(self._process.connection, timeout.limit_s + _CREATION_S)
 
     def wait_until_created(self) -> None:
         """Raises ``Crashed`` or ConfigError if the worker can't create its environments."""
         if not self._created:
-            self.spec = self._receive(Created, extra_s=_CREATION_S + (self.num_envs - 1) * self._timeout.limit_s).spec
+            self.spec = self._receive(
+                Created, extra_s=_CREATION_S + (self.num_envs - 1) * self._timeout.limit_s
+            ).spec
             self._created = True
 
     def begin_reset(self) -> None:
@@ -324,7 +329,8 @@ class WorkerEnvironments(Environments):
             arrived = connection.poll(LOOK_S)
             self._alive()
             now = time.monotonic()
-            waited_s += min(now - looked_at, 5 * LOOK_S)  # more: this process was paused, and probably the worker, too
+            # more: this process was paused, and probably the worker, too
+            waited_s += min(now - looked_at, 5 * LOOK_S)
             looked_at = now
             if arrived:
                 break
@@ -332,7 +338,11 @@ class WorkerEnvironments(Environments):
                 self._lose(self._death())
             if waited_s > self._timeout.limit_s + extra_s:
                 advice = "If it is just slow, increase environment.timeout_s"
-                self._lose(self._crash(f"it has not returned from a call for {self._timeout.limit_s + extra_s:.3g} s. {advice}"))
+                self._lose(
+                    self._crash(
+                        f"it has not returned from a call for {self._timeout.limit_s + extra_s:.3g} s. {advice}"
+                    )
+                )
             ended = self._process.poll() is not None
         if not extra_s:
             self._timeout.returned_after(waited_s)
@@ -352,10 +362,23 @@ class WorkerEnvironments(Environments):
     def _crash(self, problem: str) -> Crash:
         """Blames the simulator that the worker has called last."""
         if self._calling is None:
-            return Crash(None, f"environment {', '.join(map(str, self.indices))} ({self._name}): {problem}", fatal=True)
+            return Crash(
+                None,
+                f"environment {', '.join(map(str, self.indices))} ({self._name}): {problem}",
+                fatal=True,
+            )
         environment, in_step = self._calling.environment, self._calling.in_step
-        call = f"step {self._running[environment].length + 1:,} of an episode" if in_step else "a reset"
-        return Crash(environment, f"environment {self.indices[environment]} ({self._name}), {call}: {problem}", in_step=in_step, fatal=True)
+        call = (
+            f"step {self._running[environment].length + 1:,} of an episode"
+            if in_step
+            else "a reset"
+        )
+        return Crash(
+            environment,
+            f"environment {self.indices[environment]} ({self._name}), {call}: {problem}",
+            in_step=in_step,
+            fatal=True,
+        )
 
     def _lose(self, crash: Crash) -> NoReturn:
         self._fatal = crash
@@ -372,27 +395,38 @@ def _limit_transfers(connection: Connection, limit_s: float) -> None:
     with socket.fromfd(connection.fileno(), socket.AF_UNIX, socket.SOCK_STREAM) as duplicate:
         duplicate.setblocking(True)  # the user's code may have set a default timeout
         for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
-            duplicate.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", int(min(limit_s, 1e6)), 0))
+            duplicate.setsockopt(
+                socket.SOL_SOCKET, option, struct.pack("ll", int(min(limit_s, 1e6)), 0)
+            )
 
 
 # ---- in a worker ----------------------------------------------------------------------------------------------------------------------
 
 
-def _serve(node: Connection, make: Callable[..., Environments], name: str, seeds: list[int], instances: Sequence[Instance]) -> None:
+def _serve(
+    node: Connection,
+    make: Callable[..., Environments],
+    name: str,
+    seeds: list[int],
+    instances: Sequence[Instance],
+) -> None:
     """Creates the environments of ``instances``, and answers requests until the node closes the connection."""
-    for number in ending_signals():  # schedulers signal all processes, but the node needs its environments for its last checkpoint
+    # schedulers signal all processes, but the node needs its environments for its last checkpoint
+    for number in ending_signals():
         signal.signal(number, lambda *_: None)
     torch.set_flush_denormal(True)  # as in a node
     seed_process(seeds[0])
     environments = None
-    with suppress(KeyboardInterrupt, OSError):  # the node has abandoned a call, or closed the connection
+    # the node has abandoned a call, or closed the connection
+    with suppress(KeyboardInterrupt, OSError):
         try:
             signal.signal(_ABANDON, signal.default_int_handler)
             environments = make(len(seeds), seeds=seeds, instances=instances)
             _Server(node, environments).serve()
         except ConfigError as error:
             node.send(Failed(error))
-        except (Exception, SystemExit) as error:  # of any type, which the node may not be able to import
+        except (Exception, SystemExit) as error:
+            # of any type, which the node may not be able to import
             where = f"{'creating ' if environments is None else ''}environment {instances[0].index} ({name}):"
             node.send(Failed(Crash.of(error, None, where, fatal=True)))
         finally:
@@ -425,7 +459,8 @@ class _Server:
             try:
                 self._node.send(calling)
             except OSError:
-                raise KeyboardInterrupt from None  # the node has closed the connection; this must not count as a crash
+                # the node has closed the connection; this must not count as a crash
+                raise KeyboardInterrupt from None
 
     def _reply(self, request: Request) -> Stepped | WrapperState | Done:
         environments, row = self._environments, self._row
@@ -435,7 +470,9 @@ class _Server:
             case Reset():
                 return self._stepped(lambda: environments.reset(row.next_observation))
             case Renew(environment, seed):
-                return self._stepped(lambda: environments.renew(environment, seed, row.next_observation))
+                return self._stepped(
+                    lambda: environments.renew(environment, seed, row.next_observation)
+                )
             case GetWrapperState(number):
                 try:
                     return WrapperState(number, environments.learned())
@@ -458,9 +495,15 @@ class _Server:
             episodes = call() or []
         except Crashed as crashed:
             episodes, crashes = list(crashed.episodes), crashed.crashes
-        learned = None if environments.recent_learned is self._sent_learned else environments.recent_learned
+        learned = (
+            None
+            if environments.recent_learned is self._sent_learned
+            else environments.recent_learned
+        )
         self._sent_learned = environments.recent_learned
-        running = [environments.running(environment) for environment in range(environments.num_envs)]
+        running = [
+            environments.running(environment) for environment in range(environments.num_envs)
+        ]
         return Stepped(self._row, episodes, crashes, running, environments.acting(), learned)
 
 

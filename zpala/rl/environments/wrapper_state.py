@@ -25,14 +25,16 @@ from gymnasium.vector import AsyncVectorEnv, VectorEnv
 from zpala.errors import UnsupportedEnvironment
 from zpala.rl.environments.layers import is_pettingzoo
 
-Learned = dict[str, list[Any]]  # JSON: states by the names of class and attribute, the outermost wrapper first
+# JSON: states by the names of class and attribute, the outermost wrapper first
+Learned = dict[str, list[Any]]
 
 _log = logging.getLogger(__name__)
 
 _FIELDS = ("mean", "count", "n", "var", "std", "M2", "S")  # of running statistics
 _DEPTH = 3  # how far below a wrapper statistics are found: an attribute, a key of it, ...
 _LARGE = 300  # attributes or items; objects with more are data
-_IN_PROCESSES = ("obs_rms", "return_rms")  # of ``AsyncVectorEnv``, which finds attributes only by name; these are Gymnasium's
+# of ``AsyncVectorEnv``, which finds attributes only by name; these are Gymnasium's
+_IN_PROCESSES = ("obs_rms", "return_rms")
 
 
 def learned(env: Any) -> Learned:
@@ -47,10 +49,18 @@ def learned(env: Any) -> Learned:
             try:
                 found[type(layer).__name__].append(encoded(layer.state_dict()))
             except Exception as error:  # of any type: it is the user's
-                raise UnsupportedEnvironment(f"{type(layer).__name__}.state_dict(): {type(error).__name__}: {error}") from error
+                raise UnsupportedEnvironment(
+                    f"{type(layer).__name__}.state_dict(): {type(error).__name__}: {error}"
+                ) from error
         for name, statistics in _statistics(layer):
             fields = _fields(statistics)
-            found[name].append({field: encoded(fields[field]) for field in _FIELDS if _is_number(fields.get(field))})
+            found[name].append(
+                {
+                    field: encoded(fields[field])
+                    for field in _FIELDS
+                    if _is_number(fields.get(field))
+                }
+            )
     return dict(found)
 
 
@@ -74,17 +84,26 @@ def load_learned(env: Any, state: Learned, *, fixed: bool = False) -> None:
             try:
                 layer.load_state_dict(decoded(following(type(layer).__name__)))
             except Exception as error:  # of any type: it is the user's
-                raise UnsupportedEnvironment(f"{type(layer).__name__}.load_state_dict(): {type(error).__name__}: {error}") from error
+                raise UnsupportedEnvironment(
+                    f"{type(layer).__name__}.load_state_dict(): {type(error).__name__}: {error}"
+                ) from error
         changed = defaultdict(list)
         for name, statistics in list(_statistics(layer)):
             if name in state:
-                fields, loading = _fields(statistics), {field: decoded(value) for field, value in following(name).items()}
+                fields, loading = (
+                    _fields(statistics),
+                    {field: decoded(value) for field, value in following(name).items()},
+                )
                 before, now = np.shape(loading["mean"]), np.shape(fields["mean"])
                 if before and now and before != now:  # a single number fits all
                     _log_shapes(name, before, now)
                 else:
                     fields.update(loading)
-                if fixed and hasattr(statistics, "update") and not isinstance(statistics, dict | gymnasium.Env | VectorEnv):
+                if (
+                    fixed
+                    and hasattr(statistics, "update")
+                    and not isinstance(statistics, dict | gymnasium.Env | VectorEnv)
+                ):
                     statistics.update = _unchanged
             changed[name].append(statistics)
         if isinstance(layer, AsyncVectorEnv):  # these were copies
@@ -104,7 +123,9 @@ def is_finite(state: Any) -> bool:
 @cache
 def _log_shapes(name: str, before: tuple[int, ...], now: tuple[int, ...]) -> None:
     """Logged once, not for every environment."""
-    _log.warning("%s starts anew: its statistics had the shape %s, and it needs %s", name, before, now)
+    _log.warning(
+        "%s starts anew: its statistics had the shape %s, and it needs %s", name, before, now
+    )
 
 
 def _unchanged(*args: Any, **kwargs: Any) -> None:
@@ -131,7 +152,9 @@ def _is_environment(value: Any) -> bool:
 def _has_state(layer: Any) -> bool:
     if is_pettingzoo(layer):  # its wrappers forward every attribute
         layer = type(layer)
-    return callable(getattr(layer, "state_dict", None)) and callable(getattr(layer, "load_state_dict", None))
+    return callable(getattr(layer, "state_dict", None)) and callable(
+        getattr(layer, "load_state_dict", None)
+    )
 
 
 def _statistics(layer: Any) -> Iterator[tuple[str, Any]]:
@@ -139,7 +162,9 @@ def _statistics(layer: Any) -> Iterator[tuple[str, Any]]:
     if isinstance(layer, AsyncVectorEnv):
         for name in _IN_PROCESSES:
             if all(layer.call("has_wrapper_attr", name)):
-                yield from ((f"{type(layer).__name__}.{name}", copy) for copy in layer.get_attr(name))
+                yield from (
+                    (f"{type(layer).__name__}.{name}", copy) for copy in layer.get_attr(name)
+                )
     elif not _has_state(layer):
         yield from _statistics_below(type(layer).__name__, layer, _DEPTH)
 
@@ -148,10 +173,14 @@ def _statistics_below(name: str, holder: Any, depth: int) -> Iterator[tuple[str,
     fields = _fields(holder)
     if len(fields) > _LARGE:
         return
-    if _is_number(fields.get("mean")) and (_is_number(fields.get("count")) or _is_number(fields.get("n"))):
+    if _is_number(fields.get("mean")) and (
+        _is_number(fields.get("count")) or _is_number(fields.get("n"))
+    ):
         yield name, holder
     for key, value in list(fields.items()) if depth else ():
-        if not _is_environment(value) and not isinstance(value, gymnasium.Space | type | ModuleType):
+        if not _is_environment(value) and not isinstance(
+            value, gymnasium.Space | type | ModuleType
+        ):
             yield from _statistics_below(f"{name}.{key}", value, depth - 1)
 
 
@@ -159,12 +188,18 @@ def _fields(holder: Any) -> MutableMapping[Any, Any]:
     """The attributes of an object, or the items of a dictionary or list."""
     if isinstance(holder, dict):
         return holder
-    return dict(enumerate(holder)) if isinstance(holder, list | tuple) else getattr(holder, "__dict__", {})
+    return (
+        dict(enumerate(holder))
+        if isinstance(holder, list | tuple)
+        else getattr(holder, "__dict__", {})
+    )
 
 
 def _is_number(value: Any) -> bool:
     """Also an array of numbers."""
-    return isinstance(value, int | float | np.number | torch.Tensor) or (isinstance(value, np.ndarray) and value.dtype.kind in "iuf")
+    return isinstance(value, int | float | np.number | torch.Tensor) or (
+        isinstance(value, np.ndarray) and value.dtype.kind in "iuf"
+    )
 
 
 def encoded(value: Any) -> Any:
@@ -175,7 +210,11 @@ def encoded(value: Any) -> Any:
         return {"tensor": encoded(value.detach().cpu().numpy())}
     if isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "biufc":
         data = b64encode(np.ascontiguousarray(value).tobytes()).decode()
-        return {"array": data, "dtype": value.dtype.str, "shape": None if isinstance(value, np.generic) else list(value.shape)}
+        return {
+            "array": data,
+            "dtype": value.dtype.str,
+            "shape": None if isinstance(value, np.generic) else list(value.shape),
+        }
     if value is None or isinstance(value, bool | int | float | str):
         return value
     if isinstance(value, list):
@@ -184,7 +223,9 @@ def encoded(value: Any) -> Any:
         return {"tuple": [encoded(each) for each in value]}
     if isinstance(value, Mapping):
         return {"items": [[encoded(key), encoded(each)] for key, each in value.items()]}
-    raise TypeError(f"a checkpoint can't hold {value!r}. Return numbers, strings, arrays, tensors, and lists and dicts of them")
+    raise TypeError(
+        f"a checkpoint can't hold {value!r}. Return numbers, strings, arrays, tensors, and lists and dicts of them"
+    )
 
 
 def decoded(value: Any) -> Any:

@@ -28,7 +28,9 @@ def parse_wrapper(text: str) -> tuple[str, list[Any], dict[str, Any]]:
     """
     name, args, kwargs = parse_call(text)
     if ":" not in name and name not in _shipped():
-        raise ValueError(f"gymnasium.wrappers has no {name!r}. {closest(name, _shipped())} Write your own as module:Class or file.py:Class")
+        raise ValueError(
+            f"gymnasium.wrappers has no {name!r}. {closest(name, _shipped())} Write your own as module:Class or file.py:Class"
+        )
     return name, args, kwargs
 
 
@@ -47,7 +49,9 @@ def wrap(env: gymnasium.Env[Any, Any], wrappers: Iterable[str]) -> gymnasium.Env
             raise UnsupportedEnvironment(f"wrapper {text} returned {env!r}, not a gymnasium.Env")
     for name in ("observation_space", "action_space"):
         if not isinstance(space := getattr(env, name, None), gymnasium.Space):
-            raise UnsupportedEnvironment(f"{env}.{name} is {space!r} ({type(space)}). Set it in __init__ to a space of gymnasium.spaces")
+            raise UnsupportedEnvironment(
+                f"{env}.{name} is {space!r} ({type(space)}). Set it in __init__ to a space of gymnasium.spaces"
+            )
     return env
 
 
@@ -61,7 +65,9 @@ def wrap_agents(env: Any, wrappers: Sequence[str], max_episode_steps: int | None
     for text in wrappers:
         env = _apply(text, env)
         if not is_parallel(env):
-            raise UnsupportedEnvironment(f"wrapper {text} returned {env!r}, not a pettingzoo.ParallelEnv")
+            raise UnsupportedEnvironment(
+                f"wrapper {text} returned {env!r}, not a pettingzoo.ParallelEnv"
+            )
     return Simulation(env, max_episode_steps, inner)
 
 
@@ -70,7 +76,11 @@ def _apply(text: str, env: Any) -> Any:
     try:
         name, args, kwargs = parse_wrapper(text)
         wrapper = load(name) if ":" in name else getattr(gymnasium.wrappers, name)
-        if is_parallel(env) and isinstance(wrapper, type) and issubclass(wrapper, gymnasium.Wrapper):
+        if (
+            is_parallel(env)
+            and isinstance(wrapper, type)
+            and issubclass(wrapper, gymnasium.Wrapper)
+        ):
             raise ValueError(
                 "Gymnasium's wrappers can't wrap a ParallelEnv. Use one of SuperSuit, such as supersuit:frame_stack_v1(4), or a subclass "
                 "of pettingzoo.utils.BaseParallelWrapper"

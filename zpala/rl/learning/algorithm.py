@@ -87,21 +87,29 @@ class Executor:
         self._device = device
         self.acting_batches_vary = False
 
-    def run(self, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed) -> Outputs:
+    def run(
+        self, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed
+    ) -> Outputs:
         """``function(inputs, fixed)`` with the inputs moved to the device. The result is valid until the executor is used again.
 
         Args:
             inputs: a tuple of tensors on any device; None where there is none.
             fixed: tensors on the device. A graph is recorded again when one has moved.
         """
-        moved = [None if each is None else each.to(self._device, non_blocking=True) for each in inputs]
+        moved = [
+            None if each is None else each.to(self._device, non_blocking=True) for each in inputs
+        ]
         return function(rebuilt(inputs, moved), fixed)
 
-    def act(self, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed) -> Outputs:
+    def act(
+        self, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed
+    ) -> Outputs:
         """Does the same as ``run`` for the function that chooses actions, which may be compiled. It must write no tensor."""
         return self.run(function, inputs, fixed)
 
-    def learn(self, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed) -> Outputs:
+    def learn(
+        self, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed
+    ) -> Outputs:
         """Does the same as ``run`` for a function that computes a gradient, which may be compiled. It must write only the gradient."""
         return self.run(function, inputs, fixed)
 
@@ -138,38 +146,60 @@ class Algorithm(ABC):
     """
 
     HEADS: ClassVar[Heads] = "actor_critic"  # the kind of network
-    SUPPORTS_LSTM: ClassVar[bool] = False  # it passes the state of an LSTM to ``ActorCritic.step`` and ``unroll``
-    SUPPORTS_SQUASHING: ClassVar[bool] = False  # it acts with ``distribution.actions(draws)``, and learns from the draws
-    SUPPORTS_UNEVEN_STEPS: ClassVar[bool] = False  # see above; a subclass with another ``begin`` or ``act`` must set it again
+    # it passes the state of an LSTM to ``ActorCritic.step`` and ``unroll``
+    SUPPORTS_LSTM: ClassVar[bool] = False
+    # it acts with ``distribution.actions(draws)``, and learns from the draws
+    SUPPORTS_SQUASHING: ClassVar[bool] = False
+    # see above; a subclass with another ``begin`` or ``act`` must set it again
+    SUPPORTS_UNEVEN_STEPS: ClassVar[bool] = False
     LEARNS_MEANWHILE: ClassVar[bool] = False  # ``learn_meanwhile`` makes optimiser steps
-    ONE_STEP: ClassVar[bool] = False  # one optimiser step per rollout: it can reuse the activations of acting, and nodes divide num_envs
-    Settings: ClassVar[type[AlgorithmSettings]] = AlgorithmSettings  # the table [algorithm] of the run file
+    # one optimiser step per rollout: it can reuse the activations of acting, and nodes divide num_envs
+    ONE_STEP: ClassVar[bool] = False
+    # the table [algorithm] of the run file
+    Settings: ClassVar[type[AlgorithmSettings]] = AlgorithmSettings
     DEFAULTS: ClassVar[Mapping[str, object]] = {}  # of other sections: {"environment.num_envs": 1}
 
     def __init_subclass__(cls, **arguments: Any) -> None:
         super().__init_subclass__(**arguments)
         declaring = next(base for base in cls.__mro__ if "SUPPORTS_UNEVEN_STEPS" in vars(base))
-        if any(getattr(cls, method) is not getattr(declaring, method, None) for method in ("begin", "act")):
+        if any(
+            getattr(cls, method) is not getattr(declaring, method, None)
+            for method in ("begin", "act")
+        ):
             cls.SUPPORTS_UNEVEN_STEPS = False
 
-    def __init__(self, network: Network, flat: FlatParameters, optimizer: Optimizer, settings: Any, *, seed: int) -> None:
+    def __init__(
+        self,
+        network: Network,
+        flat: FlatParameters,
+        optimizer: Optimizer,
+        settings: Any,
+        *,
+        seed: int,
+    ) -> None:
         self.network = network
         self.flat = flat
         self.optimizer = optimizer
         self.settings = settings
         self.device = flat.parameters.device
         self.executor = Executor(self.device)
-        self.max_grad_norm = torch.full((), settings.max_grad_norm, dtype=torch.float32, device=self.device)
+        self.max_grad_norm = torch.full(
+            (), settings.max_grad_norm, dtype=torch.float32, device=self.device
+        )
         self.average: Callable[[], None] = lambda: None
         self.nodes = 1
         self.share = 1.0
         self.reuse_activations = False
-        self._observations: Tensor | None = None  # of the whole rollout, on a device that is not the CPU
+        # of the whole rollout, on a device that is not the CPU
+        self._observations: Tensor | None = None
         self._acted_on: Rollout | None = None  # the rollout of ``_observations``
-        self._streams: dict[str, torch.Generator] = {}  # random streams, by their names in ``local_state``
+        # random streams, by their names in ``local_state``
+        self._streams: dict[str, torch.Generator] = {}
 
     @classmethod  # noqa: B027 - optional
-    def check_memory(cls, settings: Any, spec: EnvironmentSpec, num_envs: int, available_bytes: int) -> None:
+    def check_memory(
+        cls, settings: Any, spec: EnvironmentSpec, num_envs: int, available_bytes: int
+    ) -> None:
         """Raises ConfigError if the algorithm needs more than ``available_bytes``; the text names the field and a value that fits."""
 
     def per_step(self) -> Mapping[str, PerStep]:
@@ -203,7 +233,9 @@ class Algorithm(ABC):
         The caller stores them in the rollout. Within one rollout, it asks once for every (t, environment), in ascending order of t.
         """
 
-    def learn_meanwhile(self, env_steps: int, learning_rate: float, progress: float, time_left: Callable[[], float]) -> bool:
+    def learn_meanwhile(
+        self, env_steps: int, learning_rate: float, progress: float, time_left: Callable[[], float]
+    ) -> bool:
         """Makes optimiser steps while environments step. Only called with ``LEARNS_MEANWHILE``, and not with ``run.deterministic``.
 
         Args:
@@ -225,7 +257,9 @@ class Algorithm(ABC):
         return rollout.copies()
 
     @abstractmethod
-    def choose(self, observations: Tensor, begins: Tensor, sampler: torch.Generator | None) -> Tensor:
+    def choose(
+        self, observations: Tensor, begins: Tensor, sampler: torch.Generator | None
+    ) -> Tensor:
         """Actions in evaluation: observations [B, ...] of the CPU -> actions [B, ...] on the CPU.
 
         Args:
@@ -248,7 +282,8 @@ class Algorithm(ABC):
     def load_local_state(self, state: Mapping[str, Tensor]) -> None:
         """Loads a result of ``local_state``. Raises KeyError or ValueError if it is of another algorithm."""
         for name, stream in self._streams.items():
-            if len(state[name]) == len(stream.get_state()):  # the state of a GPU's generator doesn't fit the CPU's: a new stream begins
+            # the state of a GPU's generator doesn't fit the CPU's: a new stream begins
+            if len(state[name]) == len(stream.get_state()):
                 stream.set_state(state[name])
         normalizer = self.network.inputs.normalizer
         if normalizer is not None:
@@ -263,11 +298,15 @@ class Algorithm(ABC):
 
     # -- for subclasses ----------------------------------------------------------------------------------------------------------------
 
-    def _acting(self, rollout: Rollout, t: int, start: int, stop: int) -> AbstractContextManager[Any]:
+    def _acting(
+        self, rollout: Rollout, t: int, start: int, stop: int
+    ) -> AbstractContextManager[Any]:
         """Context of the network's forward pass in ``act``: no graph, and activations are kept if learning reuses them."""
         if not (self.reuse_activations and self.network.activations.possible):
             return torch.inference_mode()
-        return self.network.activations.keeping(t * rollout.num_envs + start, rollout.num_steps * rollout.num_envs)
+        return self.network.activations.keeping(
+            t * rollout.num_envs + start, rollout.num_steps * rollout.num_envs
+        )
 
     def _learning(self) -> AbstractContextManager[None]:
         """Context of the network's forward pass over a whole rollout in ``update``."""
@@ -303,7 +342,9 @@ def start_run(algorithm: Algorithm, rollout: Rollout) -> None:
     algorithm.start(rollout)
 
 
-def learn_from(algorithm: Algorithm, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
+def learn_from(
+    algorithm: Algorithm, rollout: Rollout, learning_rate: float, progress: float
+) -> Statistics:
     """Calls ``algorithm.update``. Clips the rewards before it, and adds the observations to their running statistics after it."""
     if algorithm.settings.clip_rewards:
         rollout.rewards.clamp_(-1.0, 1.0)
@@ -315,5 +356,6 @@ def learn_from(algorithm: Algorithm, rollout: Rollout, learning_rate: float, pro
 
 def _observe(algorithm: Algorithm, rollout: Rollout) -> None:
     observations = rollout.observations[:-1].flatten(0, 1).to(algorithm.device, non_blocking=True)
-    valid = rollout.valid.flatten().to(algorithm.device)  # waits for both copies: the actors write to the rollout again
+    # waits for both copies: the actors write to the rollout again
+    valid = rollout.valid.flatten().to(algorithm.device)
     algorithm.network.inputs.observe(observations, valid)

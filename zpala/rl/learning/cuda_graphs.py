@@ -20,8 +20,10 @@ from torch import Tensor
 
 from zpala.rl.learning.algorithm import Executor, Fixed, Inputs, Outputs, rebuilt
 
-WARM_UP = 3  # runs in which libraries choose algorithms and allocate workspaces, which isn't possible while recording
-MOST_SHAPES = 32  # of one function; further ones run directly, because every graph needs memory on the device
+# runs in which libraries choose algorithms and allocate workspaces, which isn't possible while recording
+WARM_UP = 3
+# of one function; further ones run directly, because every graph needs memory on the device
+MOST_SHAPES = 32
 
 _log = logging.getLogger(__name__)
 
@@ -55,7 +57,12 @@ class CudaRecorder:
         current = torch.cuda.current_stream(self.device)
         try:
             # "thread_local": other threads may use the device meanwhile.
-            with _no_garbage(), torch.cuda.graph(graph, pool=self._pool, stream=self._stream, capture_error_mode="thread_local"):
+            with (
+                _no_garbage(),
+                torch.cuda.graph(
+                    graph, pool=self._pool, stream=self._stream, capture_error_mode="thread_local"
+                ),
+            ):
                 outputs = work()
         finally:
             torch.cuda.set_stream(current)  # a failed recording doesn't restore it
@@ -90,7 +97,9 @@ class Graphs(Executor):
         refused: the functions that can't be recorded.
     """
 
-    def __init__(self, recorder: CudaRecorder, learning: Callable[[], Sequence[slice]] = lambda: ()) -> None:
+    def __init__(
+        self, recorder: CudaRecorder, learning: Callable[[], Sequence[slice]] = lambda: ()
+    ) -> None:
         super().__init__(recorder.device)
         self._learning = learning
         self._recorder = recorder
@@ -100,7 +109,9 @@ class Graphs(Executor):
         self._full: set[str] = set()  # functions with ``MOST_SHAPES``
         self._held: dict[str, Tensor] = {}
 
-    def run(self, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed) -> Outputs:
+    def run(
+        self, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed
+    ) -> Outputs:
         name = function.__qualname__
         recorded = None if name in self.refused else self._find(name, function, inputs, fixed)
         if recorded is None:
@@ -117,7 +128,9 @@ class Graphs(Executor):
             except RuntimeError as error:
                 self.refused.add(name)
                 del self._functions[name], self.recorded[name]
-                _log.warning("%s runs without a CUDA graph: %s", name, str(error).strip().split("\n")[0])
+                _log.warning(
+                    "%s runs without a CUDA graph: %s", name, str(error).strip().split("\n")[0]
+                )
                 return super().run(function, inputs, fixed)
         replayed: Outputs = recorded.replay()
         return replayed
@@ -128,7 +141,13 @@ class Graphs(Executor):
             held = self._held[name] = _empty_like(tensor, self._device)
         return held.copy_(tensor, non_blocking=True)
 
-    def _find(self, name: str, function: Callable[[Any, Fixed], Any], inputs: tuple[Tensor | None, ...], fixed: Fixed) -> _Recorded | None:
+    def _find(
+        self,
+        name: str,
+        function: Callable[[Any, Fixed], Any],
+        inputs: tuple[Tensor | None, ...],
+        fixed: Fixed,
+    ) -> _Recorded | None:
         """The recording for these inputs; None if the function has too many shapes already."""
         shapes = self._functions.setdefault(name, {})
         key = (*_key(inputs, fixed), *((part.start, part.stop) for part in self._learning()))
@@ -136,7 +155,11 @@ class Graphs(Executor):
             shapes[key] = _Recorded(function, inputs, fixed, self._device)
         elif key not in shapes and name not in self._full:
             self._full.add(name)
-            _log.warning("%s has inputs of more than %d shapes: further ones run without a CUDA graph", name, MOST_SHAPES)
+            _log.warning(
+                "%s has inputs of more than %d shapes: further ones run without a CUDA graph",
+                name,
+                MOST_SHAPES,
+            )
         return shapes.get(key)
 
 
@@ -144,7 +167,11 @@ class _Recorded:
     """One function for one shape of inputs."""
 
     def __init__(
-        self, function: Callable[[Any, Fixed], Any], inputs: tuple[Tensor | None, ...], fixed: Fixed, device: torch.device
+        self,
+        function: Callable[[Any, Fixed], Any],
+        inputs: tuple[Tensor | None, ...],
+        fixed: Fixed,
+        device: torch.device,
     ) -> None:
         self._function, self._fixed = function, dict(fixed)
         self._places = [None if each is None else _empty_like(each, device) for each in inputs]
@@ -166,7 +193,10 @@ def _key(inputs: tuple[Tensor | None, ...], fixed: Fixed) -> _Key:
     """Identifies a recording. Contains the addresses of ``fixed`` tensors, so that a moved tensor gets a new graph."""
     return (
         *(None if each is None else (each.shape, each.dtype) for each in inputs),
-        *((name, each.data_ptr(), each.shape, each.stride(), each.dtype) for name, each in fixed.items()),
+        *(
+            (name, each.data_ptr(), each.shape, each.stride(), each.dtype)
+            for name, each in fixed.items()
+        ),
     )
 
 

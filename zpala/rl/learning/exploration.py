@@ -16,7 +16,8 @@ from torch import Tensor
 from zpala.rl.learning.hyperparameters import Schedule, schedule_points, value_at
 from zpala.rl.models.networks import ILLEGAL
 
-EVALUATION_EPSILON = 0.05  # of a policy that is sampled in evaluation (Mnih et al. 2015, table of hyper-parameters)
+# of a policy that is sampled in evaluation (Mnih et al. 2015, table of hyper-parameters)
+EVALUATION_EPSILON = 0.05
 
 
 def deal(finals: Sequence[float], num_envs: int, seed: int) -> list[float]:
@@ -29,7 +30,8 @@ def deal(finals: Sequence[float], num_envs: int, seed: int) -> list[float]:
     return [finals[int(quantile * len(finals))] for quantile in quantiles]
 
 
-Chance = tuple[Tensor, Tensor]  # of B actions: bool[B], the action is random; f32[B] in [0, 1), selects the random action
+# of B actions: bool[B], the action is random; f32[B] in [0, 1), selects the random action
+Chance = tuple[Tensor, Tensor]
 
 
 class EpsilonGreedy:
@@ -41,7 +43,9 @@ class EpsilonGreedy:
         seed: of random actions, and of the distribution of final values.
     """
 
-    def __init__(self, epsilon: Schedule, finals: Sequence[float], seed: int, device: torch.device) -> None:
+    def __init__(
+        self, epsilon: Schedule, finals: Sequence[float], seed: int, device: torch.device
+    ) -> None:
         self._finals, self._seed = tuple(finals), seed
         self._epsilon = epsilon
         self._device = device
@@ -56,7 +60,9 @@ class EpsilonGreedy:
         if len(self._dealt) != num_envs:
             self._dealt = deal(self._finals, num_envs, self._seed)
         if self._chance.shape != (2, num_steps, num_envs):
-            self._chance = torch.empty((2, num_steps, num_envs), dtype=torch.float32, device=self._device)
+            self._chance = torch.empty(
+                (2, num_steps, num_envs), dtype=torch.float32, device=self._device
+            )
         if isinstance(self._epsilon, tuple):
             begin, _, fraction = schedule_points(self._epsilon)
             epsilons = [value_at((begin, final, fraction), progress) for final in self._dealt]
@@ -64,7 +70,9 @@ class EpsilonGreedy:
             epsilons = [value_at(self._epsilon, progress)] * num_envs
         self.mean_epsilon = sum(epsilons) / num_envs
         self._chance.uniform_(generator=self.generator)
-        self._explores = self._chance[0] < torch.tensor(epsilons, dtype=torch.float32).to(self._device, non_blocking=True)
+        self._explores = self._chance[0] < torch.tensor(epsilons, dtype=torch.float32).to(
+            self._device, non_blocking=True
+        )
 
     def chance(self, t: int, start: int, stop: int) -> Chance:
         """The random numbers of step ``t`` for the environments [start, stop)."""

@@ -19,17 +19,22 @@ from zpala.system.user_code.files import absolute_file, file_label
 _log = logging.getLogger(__name__)
 
 
-def _check_schedule(schedule: float | tuple[float, ...] | str, least: str = "exceed 0") -> float | tuple[float, ...] | str:
+def _check_schedule(
+    schedule: float | tuple[float, ...] | str, least: str = "exceed 0"
+) -> float | tuple[float, ...] | str:
     forms = "a number, [start, end], [start, end, fraction of the run] or path/to/mine.py:function"
     if isinstance(schedule, str):
         if ":" not in schedule:
             raise ValueError(f"expected {forms}")
-        return absolute_file(schedule)  # ``check_functions`` calls it: who evaluates a run doesn't need it
+        # ``check_functions`` calls it: who evaluates a run doesn't need it
+        return absolute_file(schedule)
     if isinstance(schedule, tuple) and len(schedule) not in (2, 3):
         raise ValueError(f"expected {forms}")
     start, end, fraction = schedule_points(schedule)
     if start < 0 or (start == 0 and least == "exceed 0") or end < 0 or not 0 < fraction <= 1:
-        raise ValueError(f"the start must {least}, the end be 0 or more, and the fraction of the run be between 0 and 1")
+        raise ValueError(
+            f"the start must {least}, the end be 0 or more, and the fraction of the run be between 0 and 1"
+        )
     return schedule
 
 
@@ -54,9 +59,13 @@ def value_at(schedule: Schedule, progress: float) -> float:
             found = function(min(max(progress, 0.0), 1.0))
             value = float(found)
         except (Exception, SystemExit) as error:  # of the user's code
-            raise ValueError(f"{file_label(schedule)} raised {type(error).__name__} for the progress {progress:g}: {error}") from error
+            raise ValueError(
+                f"{file_label(schedule)} raised {type(error).__name__} for the progress {progress:g}: {error}"
+            ) from error
         if not 0 <= value < math.inf:
-            raise ValueError(f"{file_label(schedule)} returned {found!r} for the progress {progress:g}, not a finite number of 0 or more")
+            raise ValueError(
+                f"{file_label(schedule)} returned {found!r} for the progress {progress:g}, not a finite number of 0 or more"
+            )
         return value
     start, end, fraction = schedule_points(schedule)
     return end + (start - end) * (1.0 - min(max(progress, 0.0) / fraction, 1.0))
@@ -73,7 +82,11 @@ def _function(name: str) -> Any:
 def schedules(settings: AlgorithmSettings) -> dict[str, Schedule]:
     """The settings that may change with the progress of the run, by name."""
     fields = type(settings).model_fields
-    return {name: getattr(settings, name) for name, field in fields.items() if field.annotation == get_args(Schedule)[0]}
+    return {
+        name: getattr(settings, name)
+        for name, field in fields.items()
+        if field.annotation == get_args(Schedule)[0]
+    }
 
 
 def check_functions(settings: AlgorithmSettings) -> None:
@@ -119,19 +132,31 @@ OptimizerName = Literal["adam", "rmsprop", "rmsprop_tf"]
 class AlgorithmSettings(Section):
     """Settings of every algorithm, your own included. Subclasses add theirs and change defaults: ``lr: Schedule = 1e-3``."""
 
-    name: str = Field("", description="a2c, ppo, nstep_q, dqn, sac, or your own: path/to/mine.py:Class or module:Class. By default a2c.")
-    num_steps: int = Field(ge=1, le=65_536, description="Rollout length: env_steps per environment and update.")
+    name: str = Field(
+        "",
+        description="a2c, ppo, nstep_q, dqn, sac, or your own: path/to/mine.py:Class or module:Class. By default a2c.",
+    )
+    num_steps: int = Field(
+        ge=1, le=65_536, description="Rollout length: env_steps per environment and update."
+    )
     gamma: float = Field(0.99, gt=0, le=1, description="Discount per env_step.")
-    clip_rewards: bool = Field(False, description="Clip rewards to [-1, 1] for learning. Reported returns stay raw.")
+    clip_rewards: bool = Field(
+        False, description="Clip rewards to [-1, 1] for learning. Reported returns stay raw."
+    )
     optimizer: OptimizerName = Field(
-        "adam", description="Optimiser; each node has its own state. rmsprop_tf: as in TensorFlow 1, with epsilon inside the root."
+        "adam",
+        description="Optimiser; each node has its own state. rmsprop_tf: as in TensorFlow 1, with epsilon inside the root.",
     )
     lr: Schedule = Field(
         description="Learning rate of a single node: a constant number, or [start, end] to change it linearly over the run, or "
         "path/to/mine.py:function, which gets the progress of the run, 0 to 1."
     )
-    optimizer_epsilon: float = Field(1e-5, gt=0, description="Term that the optimiser adds to the denominator.")
-    initial_square_average: float = Field(1.0, ge=0, description="rmsprop_tf: initial mean square of the gradients.")
+    optimizer_epsilon: float = Field(
+        1e-5, gt=0, description="Term that the optimiser adds to the denominator."
+    )
+    initial_square_average: float = Field(
+        1.0, ge=0, description="rmsprop_tf: initial mean square of the gradients."
+    )
     max_grad_norm: float = Field(0.5, gt=0, description="Clip gradients to this global L2 norm.")
 
     @property

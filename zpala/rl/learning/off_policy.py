@@ -35,8 +35,14 @@ _log = logging.getLogger(__name__)
 class ReplaySettings(AlgorithmSettings):
     """Settings that DQN and SAC share."""
 
-    capacity: int = Field(100_000, ge=1, description="Size of each node's replay buffer in env_steps, steps that only reset included.")
-    batch_size: int = Field(32, ge=1, description="Transitions per optimiser step, of all nodes together.")
+    capacity: int = Field(
+        100_000,
+        ge=1,
+        description="Size of each node's replay buffer in env_steps, steps that only reset included.",
+    )
+    batch_size: int = Field(
+        32, ge=1, description="Transitions per optimiser step, of all nodes together."
+    )
     train_frequency: float = Field(4.0, gt=0, description="env_steps of a node per optimiser step.")
     min_train_frequency: float = Field(
         1.0,
@@ -44,11 +50,16 @@ class ReplaySettings(AlgorithmSettings):
         description="While slow environments step, a node makes more optimiser steps, down to this many env_steps of all nodes per step. "
         "With run.deterministic it makes none.",
     )
-    learning_starts: int = Field(1_000, ge=0, description="env_steps of all nodes before the first optimiser step.")
-    keep_replay: bool | Literal["auto"] = Field(
-        "auto", description="Save the replay buffer in checkpoints. auto: as often as that costs little time, if the disk has room."
+    learning_starts: int = Field(
+        1_000, ge=0, description="env_steps of all nodes before the first optimiser step."
     )
-    scale_with_nodes: bool = Field(True, description="Divide the run among the live nodes, and increase lr with their number.")
+    keep_replay: bool | Literal["auto"] = Field(
+        "auto",
+        description="Save the replay buffer in checkpoints. auto: as often as that costs little time, if the disk has room.",
+    )
+    scale_with_nodes: bool = Field(
+        True, description="Divide the run among the live nodes, and increase lr with their number."
+    )
 
     @property
     def densest_frequency(self) -> float:
@@ -63,7 +74,8 @@ class SpareTime:
         self._settings = settings
         self._env_steps = 0
         self._steps = 0
-        self._speed_up = 1  # optimiser steps per env_step, as a multiple of the most that one node alone makes
+        # optimiser steps per env_step, as a multiple of the most that one node alone makes
+        self._speed_up = 1
         self._logged: set[tuple[int, bool]] = set()
 
     def batch_size(self, nodes: int) -> int:
@@ -122,46 +134,68 @@ class OffPolicy(Algorithm):
     LEARNS_MEANWHILE = True
     NUMBERS: ClassVar[tuple[str, ...]]
 
-    def __init__(self, network: Network, flat: FlatParameters, optimizer: Optimizer, settings: Any, *, seed: int) -> None:
+    def __init__(
+        self,
+        network: Network,
+        flat: FlatParameters,
+        optimizer: Optimizer,
+        settings: Any,
+        *,
+        seed: int,
+    ) -> None:
         super().__init__(network, flat, optimizer, settings, seed=seed)
-        self.replay: Replay | None = None  # created with the first rollout, because evaluation needs none
+        # created with the first rollout, because evaluation needs none
+        self.replay: Replay | None = None
         # For batches: independent of exploration, and always of the CPU.
         self._draws = self._streams["draws"] = torch.Generator().manual_seed(seed ^ 0x5265706C6179)
         self._env_steps = 0  # stored since the start
         self._owed = 0.0  # optimiser steps that are due
         self._steps = 0  # optimiser steps since the last ``update``
         self._step_s = 0.0  # mean duration of an optimiser step
-        self._means: dict[str, float] = {}  # each statistic's mean in the last update that computed it
-        self._counts: Counter[str] = Counter()  # optimiser steps since the last ``update`` that computed each statistic
+        # each statistic's mean in the last update that computed it
+        self._means: dict[str, float] = {}
+        # optimiser steps since the last ``update`` that computed each statistic
+        self._counts: Counter[str] = Counter()
         self._spare_time = SpareTime(settings)
         self._started = False  # ``learning_starts`` has been reached; it stays so when nodes die
-        self._offered_spare_time = False  # ``learn_meanwhile`` could make steps since the last ``update``
+        # ``learn_meanwhile`` could make steps since the last ``update``
+        self._offered_spare_time = False
         self._batch: Transitions | None = None  # the newest one
-        self._saved: Mapping[str, Tensor] = {}  # replay buffer from a checkpoint, loaded with the first rollout
+        # replay buffer from a checkpoint, loaded with the first rollout
+        self._saved: Mapping[str, Tensor] = {}
 
     @classmethod
-    def check_memory(cls, settings: Any, spec: EnvironmentSpec, num_envs: int, available_bytes: int) -> None:
+    def check_memory(
+        cls, settings: Any, spec: EnvironmentSpec, num_envs: int, available_bytes: int
+    ) -> None:
         """Checks the size of the full replay buffer, which is allocated at the start. See ``Algorithm``."""
-        if settings.capacity < settings.num_steps * num_envs:  # the settings alone don't tell the number of agents
+        # the settings alone don't tell the number of agents
+        if settings.capacity < settings.num_steps * num_envs:
             raise ConfigError(
                 f"algorithm.capacity = {settings.capacity:,} is less than one rollout of {settings.num_steps} steps in {num_envs} columns, "
                 f"one for each agent of each environment. Use at least {settings.num_steps * num_envs:,}."
             )
-        needed = bytes_needed(spec, settings.capacity, num_envs, priority_alpha=cls._priority_alpha(settings))
+        needed = bytes_needed(
+            spec, settings.capacity, num_envs, priority_alpha=cls._priority_alpha(settings)
+        )
         if needed > available_bytes:
-            fits = int(0.95 * settings.capacity * available_bytes / needed)  # memory is nearly proportional to the capacity
+            # memory is nearly proportional to the capacity
+            fits = int(0.95 * settings.capacity * available_bytes / needed)
             raise ConfigError(
                 f"algorithm.capacity = {settings.capacity:,} env_steps of {spec.id} need {needed / 1e9:.1f} GB of memory, but this "
                 f"node may use {available_bytes / 1e9:.1f} GB. Use at most about {fits:,}."
             )
 
-    def learn_meanwhile(self, env_steps: int, learning_rate: float, progress: float, time_left: Callable[[], float]) -> bool:
+    def learn_meanwhile(
+        self, env_steps: int, learning_rate: float, progress: float, time_left: Callable[[], float]
+    ) -> bool:
         if self.replay is None or not self._learns(self.replay):
             return True
         settings = self.settings
         self._offered_spare_time = True
         while self._owed + env_steps / settings.train_frequency >= self._steps + 1 or (
-            self.nodes * env_steps / settings.densest_frequency >= self._steps + 1 and time_left() >= self._step_s
+            self.nodes * env_steps / settings.densest_frequency >= self._steps + 1
+            and time_left() >= self._step_s
         ):
             if not self._step_once(self.replay, learning_rate, progress):
                 return False
@@ -183,7 +217,8 @@ class OffPolicy(Algorithm):
             self._owed += env_steps / self.settings.train_frequency
             while finite and self._owed >= self._steps + 1:
                 finite = self._step_once(replay, learning_rate, progress)
-            self._owed = max(0.0, self._owed - self._steps)  # steps beyond those that were due don't replace later ones
+            # steps beyond those that were due don't replace later ones
+            self._owed = max(0.0, self._owed - self._steps)
         if self._offered_spare_time:
             self._spare_time.count(env_steps, self._steps, self.nodes)
         self._offered_spare_time = False
@@ -193,7 +228,11 @@ class OffPolicy(Algorithm):
         return Statistics(finite, {**self._means, **shown})
 
     def last_batch(self, rollout: Rollout) -> Mapping[str, NDArray[Any]]:
-        return {} if self._batch is None else {name: tensor.numpy() for name, tensor in self._batch._asdict().items()}
+        return (
+            {}
+            if self._batch is None
+            else {name: tensor.numpy() for name, tensor in self._batch._asdict().items()}
+        )
 
     def restarted(self) -> None:
         """The newest transitions end their episodes."""
@@ -203,7 +242,9 @@ class OffPolicy(Algorithm):
     def replay_state(self) -> Mapping[str, Tensor]:
         if self.replay is None or not self.settings.keep_replay:
             return {}
-        progress = torch.tensor([self._env_steps, self._owed, *self._means.values()], dtype=torch.float64)
+        progress = torch.tensor(
+            [self._env_steps, self._owed, *self._means.values()], dtype=torch.float64
+        )
         return {**self.replay.state(), "progress": progress}
 
     def load_replay_state(self, state: Mapping[str, Tensor]) -> None:
@@ -212,12 +253,19 @@ class OffPolicy(Algorithm):
     # -- for subclasses ----------------------------------------------------------------------------------------------------------------
 
     @abstractmethod
-    def _learn(self, replay: Replay, learning_rate: float, progress: float) -> tuple[bool, list[float]]:
+    def _learn(
+        self, replay: Replay, learning_rate: float, progress: float
+    ) -> tuple[bool, list[float]]:
         """One optimiser step from one batch; returns whether loss and gradient were finite, and the values of ``NUMBERS``."""
 
     def _drawn(self, replay: Replay, **options: Any) -> Transitions:
         """A batch; for ``options`` see ``Replay.sample``."""
-        self._batch = replay.sample(self._spare_time.batch_size(self.nodes), self._draws, gamma=self.settings.gamma, **options)
+        self._batch = replay.sample(
+            self._spare_time.batch_size(self.nodes),
+            self._draws,
+            gamma=self.settings.gamma,
+            **options,
+        )
         return self._batch
 
     @staticmethod
@@ -246,7 +294,13 @@ class OffPolicy(Algorithm):
     def _replay_for(self, rollout: Rollout) -> Replay:
         if self.replay is None:
             alpha, pinned = self._priority_alpha(self.settings), self.device.type == "cuda"
-            self.replay = Replay(rollout.spec, self.settings.capacity, rollout.num_envs, priority_alpha=alpha, pinned=pinned)
+            self.replay = Replay(
+                rollout.spec,
+                self.settings.capacity,
+                rollout.num_envs,
+                priority_alpha=alpha,
+                pinned=pinned,
+            )
             saved, self._saved = self._saved, {}
             if saved:
                 self.replay.load_state(saved)

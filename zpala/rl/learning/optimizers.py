@@ -30,7 +30,8 @@ class Optimizer(Protocol):
     """Interface of an optimiser. Joining a run overwrites its vectors in place."""
 
     steps: int
-    max_grad_norm: float | Tensor | None  # ``step`` clips the gradients to this L2 norm; None: the caller has clipped them
+    # ``step`` clips the gradients to this L2 norm; None: the caller has clipped them
+    max_grad_norm: float | Tensor | None
     delay: Delay
 
     @property
@@ -59,7 +60,8 @@ class OptimizerSettings:
 
 
 _DEFAULTS = OptimizerSettings()
-Learning = Callable[[], Sequence[slice]]  # the parts of the vectors that a step changes, see ``FlatParameters.learning``
+# the parts of the vectors that a step changes, see ``FlatParameters.learning``
+Learning = Callable[[], Sequence[slice]]
 
 
 def _everything() -> Sequence[slice]:
@@ -97,7 +99,9 @@ class RMSprop:
         self.delay = Delay()
         self._learning = learning
         self._settings = settings
-        self._square_average = torch.full((numel,), settings.initial_square_average, dtype=torch.float32, device=device)
+        self._square_average = torch.full(
+            (numel,), settings.initial_square_average, dtype=torch.float32, device=device
+        )
         self.state = {"square_average": self._square_average}
 
     @torch.no_grad()
@@ -108,7 +112,11 @@ class RMSprop:
         for part, _ in _due(self._learning(), self.delay, self.steps):
             v, gradient = self._square_average[part], gradients[part]
             v.mul_(alpha).addcmul_(gradient, gradient, value=1.0 - alpha)
-            root = (v + epsilon).sqrt_() if self._settings.epsilon_inside_root else v.sqrt().add_(epsilon)
+            root = (
+                (v + epsilon).sqrt_()
+                if self._settings.epsilon_inside_root
+                else v.sqrt().add_(epsilon)
+            )
             parameters[part].addcdiv_(gradient, root, value=-lr)
         self.steps += 1
 
@@ -127,7 +135,11 @@ class Adam:
         self.max_grad_norm: float | Tensor | None = None
         self.delay = Delay()
         self._learning = learning
-        self._constants: Any = {"beta1": settings.beta1, "beta2": settings.beta2, "eps": settings.epsilon}
+        self._constants: Any = {
+            "beta1": settings.beta1,
+            "beta2": settings.beta2,
+            "eps": settings.epsilon,
+        }
         self._constants |= {"weight_decay": 0.0, "amsgrad": False, "maximize": False}
         first, second = (torch.zeros(numel, dtype=torch.float32, device=device) for _ in range(2))
         self.state = {"first_moment": first, "second_moment": second}
@@ -158,7 +170,10 @@ def optimizer_settings(settings: AlgorithmSettings) -> OptimizerSettings:
 
 
 def build_optimizer(
-    settings: OptimizerSettings, numel: int, device: torch.device | str = "cpu", learning: Learning = _everything
+    settings: OptimizerSettings,
+    numel: int,
+    device: torch.device | str = "cpu",
+    learning: Learning = _everything,
 ) -> RMSprop | Adam:
     """The optimiser that ``settings`` describe, for vectors f32[numel] on ``device``. It changes the parts ``learning()``."""
     return (Adam if settings.name == "adam" else RMSprop)(numel, device, settings, learning)
@@ -177,7 +192,9 @@ def clip_gradient_norm(gradients: Tensor, max_norm: float | Tensor) -> Tensor:
     return norm
 
 
-def backward_and_clip(flat: FlatParameters, total: Tensor, max_grad_norm: float | Tensor, numbers: Sequence[Tensor]) -> Tensor:
+def backward_and_clip(
+    flat: FlatParameters, total: Tensor, max_grad_norm: float | Tensor, numbers: Sequence[Tensor]
+) -> Tensor:
     """Leaves the gradient of ``total`` (a f32 scalar with a graph), scaled to ``max_grad_norm``, in ``flat.gradients``.
 
     A CUDA graph can record it. ``apply_step`` is separate, because the host first checks that loss and gradient are finite.
@@ -191,7 +208,9 @@ def backward_and_clip(flat: FlatParameters, total: Tensor, max_grad_norm: float 
     return torch.stack([total.detach(), norm, *(number.detach() for number in numbers)])
 
 
-def apply_step(found: Sequence[float], flat: FlatParameters, optimizer: Optimizer, learning_rate: float) -> bool:
+def apply_step(
+    found: Sequence[float], flat: FlatParameters, optimizer: Optimizer, learning_rate: float
+) -> bool:
     """One optimiser step with ``flat.gradients``; False, and no step, if loss or gradient in ``found`` are not finite.
 
     Args:

@@ -29,10 +29,18 @@ class QLearningSettings(AlgorithmSettings):
         description="Probability of a random action: a constant number, or [start, end, fraction of the run over which it changes].",
     )
     double: bool = Field(
-        True, description="Double Q-learning: the online network selects the next action, the target network evaluates it."
+        True,
+        description="Double Q-learning: the online network selects the next action, the target network evaluates it.",
     )
-    loss: LossName = Field("huber", description="Loss of an error d: squared: d^2 / 2; huber: the same up to 1, then |d| - 1/2.")
-    target_update_steps: int = Field(100, ge=1, description="Optimiser steps between copies of the network to the target network.")
+    loss: LossName = Field(
+        "huber",
+        description="Loss of an error d: squared: d^2 / 2; huber: the same up to 1, then |d| - 1/2.",
+    )
+    target_update_steps: int = Field(
+        100,
+        ge=1,
+        description="Optimiser steps between copies of the network to the target network.",
+    )
 
     @field_validator("epsilon")
     @classmethod
@@ -67,7 +75,13 @@ class TargetNetwork:
         update_weight: soft-update factor: 1 copies the parameters (Mnih et al. 2015), less is a moving average (Lillicrap et al. 2016).
     """
 
-    def __init__(self, network: nn.Module, flat: FlatParameters, update_steps: int, update_weight: float = 1.0) -> None:
+    def __init__(
+        self,
+        network: nn.Module,
+        flat: FlatParameters,
+        update_steps: int,
+        update_weight: float = 1.0,
+    ) -> None:
         self._network, self._parameters = network, flat.parameters[flat.span(network)]
         self._update_steps, self._update_weight = update_steps, update_weight
         self.vector = self._parameters.detach().clone()
@@ -78,7 +92,10 @@ class TargetNetwork:
     @torch.no_grad()
     def __call__(self, *inputs: object) -> Tensor:
         """The target network's output for ``inputs``, without a graph."""
-        views = {name: self._views[name] if now.requires_grad else now for name, now in self._present.items()}
+        views = {
+            name: self._views[name] if now.requires_grad else now
+            for name, now in self._present.items()
+        }
         values: Tensor = functional_call(self._network, views, inputs, tie_weights=False)
         return values
 
@@ -136,11 +153,21 @@ class QLearning(TargetAlgorithm):
     Settings = QLearningSettings
     network: ActionValues
 
-    def __init__(self, network: Network, flat: FlatParameters, optimizer: Optimizer, settings: Any, *, seed: int) -> None:
+    def __init__(
+        self,
+        network: Network,
+        flat: FlatParameters,
+        optimizer: Optimizer,
+        settings: Any,
+        *,
+        seed: int,
+    ) -> None:
         super().__init__(network, flat, optimizer, settings, seed=seed)
         self.target = TargetNetwork(network, flat, settings.target_update_steps)
         self._masked = network.inputs.masked is not None
-        self.exploration = EpsilonGreedy(settings.epsilon, self._final_epsilons(settings), seed, self.device)
+        self.exploration = EpsilonGreedy(
+            settings.epsilon, self._final_epsilons(settings), seed, self.device
+        )
         self._streams["exploration"] = self.exploration.generator
 
     def begin(self, rollout: Rollout, progress: float) -> None:
@@ -148,11 +175,16 @@ class QLearning(TargetAlgorithm):
 
     def act(self, rollout: Rollout, t: int, start: int, stop: int) -> Tensor:
         with self._acting(rollout, t, start, stop):
-            inputs = self._observation(rollout, t, start, stop), *self.exploration.chance(t, start, stop)
+            inputs = (
+                self._observation(rollout, t, start, stop),
+                *self.exploration.chance(t, start, stop),
+            )
             return self.executor.act(self._act, inputs, {})
 
     @torch.inference_mode()
-    def choose(self, observations: Tensor, begins: Tensor, sampler: torch.Generator | None) -> Tensor:
+    def choose(
+        self, observations: Tensor, begins: Tensor, sampler: torch.Generator | None
+    ) -> Tensor:
         """With a ``sampler``: any action with probability ``EVALUATION_EPSILON``, else the best one."""
         values: Tensor = self.network(observations.to(self.device)).cpu()
         if sampler is None:
@@ -164,7 +196,9 @@ class QLearning(TargetAlgorithm):
 
     def _final_epsilons(self, settings: Any) -> Sequence[float]:
         """Final values of epsilon, each for an equal share of the environments."""
-        return (0.0,) if isinstance(settings.epsilon, str) else (schedule_points(settings.epsilon)[1],)
+        return (
+            (0.0,) if isinstance(settings.epsilon, str) else (schedule_points(settings.epsilon)[1],)
+        )
 
     def _act(self, inputs: tuple[Tensor, Tensor, Tensor], fixed: Fixed) -> Tensor:
         observation, explores, uniform = inputs

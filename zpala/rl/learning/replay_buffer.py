@@ -28,9 +28,20 @@ from zpala.rl.learning.sum_tree import Priorities, tree_bytes
 from zpala.rl.rollout import Rollout
 
 _ABSURD_BYTE = 173
-_PER_STEP = ("stacks", "next_stacks", "actions", "rewards", "terminated", "ended", "valid", "following")  # arrays [rows, N, ...]
+# arrays [rows, N, ...]
+_PER_STEP = (
+    "stacks",
+    "next_stacks",
+    "actions",
+    "rewards",
+    "terminated",
+    "ended",
+    "valid",
+    "following",
+)
 _COPIED_BYTES = 64 * 2**20  # frames are loaded in pieces of this size
-_SPARE_BYTES = 16 * 2**20  # least room for frames beyond one per step; otherwise a thirty-second of the capacity
+# least room for frames beyond one per step; otherwise a thirty-second of the capacity
+_SPARE_BYTES = 16 * 2**20
 _SMALLEST_ERROR = 1e-6  # so that a transition with error 0 can be sampled again
 
 
@@ -40,11 +51,13 @@ class Transitions(NamedTuple):
     observations: Tensor  # dtype[B, ...]
     actions: Tensor  # dtype[B, ...] as in the rollout
     rewards: Tensor  # f32[B] the discounted sum over the k steps of the transition, k >= 1
-    next_observations: Tensor  # dtype[B, ...] after the last step; where terminated: of the next episode
+    # dtype[B, ...] after the last step; where terminated: of the next episode
+    next_observations: Tensor
     terminated: Tensor  # bool[B] whether the last step terminated the episode
     discounts: Tensor  # f32[B] gamma ** k, for the value of the next observation
     weights: Tensor  # f32[B] in (0, 1]: importance sampling weights; 1 when drawn uniformly
-    indices: Tensor  # i64[B] unique number of a transition: rows added before it * environments + environment
+    # i64[B] unique number of a transition: rows added before it * environments + environment
+    indices: Tensor
 
 
 class Replay:
@@ -59,29 +72,48 @@ class Replay:
         largest_weight: by which the weights of the last batch were divided.
     """
 
-    def __init__(self, spec: EnvironmentSpec, capacity: int, num_envs: int, *, priority_alpha: float = 0.0, pinned: bool = False) -> None:
+    def __init__(
+        self,
+        spec: EnvironmentSpec,
+        capacity: int,
+        num_envs: int,
+        *,
+        priority_alpha: float = 0.0,
+        pinned: bool = False,
+    ) -> None:
         layout = _layout(spec, capacity, num_envs)
         self.num_envs = num_envs
         self.capacity = layout.rows * num_envs
         self._layout, self._alpha, self._pinned = layout, priority_alpha, pinned
-        self._shape, self._dtype = spec.observation_shape, torch.from_numpy(np.zeros(1, dtype=spec.observation_dtype)).dtype
-        self._frames = np.full((layout.frames, layout.frame_bytes), _ABSURD_BYTE, dtype=np.uint8).view(layout.word)
+        self._shape, self._dtype = (
+            spec.observation_shape,
+            torch.from_numpy(np.zeros(1, dtype=spec.observation_dtype)).dtype,
+        )
+        self._frames = np.full(
+            (layout.frames, layout.frame_bytes), _ABSURD_BYTE, dtype=np.uint8
+        ).view(layout.word)
         cells = (layout.rows, num_envs)
-        self._stacks = np.full((*cells, layout.stack), 0, dtype=np.int64)  # numbers of the frames of an observation, oldest first
+        # numbers of the frames of an observation, oldest first
+        self._stacks = np.full((*cells, layout.stack), 0, dtype=np.int64)
         self._next_stacks = np.full((*cells, layout.stack), 0, dtype=np.int64)
         self._actions = np.full((*cells, *spec.actions.shape), 0, dtype=_action_dtype(spec))
         self._rewards = np.full(cells, 0.0, dtype=np.float32)
         self._terminated = np.full(cells, False)
-        self._ended = np.full(cells, False)  # the environment's next step belongs to another episode
+        # the environment's next step belongs to another episode
+        self._ended = np.full(cells, False)
         self._valid = np.full(cells, False)
-        self._following = np.full(cells, -1, dtype=np.int64)  # the number of the environment's next step, see ``indices``; -1: none yet
+        # the number of the environment's next step, see ``indices``; -1: none yet
+        self._following = np.full(cells, -1, dtype=np.int64)
         self._priorities = Priorities(self.capacity) if priority_alpha else None
         self._largest = 1.0  # p of new transitions
         self.largest_weight = 1.0
-        self._frame_count = 0  # frames written so far; number n is at index n % frames until n + frames is written
-        self._oldest = self._newest = 0  # rows [oldest, newest) are stored; row r is at index r % rows
+        # frames written so far; number n is at index n % frames until n + frames is written
+        self._frame_count = 0
+        # rows [oldest, newest) are stored; row r is at index r % rows
+        self._oldest = self._newest = 0
         self._size = 0
-        self._head: NDArray[np.int64] | None = None  # [N, C] the stacks of the observations after the newest row
+        # [N, C] the stacks of the observations after the newest row
+        self._head: NDArray[np.int64] | None = None
 
     def __len__(self) -> int:
         """Number of transitions that can be sampled."""
@@ -90,7 +122,10 @@ class Replay:
     def add(self, rollout: Rollout) -> None:
         """Stores a full rollout and removes the oldest transitions."""
         arrays = rollout.arrays()
-        observations, finals = self._as_frames(arrays["observations"]), self._as_frames(arrays["final_observations"])
+        observations, finals = (
+            self._as_frames(arrays["observations"]),
+            self._as_frames(arrays["final_observations"]),
+        )
         cut_off = arrays["truncated"] & ~arrays["terminated"]
         was_oldest, was_newest = self._oldest, self._newest
         head = self._begin(observations[0])
@@ -103,11 +138,15 @@ class Replay:
             for n in np.flatnonzero(cut_off[t]):
                 if not np.array_equal(finals[t, n], observations[t + 1, n]):
                     cell = slice(n, n + 1)
-                    self._next_stacks[place, n] = self._store_moved(head[cell], observations[t, cell], finals[t, cell])[0]
+                    self._next_stacks[place, n] = self._store_moved(
+                        head[cell], observations[t, cell], finals[t, cell]
+                    )[0]
             self._actions[place] = arrays["actions"][t]
             self._rewards[place] = arrays["rewards"][t]
             self._terminated[place] = arrays["terminated"][t]
-            self._ended[place] = arrays["terminated"][t] | (arrays["truncated"][t] & ~rollout.split[t])
+            self._ended[place] = arrays["terminated"][t] | (
+                arrays["truncated"][t] & ~rollout.split[t]
+            )
             self._following[place] = -1
             self._valid[place] = arrays["valid"][t]
             self._size += int(np.count_nonzero(self._valid[place]))
@@ -117,7 +156,9 @@ class Replay:
         if self._priorities is not None:
             self._priorities.set(self._cells(was_oldest, self._oldest), 0.0)
             added = self._cells(max(was_newest, self._oldest), self._newest)
-            self._priorities.set(added, np.where(self._valid.reshape(-1)[added], self._largest, 0.0))
+            self._priorities.set(
+                added, np.where(self._valid.reshape(-1)[added], self._largest, 0.0)
+            )
 
     def sample(
         self,
@@ -136,13 +177,19 @@ class Replay:
             n_steps: steps of a transition; fewer at the end of an episode and at the newest step.
             gamma: discount per step.
         """
-        cells = self._draw_uniformly(batch_size, generator) if self._priorities is None else self._priorities.draw(batch_size, generator)
+        cells = (
+            self._draw_uniformly(batch_size, generator)
+            if self._priorities is None
+            else self._priorities.draw(batch_size, generator)
+        )
         rows, environments = np.divmod(cells, self.num_envs)
         rows = self._oldest + (rows - self._oldest) % self._layout.rows
         rewards, last, steps = self._summed(cells, n_steps, gamma)
         return Transitions(
             observations=self._observations(self._stacks, cells),
-            actions=self._ready(self._actions.reshape(self.capacity, *self._actions.shape[2:])[cells]),
+            actions=self._ready(
+                self._actions.reshape(self.capacity, *self._actions.shape[2:])[cells]
+            ),
             rewards=self._ready(rewards),
             next_observations=self._observations(self._next_stacks, last),
             terminated=self._ready(self._terminated.reshape(-1)[last]),
@@ -221,8 +268,11 @@ class Replay:
         steps = {name: saved[name].reshape(-1, *saved[name].shape[2:]) for name in _PER_STEP}
         cells = np.arange(oldest * num_envs, newest * num_envs) % (rows * num_envs)
         first_frames = steps["stacks"].min(axis=1)
-        cells = cells[steps["valid"][cells] & (first_frames[cells] >= self._frame_count - self._layout.frames)]
-        cells = cells[np.argsort(first_frames[cells], kind="stable")]  # ``_store`` expects the oldest frames in the oldest row
+        cells = cells[
+            steps["valid"][cells] & (first_frames[cells] >= self._frame_count - self._layout.frames)
+        ]
+        # ``_store`` expects the oldest frames in the oldest row
+        cells = cells[np.argsort(first_frames[cells], kind="stable")]
         new_rows = min(len(cells) // self.num_envs, self._layout.rows)
         cells = cells[len(cells) - new_rows * self.num_envs :]
 
@@ -230,8 +280,13 @@ class Replay:
         new_numbers = np.full(rows * num_envs, -1)
         new_numbers[cells] = np.arange(len(cells))
         is_stored = kept["following"] >= oldest * num_envs
-        kept["following"] = np.where(is_stored, new_numbers[kept["following"] % len(new_numbers)], -1)
-        rearranged = {name: array.reshape(new_rows, self.num_envs, *array.shape[1:]) for name, array in kept.items()}
+        kept["following"] = np.where(
+            is_stored, new_numbers[kept["following"] % len(new_numbers)], -1
+        )
+        rearranged = {
+            name: array.reshape(new_rows, self.num_envs, *array.shape[1:])
+            for name, array in kept.items()
+        }
         if "priorities" in saved:
             rearranged["priorities"] = saved["priorities"][cells]
         return rearranged
@@ -240,7 +295,9 @@ class Replay:
 
     def _as_frames(self, observations: NDArray[Any]) -> NDArray[Any]:
         """word[T, N, C, W], a view of [T, N, ...]."""
-        words = observations.view(np.uint8).reshape(*observations.shape[:2], self._layout.stack, self._layout.frame_bytes)
+        words = observations.view(np.uint8).reshape(
+            *observations.shape[:2], self._layout.stack, self._layout.frame_bytes
+        )
         return words.view(self._layout.word)
 
     def _begin(self, first: NDArray[Any]) -> NDArray[np.int64]:
@@ -263,7 +320,9 @@ class Replay:
         linked = (earlier >= self._oldest * self.num_envs) & (following[places] < 0)
         following[places[linked]] = numbers[linked]
 
-    def _store_moved(self, stacks: NDArray[np.int64], before: NDArray[Any], after: NDArray[Any]) -> NDArray[np.int64]:
+    def _store_moved(
+        self, stacks: NDArray[np.int64], before: NDArray[Any], after: NDArray[Any]
+    ) -> NDArray[np.int64]:
         """Stores the new frames of ``after`` [n, C, W] and returns its stacks i64[n, C]; ``stacks`` are those of ``before``."""
         new = np.empty_like(stacks)
         moved = (after[:, :-1] == before[:, 1:]).all(axis=(1, 2))
@@ -289,7 +348,10 @@ class Replay:
         self._frames[numbers % self._layout.frames] = frames
         self._frame_count += len(frames)
         gone = self._frame_count - self._layout.frames
-        while self._oldest < self._newest and self._stacks[self._oldest % self._layout.rows].min() < gone:
+        while (
+            self._oldest < self._newest
+            and self._stacks[self._oldest % self._layout.rows].min() < gone
+        ):
             self._drop_oldest()
         return numbers
 
@@ -308,7 +370,9 @@ class Replay:
         first, cells = self._oldest * self.num_envs, (self._newest - self._oldest) * self.num_envs
         drawn = np.empty(0, dtype=np.int64)
         while len(drawn) < count:
-            tried = (first + torch.randint(cells, (count - len(drawn),), generator=generator).numpy()) % self.capacity
+            tried = (
+                first + torch.randint(cells, (count - len(drawn),), generator=generator).numpy()
+            ) % self.capacity
             drawn = np.concatenate([drawn, tried[self._valid.reshape(-1)[tried]]])
         return drawn
 
@@ -316,14 +380,20 @@ class Replay:
         self, cells: NDArray[np.int64], n_steps: int, gamma: float
     ) -> tuple[NDArray[np.float32], NDArray[np.int64], NDArray[np.float64]]:
         """For transitions that begin at ``cells``: sums of rewards, cells of the last steps, numbers of steps."""
-        ended, valid, rewards = self._ended.reshape(-1), self._valid.reshape(-1), self._rewards.reshape(-1)
+        ended, valid, rewards = (
+            self._ended.reshape(-1),
+            self._valid.reshape(-1),
+            self._rewards.reshape(-1),
+        )
         sums = rewards[cells].astype(np.float64)
         last, steps = cells.copy(), np.ones(len(cells))
         longer = np.arange(len(cells))  # which of the batch may have one step more
         for k in range(1, n_steps):
             numbers = self._following.reshape(-1)[last[longer]]
             following = numbers % self.capacity
-            goes_on = ~ended[last[longer]] & (numbers >= self._oldest * self.num_envs) & valid[following]
+            goes_on = (
+                ~ended[last[longer]] & (numbers >= self._oldest * self.num_envs) & valid[following]
+            )
             longer, following = longer[goes_on], following[goes_on]
             if len(longer) == 0:
                 break
@@ -343,7 +413,8 @@ class Replay:
         places = stacks.reshape(self.capacity, -1)[cells] % self._layout.frames
         batch = torch.empty((len(cells), *self._shape), dtype=self._dtype, pin_memory=self._pinned)
         out = self._as_frames(batch.numpy()[np.newaxis])[0]
-        np.take(self._frames, places, axis=0, out=out, mode="clip")  # "raise" would go through a buffer
+        # "raise" would go through a buffer
+        np.take(self._frames, places, axis=0, out=out, mode="clip")
         return batch
 
     def _ready(self, values: NDArray[Any]) -> Tensor:
@@ -351,12 +422,26 @@ class Replay:
         return tensor.pin_memory() if self._pinned else tensor
 
 
-def bytes_needed(spec: EnvironmentSpec, capacity: int, num_envs: int, *, priority_alpha: float = 0.0) -> int:
+def bytes_needed(
+    spec: EnvironmentSpec, capacity: int, num_envs: int, *, priority_alpha: float = 0.0
+) -> int:
     """Bytes of memory that ``Replay`` needs with these arguments."""
     layout = _layout(spec, capacity, num_envs)
     cells = layout.rows * num_envs
-    per_cell = 2 * 8 * layout.stack + math.prod(spec.actions.shape) * _action_dtype(spec).itemsize + 4 + 1 + 1 + 1 + 8
-    return layout.frames * layout.frame_bytes + cells * per_cell + (tree_bytes(cells) if priority_alpha else 0)
+    per_cell = (
+        2 * 8 * layout.stack
+        + math.prod(spec.actions.shape) * _action_dtype(spec).itemsize
+        + 4
+        + 1
+        + 1
+        + 1
+        + 8
+    )
+    return (
+        layout.frames * layout.frame_bytes
+        + cells * per_cell
+        + (tree_bytes(cells) if priority_alpha else 0)
+    )
 
 
 def _action_dtype(spec: EnvironmentSpec) -> np.dtype[Any]:
@@ -374,8 +459,19 @@ class _Layout(NamedTuple):
 def _layout(spec: EnvironmentSpec, capacity: int, num_envs: int) -> _Layout:
     rows = capacity // num_envs
     stack = spec.observation_shape[0] if spec.atari else 1
-    frame_bytes = math.prod(spec.observation_shape) // stack * np.dtype(spec.observation_dtype).itemsize
+    frame_bytes = (
+        math.prod(spec.observation_shape) // stack * np.dtype(spec.observation_dtype).itemsize
+    )
     # A step stores at most a whole observation and a whole final one. Even then, the stacks of a row must outlast the next row.
     most = 2 * stack * num_envs
-    spare = max(most * (stack + 2), min(most * rows, max(rows * num_envs // 32, _SPARE_BYTES // frame_bytes)))
-    return _Layout(rows, rows * num_envs + spare, stack, frame_bytes, np.dtype(np.uint64 if frame_bytes % 8 == 0 else np.uint8))
+    spare = max(
+        most * (stack + 2),
+        min(most * rows, max(rows * num_envs // 32, _SPARE_BYTES // frame_bytes)),
+    )
+    return _Layout(
+        rows,
+        rows * num_envs + spare,
+        stack,
+        frame_bytes,
+        np.dtype(np.uint64 if frame_bytes % 8 == 0 else np.uint8),
+    )

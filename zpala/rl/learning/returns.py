@@ -45,10 +45,14 @@ def discounts(terminated: Tensor, truncated: Tensor, gamma: float) -> Discounts:
         gamma: discount per step, in [0, 1].
     """
     ended = terminated | truncated
-    return Discounts(through=gamma * (~ended).float(), final=gamma * (truncated & ~terminated).float())
+    return Discounts(
+        through=gamma * (~ended).float(), final=gamma * (truncated & ~terminated).float()
+    )
 
 
-def n_step_returns(rewards: Tensor, discount: Discounts, final_values: Tensor | None, bootstrap_values: Tensor) -> Tensor:
+def n_step_returns(
+    rewards: Tensor, discount: Discounts, final_values: Tensor | None, bootstrap_values: Tensor
+) -> Tensor:
     """R_t = r_t + through_t * R_{t+1} + final_t * V(final observation of t), with R_T = V(observation T).
 
     Args:
@@ -61,15 +65,26 @@ def n_step_returns(rewards: Tensor, discount: Discounts, final_values: Tensor | 
         f32[T, N] without a graph. See Mnih et al. 2016, arXiv 1602.01783, algorithm S3.
     """
     with torch.no_grad():
-        returns = rewards.clone() if final_values is None else torch.addcmul(rewards, discount.final, final_values)
+        returns = (
+            rewards.clone()
+            if final_values is None
+            else torch.addcmul(rewards, discount.final, final_values)
+        )
         following = bootstrap_values
-        for return_t, through_t in zip(reversed(returns.unbind(0)), reversed(discount.through.unbind(0)), strict=True):
+        for return_t, through_t in zip(
+            reversed(returns.unbind(0)), reversed(discount.through.unbind(0)), strict=True
+        ):
             following = return_t.addcmul_(through_t, following)
         return returns
 
 
 def lambda_returns(
-    rewards: Tensor, discount: Discounts, values: Tensor, final_values: Tensor | None, bootstrap_values: Tensor, gae_lambda: float
+    rewards: Tensor,
+    discount: Discounts,
+    values: Tensor,
+    final_values: Tensor | None,
+    bootstrap_values: Tensor,
+    gae_lambda: float,
 ) -> Tensor:
     """R_t = r_t + through_t * ((1 - lambda) V_{t+1} + lambda R_{t+1}) + final_t * V(final observation of t), with R_T = V_T.
 
@@ -87,8 +102,15 @@ def lambda_returns(
         return n_step_returns(rewards, discount, final_values, bootstrap_values)
     with torch.no_grad():
         following_values = torch.cat([values[1:], bootstrap_values.unsqueeze(0)])
-        one_step = torch.addcmul(rewards, discount.through, following_values, value=1.0 - gae_lambda)
-        return n_step_returns(one_step, Discounts(gae_lambda * discount.through, discount.final), final_values, bootstrap_values)
+        one_step = torch.addcmul(
+            rewards, discount.through, following_values, value=1.0 - gae_lambda
+        )
+        return n_step_returns(
+            one_step,
+            Discounts(gae_lambda * discount.through, discount.final),
+            final_values,
+            bootstrap_values,
+        )
 
 
 @torch.no_grad()

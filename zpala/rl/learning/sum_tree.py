@@ -19,7 +19,8 @@ class Priorities:
 
     def __init__(self, size: int) -> None:
         self._leaves = _leaves(size)
-        self._sums = np.full(2 * self._leaves, 0.0)  # node i is the sum of 2i and 2i + 1; slot s is node leaves + s
+        # node i is the sum of 2i and 2i + 1; slot s is node leaves + s
+        self._sums = np.full(2 * self._leaves, 0.0)
 
     @property
     def total(self) -> float:

@@ -22,13 +22,15 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from zpala.rl.learning.algorithm import Fixed, rebuilt
 from zpala.rl.models.flat_parameters import FlatParameters
 
-OPERATIONS_MAX = 1_500  # a loop over a long rollout has more, and would take many minutes to compile
+# a loop over a long rollout has more, and would take many minutes to compile
+OPERATIONS_MAX = 1_500
 _UNTRACEABLE = {torch.Tag.data_dependent_output, torch.Tag.nondeterministic_seeded}
 _OPTIONS = {
     "cpp.threads": 1,
     "compile_threads": 1,  # no pool of processes
     "aot_inductor.compile_wrapper_opt_level": "O0",  # of the code that only calls the kernels
-    "aot_inductor.precompile_headers": False,  # they would leave 280 MB in the folder for temporary files
+    # they would leave 280 MB in the folder for temporary files
+    "aot_inductor.precompile_headers": False,
 }
 
 Arguments = tuple[Tensor | None, ...]
@@ -61,7 +63,9 @@ class Trace:
         ValueError: The function reads the value of a tensor, draws random numbers, or has more than ``OPERATIONS_MAX`` operations.
     """
 
-    def __init__(self, function: Function, inputs: Arguments, fixed: Fixed, flat: FlatParameters) -> None:
+    def __init__(
+        self, function: Function, inputs: Arguments, fixed: Fixed, flat: FlatParameters
+    ) -> None:
         # A tensor that is passed twice would be taken for one argument.
         inputs = rebuilt(inputs, [None if tensor is None else _copy(tensor) for tensor in inputs])
         fixed = {name: _copy(tensor) for name, tensor in fixed.items()}
@@ -76,7 +80,16 @@ class Trace:
     def digest(self, processor: str) -> str:
         """Returns a name that differs between all libraries that may differ. ``processor`` is the model of the CPU."""
         instructions = torch.backends.cpu.get_cpu_capability()
-        described = repr((self.program.graph.code, self.program.layouts, _OPTIONS, torch.__version__, processor, instructions))
+        described = repr(
+            (
+                self.program.graph.code,
+                self.program.layouts,
+                _OPTIONS,
+                torch.__version__,
+                processor,
+                instructions,
+            )
+        )
         return hashlib.sha256(described.encode()).hexdigest()[:32]
 
     def load(self, library: Path) -> Function:
@@ -102,7 +115,10 @@ def build_library(program: Program, path: Path) -> None:
     """
     from torch._inductor import aot_compile
 
-    examples = tuple(torch.empty_strided(shape, strides, dtype=dtype).zero_() for shape, strides, dtype in program.layouts)
+    examples = tuple(
+        torch.empty_strided(shape, strides, dtype=dtype).zero_()
+        for shape, strides, dtype in program.layouts
+    )
     built = aot_compile(program.graph, examples, options=dict(_OPTIONS))
     Path(shutil.move(built, path.with_suffix(".part"))).replace(path)
 
@@ -135,13 +151,17 @@ class _Recorder(TorchDispatchMode):
     def _should_skip_dynamo(cls) -> bool:
         return False  # otherwise PyTorch imports it
 
-    def __torch_dispatch__(self, operation: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    def __torch_dispatch__(
+        self, operation: Any, types: Any, args: Any = (), kwargs: Any = None
+    ) -> Any:
         if not _UNTRACEABLE.isdisjoint(operation.tags):
             raise ValueError(f"{operation} reads the value of a tensor or draws random numbers")
         if len(self._graph.nodes) > OPERATIONS_MAX:
             raise ValueError(f"a step has more than {OPERATIONS_MAX:,} operations")
         result = operation(*args, **(kwargs or {}))
-        node = self._graph.call_function(operation, *pytree.tree_map_only(Tensor, self._node_of, (args, kwargs)))
+        node = self._graph.call_function(
+            operation, *pytree.tree_map_only(Tensor, self._node_of, (args, kwargs))
+        )
         if isinstance(result, Tensor):
             self._nodes[result] = node
         elif result is not None:
@@ -152,12 +172,16 @@ class _Recorder(TorchDispatchMode):
     def program(self, outputs: Sequence[Tensor]) -> Program:
         """Ends the graph with ``outputs``."""
         self._graph.output([self._node_of(tensor) for tensor in outputs])
-        layouts = tuple(Layout(tuple(tensor.shape), tensor.stride(), tensor.dtype) for tensor in self.arguments)
+        layouts = tuple(
+            Layout(tuple(tensor.shape), tensor.stride(), tensor.dtype) for tensor in self.arguments
+        )
         return Program(torch.fx.GraphModule({}, self._graph), layouts)
 
     def _node_of(self, tensor: Tensor) -> torch.fx.Node:
         if tensor not in self._nodes:
             with self._graph.inserting_after(self._last_argument):
-                self._last_argument = self._nodes[tensor] = self._graph.placeholder(f"argument_{len(self.arguments)}")
+                self._last_argument = self._nodes[tensor] = self._graph.placeholder(
+                    f"argument_{len(self.arguments)}"
+                )
             self.arguments.append(tensor)
         return self._nodes[tensor]

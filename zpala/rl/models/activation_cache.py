@@ -57,12 +57,16 @@ class _Layer(nn.Module):
         return y
 
     @abstractmethod
-    def gradients(self, gradient: Tensor, x: Tensor, of_x: bool) -> tuple[Tensor | None, Tensor, Tensor]:
+    def gradients(
+        self, gradient: Tensor, x: Tensor, of_x: bool
+    ) -> tuple[Tensor | None, Tensor, Tensor]:
         """Gradients of ``x`` (if ``of_x``), weight and bias, from the ``gradient`` of the outputs."""
 
 
 class Convolution(_Layer, nn.Conv2d):
-    def gradients(self, gradient: Tensor, x: Tensor, of_x: bool) -> tuple[Tensor | None, Tensor, Tensor]:
+    def gradients(
+        self, gradient: Tensor, x: Tensor, of_x: bool
+    ) -> tuple[Tensor | None, Tensor, Tensor]:
         geometry = (self.stride, self.padding, self.dilation, False, (0, 0), self.groups)
         found: tuple[Tensor | None, Tensor, Tensor] = torch.ops.aten.convolution_backward(
             gradient, x, self.weight, [len(self.weight)], *geometry, (of_x, True, True)
@@ -71,7 +75,9 @@ class Convolution(_Layer, nn.Conv2d):
 
 
 class Linear(_Layer, nn.Linear):
-    def gradients(self, gradient: Tensor, x: Tensor, of_x: bool) -> tuple[Tensor | None, Tensor, Tensor]:
+    def gradients(
+        self, gradient: Tensor, x: Tensor, of_x: bool
+    ) -> tuple[Tensor | None, Tensor, Tensor]:
         return gradient @ self.weight if of_x else None, gradient.t() @ x, gradient.sum(0)
 
 
@@ -110,8 +116,17 @@ class Activations:
         """Memory for the outputs of ``layer`` for the present cells, in the shape and layout of ``like``."""
         kept = self._kept.get(id(layer))
         if kept is None or len(kept) != self._cells:
-            layout = torch.channels_last if like.is_contiguous(memory_format=torch.channels_last) else torch.contiguous_format
-            kept = torch.empty((self._cells, *like.shape[1:]), dtype=dtype, device=like.device, memory_format=layout)
+            layout = (
+                torch.channels_last
+                if like.is_contiguous(memory_format=torch.channels_last)
+                else torch.contiguous_format
+            )
+            kept = torch.empty(
+                (self._cells, *like.shape[1:]),
+                dtype=dtype,
+                device=like.device,
+                memory_format=layout,
+            )
             self._kept[id(layer)] = kept
         return kept[self._first : self._first + len(like)]
 
@@ -123,7 +138,9 @@ class _Recalled(torch.autograd.Function):
     """Forward: returns the kept outputs. Backward: as the layer."""
 
     @staticmethod
-    def forward(ctx: Any, x: Tensor, weight: Tensor, bias: Tensor, layer: _Layer, memory: Activations) -> Tensor:
+    def forward(
+        ctx: Any, x: Tensor, weight: Tensor, bias: Tensor, layer: _Layer, memory: Activations
+    ) -> Tensor:
         ctx.save_for_backward(x)
         ctx.layer = layer
         return memory.recall(layer)
@@ -131,4 +148,8 @@ class _Recalled(torch.autograd.Function):
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
-        return *ctx.layer.gradients(gradient, *ctx.saved_tensors, ctx.needs_input_grad[0]), None, None
+        return (
+            *ctx.layer.gradients(gradient, *ctx.saved_tensors, ctx.needs_input_grad[0]),
+            None,
+            None,
+        )

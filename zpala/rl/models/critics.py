@@ -24,7 +24,8 @@ class TwinLinear(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         if self.weight.shape[-1] == 1:  # on a CPU, batched products with one column are slow
             return (x * self.weight.mT).sum(-1, keepdim=True) + self.bias
-        return torch.bmm(x, self.weight) + self.bias  # baddbmm first copies the bias into every row, which takes as long as a product
+        # baddbmm first copies the bias into every row, which takes as long as a product
+        return torch.bmm(x, self.weight) + self.bias
 
 
 class TwinMLP(nn.Module):
@@ -35,7 +36,9 @@ class TwinMLP(nn.Module):
         layer_norm: Whether to normalise the hidden layers. The normalisation has no parameters.
     """
 
-    def __init__(self, inputs: int, hidden_sizes: Sequence[int], activation: Activation, layer_norm: bool) -> None:
+    def __init__(
+        self, inputs: int, hidden_sizes: Sequence[int], activation: Activation, layer_norm: bool
+    ) -> None:
         super().__init__()
         self.hidden_sizes = list(hidden_sizes)
         self._sizes = [inputs, *hidden_sizes]
@@ -91,7 +94,9 @@ class Critics(nn.Module):
         self.trunks = nn.ModuleList(nn.ModuleList(of_critic) for of_critic in trunks)
         self.mlp = mlp
 
-    def forward(self, parts: Sequence[Tensor], actions: Tensor, dropout: Tensor | None = None) -> Tensor:
+    def forward(
+        self, parts: Sequence[Tensor], actions: Tensor, dropout: Tensor | None = None
+    ) -> Tensor:
         """Returns the values f32[2, B]. For the arguments, see ``features`` and ``TwinMLP.forward``."""
         values: Tensor = self.mlp(self.features(parts), actions, dropout)
         return values

@@ -88,7 +88,9 @@ class Categorical(Distribution):
 
     def fill(self, noise: Tensor, generator: torch.Generator) -> None:
         # Gumbel noise on the logits makes argmax a draw of the softmax.
-        noise.exponential_(generator=generator).clamp_(min=torch.finfo(torch.float32).tiny).log_().neg_()
+        noise.exponential_(generator=generator).clamp_(
+            min=torch.finfo(torch.float32).tiny
+        ).log_().neg_()
 
     def draw(self, outputs: Tensor, noise: Tensor) -> Tensor:
         return torch.argmax(outputs + noise, dim=-1)
@@ -121,15 +123,23 @@ class MultiCategorical(Distribution):
         return self.mode(outputs + noise)
 
     def mode(self, outputs: Tensor) -> Tensor:
-        return torch.stack([part.argmax(dim=-1) for part in torch.split(outputs, self._sizes, dim=-1)], dim=-1)
+        return torch.stack(
+            [part.argmax(dim=-1) for part in torch.split(outputs, self._sizes, dim=-1)], dim=-1
+        )
 
     def evaluate(self, outputs: Tensor, draws: Tensor) -> Evaluated:
         parts = [
             part.evaluate(of_part, draw)
-            for part, of_part, draw in zip(self._parts, torch.split(outputs, self._sizes, dim=-1), draws.unbind(-1), strict=True)
+            for part, of_part, draw in zip(
+                self._parts,
+                torch.split(outputs, self._sizes, dim=-1),
+                draws.unbind(-1),
+                strict=True,
+            )
         ]
         return Evaluated(
-            torch.stack([part.log_probabilities for part in parts]).sum(0), torch.stack([part.entropies for part in parts]).sum(0)
+            torch.stack([part.log_probabilities for part in parts]).sum(0),
+            torch.stack([part.entropies for part in parts]).sum(0),
         )
 
     def describe(self) -> str:
@@ -167,7 +177,11 @@ def unusual_interval(low: Sequence[float], high: Sequence[float]) -> Interval | 
     """
     ends = torch.tensor([low, high], dtype=torch.float64)
     middle, half = ends.mean(0), (ends[1] - ends[0]) / 2.0
-    usual = ((half >= 0.1) & (half <= 10.0) & (ends[0] <= 0.0) & (ends[1] >= 0.0)) | (ends.abs() >= NO_BOUND).any(0) | (half == 0.0)
+    usual = (
+        ((half >= 0.1) & (half <= 10.0) & (ends[0] <= 0.0) & (ends[1] >= 0.0))
+        | (ends.abs() >= NO_BOUND).any(0)
+        | (half == 0.0)
+    )
     if bool(usual.all()):
         return None
     return Interval(torch.where(usual, 0.0, middle).float(), torch.where(usual, 1.0, half).float())
@@ -202,11 +216,20 @@ class Gaussian(Distribution):
         mean, log_std = outputs.chunk(2, dim=-1)
         draws = draws if self._interval is None else self._interval.in_units(draws)
         error = (draws - mean) * torch.exp(-log_std)
-        log_probabilities = -(0.5 * error.square() + log_std).sum(-1) - 0.5 * self._dimensions * math.log(2.0 * math.pi)
-        return Evaluated(log_probabilities, log_std.sum(-1) + 0.5 * self._dimensions * math.log(2.0 * math.pi * math.e))
+        log_probabilities = -(0.5 * error.square() + log_std).sum(
+            -1
+        ) - 0.5 * self._dimensions * math.log(2.0 * math.pi)
+        return Evaluated(
+            log_probabilities,
+            log_std.sum(-1) + 0.5 * self._dimensions * math.log(2.0 * math.pi * math.e),
+        )
 
     def describe(self) -> str:
-        return f"gaussian {self._dimensions}" if self._interval is None else f"scaled gaussian {self._dimensions}"
+        return (
+            f"gaussian {self._dimensions}"
+            if self._interval is None
+            else f"scaled gaussian {self._dimensions}"
+        )
 
 
 class SquashedGaussian(Gaussian):
@@ -227,21 +250,28 @@ class SquashedGaussian(Gaussian):
         super().__init__(len(low))
         ends = torch.tensor([low, high], dtype=torch.float32)
         if bool((ends.abs() >= NO_BOUND).any()):
-            raise ValueError("network.squash_actions needs an action space with finite bounds. Set it to false")
-        self.bounds = Interval(ends.mean(0), ((ends[1] - ends[0]) / 2.0).clamp(min=1e-30))  # ``in_units`` of equal ends is 0
+            raise ValueError(
+                "network.squash_actions needs an action space with finite bounds. Set it to false"
+            )
+        # ``in_units`` of equal ends is 0
+        self.bounds = Interval(ends.mean(0), ((ends[1] - ends[0]) / 2.0).clamp(min=1e-30))
 
     def evaluate(self, outputs: Tensor, draws: Tensor) -> Evaluated:
         gaussian = super().evaluate(outputs, draws)
         mean, log_std = outputs.chunk(2, dim=-1)
         noise = ((draws - mean) * torch.exp(-log_std)).detach()
         moving = torch.addcmul(mean, log_std.exp(), noise)
-        return Evaluated(gaussian.log_probabilities - _log_slope(draws), gaussian.entropies + _log_slope(moving))
+        return Evaluated(
+            gaussian.log_probabilities - _log_slope(draws), gaussian.entropies + _log_slope(moving)
+        )
 
     def sample_in_units(self, outputs: Tensor, noise: Tensor) -> tuple[Tensor, Tensor]:
         """Returns actions f32[B, D] in -1 .. 1 and their log-densities f32[B]. Gradients pass through the draw (reparameterisation)."""
         draws = self.draw(outputs, noise)
         log_std = outputs[..., self._dimensions :]
-        gaussian = -(0.5 * noise.square() + log_std).sum(-1) - 0.5 * self._dimensions * math.log(2.0 * math.pi)
+        gaussian = -(0.5 * noise.square() + log_std).sum(-1) - 0.5 * self._dimensions * math.log(
+            2.0 * math.pi
+        )
         return draws.tanh(), gaussian - _log_slope(draws)
 
     def actions(self, draws: Tensor) -> Tensor:
@@ -268,4 +298,8 @@ def distribution_for(space: ActionSpace, *, squash: bool = False) -> Distributio
         case MultiDiscrete(sizes):
             return MultiCategorical(sizes)
         case Box(low, high):
-            return SquashedGaussian(low, high) if squash else Gaussian(len(low), unusual_interval(low, high))
+            return (
+                SquashedGaussian(low, high)
+                if squash
+                else Gaussian(len(low), unusual_interval(low, high))
+            )

@@ -31,12 +31,20 @@ def matching(names: Sequence[str], patterns: Sequence[str]) -> list[str]:
     """
     found: set[str] = set()
     for pattern in patterns:
-        matched = [name for name in names if fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}.*")]
+        matched = [
+            name
+            for name in names
+            if fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}.*")
+        ]
         if not matched:
-            raise ValueError(f"{pattern!r} matches no parameter. The network has {', '.join(names)}.")
+            raise ValueError(
+                f"{pattern!r} matches no parameter. The network has {', '.join(names)}."
+            )
         found.update(matched)
     statistics = {name for name in names if name.startswith(STATISTICS)}
-    return [name for name in names if name in found and (name not in statistics or statistics <= found)]
+    return [
+        name for name in names if name in found and (name not in statistics or statistics <= found)
+    ]
 
 
 class FlatParameters(FlatVector):
@@ -57,7 +65,9 @@ class FlatParameters(FlatVector):
             raise ValueError("a flat vector needs at least one parameter, and every name its own")
         for name, parameter in named:
             if parameter.dtype is not torch.float32:
-                raise TypeError(f"parameter {name} is {parameter.dtype}, only float32 can be flattened")
+                raise TypeError(
+                    f"parameter {name} is {parameter.dtype}, only float32 can be flattened"
+                )
         statistics = {name for name, _ in named if name.startswith(STATISTICS)}
         named.sort(key=lambda item: item[0] not in statistics)
         super().__init__(dict(named), statistics, device)
@@ -65,7 +75,9 @@ class FlatParameters(FlatVector):
         self._traced = False
         self._parameter_views = self.views(self.parameters)
         self._owned: list[nn.Parameter] = []  # those of the module
-        for (name, old), view, gradient in zip(named, self._parameter_views.values(), self.views(self.gradients).values(), strict=True):
+        for (name, old), view, gradient in zip(
+            named, self._parameter_views.values(), self.views(self.gradients).values(), strict=True
+        ):
             view.copy_(old.detach())
             # A new Parameter on the view, not ``old.data = view``: then autograd raises if the flat vector changes between
             # the forward and the backward pass, instead of returning wrong gradients.
@@ -75,9 +87,13 @@ class FlatParameters(FlatVector):
             module.get_submodule(owner).register_parameter(leaf, parameter)
             self._owned.append(parameter)
         for layer in module.modules():
-            if isinstance(layer, nn.RNNBase):  # on a GPU, its forward pass would move the parameters out of the vector
+            # on a GPU, its forward pass would move the parameters out of the vector
+            if isinstance(layer, nn.RNNBase):
                 layer.flatten_parameters = lambda: None  # type: ignore[method-assign]
-                warnings.filterwarnings("ignore", "RNN module weights are not part of single contiguous chunk")  # cuDNN copies them
+                # cuDNN copies them
+                warnings.filterwarnings(
+                    "ignore", "RNN module weights are not part of single contiguous chunk"
+                )
 
     def named_parameters(self) -> dict[str, Tensor]:
         """The live parameters by name, as views."""
@@ -86,7 +102,11 @@ class FlatParameters(FlatVector):
     def span(self, module: nn.Module) -> slice:
         """Returns the part of the vectors that has the parameters of ``module``, which is the network or one of its submodules."""
         wanted = set(module.parameters())
-        entries = [entry for entry, parameter in zip(self.entries, self._owned, strict=True) if parameter in wanted]
+        entries = [
+            entry
+            for entry, parameter in zip(self.entries, self._owned, strict=True)
+            if parameter in wanted
+        ]
         return slice(entries[0].offset, entries[-1].stop)
 
     def views_of(self, module: nn.Module, vector: Tensor) -> dict[str, Tensor]:
@@ -105,7 +125,10 @@ class FlatParameters(FlatVector):
     def averaged(self) -> list[slice]:
         """The parts of ``parameters`` that averaging changes: ``learning``, and running statistics."""
         return self._parts(
-            [parameter.requires_grad or e.name.startswith(STATISTICS) for parameter, e in zip(self._owned, self.entries, strict=True)]
+            [
+                parameter.requires_grad or e.name.startswith(STATISTICS)
+                for parameter, e in zip(self._owned, self.entries, strict=True)
+            ]
         )
 
     def _parts(self, chosen: list[bool]) -> list[slice]:
@@ -130,7 +153,9 @@ class FlatParameters(FlatVector):
         for entry in self.entries:
             if entry.name not in tensors or tuple(tensors[entry.name].shape) != entry.shape:
                 found = tuple(tensors[entry.name].shape) if entry.name in tensors else "nothing"
-                raise ValueError(f"parameter {entry.name}: expected shape {entry.shape}, found {found}")
+                raise ValueError(
+                    f"parameter {entry.name}: expected shape {entry.shape}, found {found}"
+                )
         if unknown := sorted(tensors.keys() - self._parameter_views.keys()):
             raise ValueError(f"unknown parameters: {', '.join(unknown)}")
         for name, view in self._parameter_views.items():
@@ -155,10 +180,14 @@ class FlatParameters(FlatVector):
             loss.backward()  # type: ignore[no-untyped-call]
             return
         learnt = [parameter for parameter in self._owned if parameter.requires_grad]
-        gradients = dict(zip(learnt, torch.autograd.grad(loss, learnt, materialize_grads=True), strict=True))
+        gradients = dict(
+            zip(learnt, torch.autograd.grad(loss, learnt, materialize_grads=True), strict=True)
+        )
         pieces = []
         for parameter, entry in zip(self._owned, self.entries, strict=True):
-            gradient = gradients[parameter] if parameter.requires_grad else torch.zeros_like(parameter)
+            gradient = (
+                gradients[parameter] if parameter.requires_grad else torch.zeros_like(parameter)
+            )
             pieces.append(gradient.flatten())
             pieces.append(gradient.new_zeros(entry.stop - entry.offset - entry.size))
         self.gradients.copy_(torch.cat(pieces))

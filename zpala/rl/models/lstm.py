@@ -66,13 +66,25 @@ class LSTM(nn.Module):
         before = states[starts % steps, starts // steps]
         hidden, cell = before.unsqueeze(0).chunk(2, dim=-1)
         weights = [self.cell.weight_ih, self.cell.weight_hh, self.cell.bias_ih, self.cell.bias_hh]
-        outputs, _, _ = torch.lstm(side_by_side, (hidden.contiguous(), cell.contiguous()), weights, True, 1, 0.0, True, False, False)
+        outputs, _, _ = torch.lstm(
+            side_by_side,
+            (hidden.contiguous(), cell.contiguous()),
+            weights,
+            True,
+            1,
+            0.0,
+            True,
+            False,
+            False,
+        )
         return outputs[position, sequence].view(envs, steps, self.size).transpose(0, 1)
 
     def _step_by_step(self, x: Tensor, begins: Tensor, states: Tensor) -> Tensor:
         outputs = []
         state = states[0]
-        for x_t, begins_t, given in zip(x.unbind(0), begins.unbind(0), states.unbind(0), strict=True):
+        for x_t, begins_t, given in zip(
+            x.unbind(0), begins.unbind(0), states.unbind(0), strict=True
+        ):
             hidden, cell = torch.where(begins_t.unsqueeze(-1), given, state).chunk(2, dim=-1)
             state = torch.cat(self.cell(x_t, (hidden, cell)), dim=-1)
             outputs.append(state[:, : self.size])
@@ -86,4 +98,5 @@ class LSTM(nn.Module):
                 nn.init.orthogonal_(gate, generator=generator)
         nn.init.zeros_(self.cell.bias_ih)
         nn.init.zeros_(self.cell.bias_hh)
-        self.cell.bias_ih[self.size : 2 * self.size] = 1.0  # torch's order of gates: input, forget, cell, output
+        # torch's order of gates: input, forget, cell, output
+        self.cell.bias_ih[self.size : 2 * self.size] = 1.0

@@ -25,14 +25,27 @@ from zpala.rl.models.distributions import Distribution, Gaussian, SquashedGaussi
 from zpala.rl.models.flat_parameters import matching
 from zpala.rl.models.lstm import LSTM
 from zpala.rl.models.normalizer import STATISTICS, Normalizer
-from zpala.rl.models.trunks import IMAGE_TRUNKS, MLP, Activation, Combined, ImageTrunk, Trunk, as_numbers, image_trunk, linear, part_of
+from zpala.rl.models.trunks import (
+    IMAGE_TRUNKS,
+    MLP,
+    Activation,
+    Combined,
+    ImageTrunk,
+    Trunk,
+    as_numbers,
+    image_trunk,
+    linear,
+    part_of,
+)
 from zpala.rl.models.user_network import OwnTrunk
 
-ILLEGAL = -1e30  # logit or value of a masked action; finite, because entropies and targets multiply it by 0
+# logit or value of a masked action; finite, because entropies and targets multiply it by 0
+ILLEGAL = -1e30
 
 Core = Literal["none", "lstm"]
 Heads = Literal["actor_critic", "action_values", "twin_critics"]
-LOG_STD = -20.0, 2.0  # limits, where the network outputs the standard deviation (code of Haarnoja et al. 2018)
+# limits, where the network outputs the standard deviation (code of Haarnoja et al. 2018)
+LOG_STD = -20.0, 2.0
 _HEAD_GAINS = {"policy": 0.01, "value": 1.0, "advantage": 1.0}
 
 
@@ -51,7 +64,11 @@ class Inputs(nn.Module):
     """
 
     def __init__(
-        self, parts: Sequence[ObservationPart], images: Collection[str], normalizer: Normalizer | None, masked: MaskedRow | None = None
+        self,
+        parts: Sequence[ObservationPart],
+        images: Collection[str],
+        normalizer: Normalizer | None,
+        masked: MaskedRow | None = None,
     ) -> None:
         super().__init__()
         self.masked = masked
@@ -81,7 +98,11 @@ class Inputs(nn.Module):
 
     def legal(self, outputs: Tensor, observation: Tensor) -> Tensor:
         """``outputs`` f32[B, A], one for each action, with ``ILLEGAL`` for actions that the masks of the observations [B, ...] forbid."""
-        return outputs if self.masked is None else torch.where(part_of(observation, self.masked.mask) != 0, outputs, ILLEGAL)
+        return (
+            outputs
+            if self.masked is None
+            else torch.where(part_of(observation, self.masked.mask) != 0, outputs, ILLEGAL)
+        )
 
     def describe(self) -> str:
         return "" if self.normalizer is None else "normalized "
@@ -132,16 +153,27 @@ class Network(nn.Module, ABC):
             if name.startswith(STATISTICS) and self.inputs.normalizer is not None:
                 self.inputs.normalizer.fixed = True
         if patterns and not any(parameter.requires_grad for parameter in parameters.values()):
-            raise ValueError(f"{', '.join(patterns)} freezes the whole network. Leave out a part that learns")
+            raise ValueError(
+                f"{', '.join(patterns)} freezes the whole network. Leave out a part that learns"
+            )
 
     @torch.no_grad()
     def initialise(self, seed: int) -> None:
         """Sets every parameter from ``seed`` alone, independent of torch's global generator. An ``OwnTrunk`` keeps its own."""
         generator = torch.Generator().manual_seed(seed)
-        own = {layer for trunk in self.modules() if isinstance(trunk, OwnTrunk) for layer in trunk.modules()}
+        own = {
+            layer
+            for trunk in self.modules()
+            if isinstance(trunk, OwnTrunk)
+            for layer in trunk.modules()
+        }
         for name, layer in self.named_modules():
             if isinstance(layer, nn.Linear | nn.Conv2d) and layer not in own:
-                nn.init.orthogonal_(layer.weight, gain=_HEAD_GAINS.get(name.partition(".")[0], math.sqrt(2.0)), generator=generator)
+                nn.init.orthogonal_(
+                    layer.weight,
+                    gain=_HEAD_GAINS.get(name.partition(".")[0], math.sqrt(2.0)),
+                    generator=generator,
+                )
                 nn.init.zeros_(cast(Tensor, layer.bias))
         for module in self.modules():
             if isinstance(module, Trunk):
@@ -177,17 +209,29 @@ class ActorCritic(Network):
     """
 
     def __init__(
-        self, inputs: Inputs, trunk: Trunk, distribution: Distribution, *, critic: Trunk | None = None, core_size: int = 0
+        self,
+        inputs: Inputs,
+        trunk: Trunk,
+        distribution: Distribution,
+        *,
+        critic: Trunk | None = None,
+        core_size: int = 0,
     ) -> None:
         super().__init__(inputs, trunk)
         self.core = LSTM(trunk.size, core_size) if core_size else None
         self.critic = critic
-        self.critic_core = LSTM(critic.size, core_size) if critic is not None and core_size else None
+        self.critic_core = (
+            LSTM(critic.size, core_size) if critic is not None and core_size else None
+        )
         self.distribution = distribution
         width = core_size or trunk.size
         gaussian = isinstance(distribution, Gaussian)
         self.policy = linear(width, distribution.outputs // 2 if gaussian else distribution.outputs)
-        self.log_std = nn.Parameter(torch.zeros(distribution.outputs // 2, dtype=torch.float32)) if gaussian else None
+        self.log_std = (
+            nn.Parameter(torch.zeros(distribution.outputs // 2, dtype=torch.float32))
+            if gaussian
+            else None
+        )
         self.value = linear(core_size or (trunk if critic is None else critic).size, 1)
         self._cores = [core for core in (self.core, self.critic_core) if core is not None]
         self.state_size = sum(core.state_size for core in self._cores)
@@ -197,7 +241,9 @@ class ActorCritic(Network):
         x = self.inputs(observation)
         features = self.trunk(x)
         policy = self._policy(features, observation)
-        return Output(policy, self.value(features if self.critic is None else self.critic(x)).squeeze(-1))
+        return Output(
+            policy, self.value(features if self.critic is None else self.critic(x)).squeeze(-1)
+        )
 
     def policies(self, observation: Tensor) -> Tensor:
         """Observations [B, ...] -> policy outputs f32[B, P], without the value."""
@@ -220,21 +266,26 @@ class ActorCritic(Network):
         x = self.inputs(observation)
         states = [core.step(tower(x), fresh, part) for core, tower, part in self._memories(state)]
         features = [after.chunk(2, dim=-1)[0] for after in states]
-        return Step(self._policy(features[0], observation), self.value(features[-1]).squeeze(-1), torch.cat(states, dim=-1))
+        return Step(
+            self._policy(features[0], observation),
+            self.value(features[-1]).squeeze(-1),
+            torch.cat(states, dim=-1),
+        )
 
     def unroll(self, observations: Tensor, begins: Tensor, states: Tensor) -> Output:
         """Returns the T * N outputs of ``step`` for ``observations`` [T, N, ...]. For the other arguments, see ``LSTM.forward``."""
         flat = observations.flatten(0, 1)
         x = self.inputs(flat)
-        features = [core(tower(x).view(*begins.shape, -1), begins, part).flatten(0, 1) for core, tower, part in self._memories(states)]
+        features = [
+            core(tower(x).view(*begins.shape, -1), begins, part).flatten(0, 1)
+            for core, tower, part in self._memories(states)
+        ]
         return Output(self._policy(features[0], flat), self.value(features[-1]).squeeze(-1))
 
     def describe(self) -> str:
         twice = "" if self.critic is None else "2 x "
         core = f", lstm {self.core.size}" if self.core is not None else ""
-        return (
-            f"{self.inputs.describe()}{self.trunk.name} {twice}{self.trunk.layers()}{core}, policy {self.distribution.describe()}, value 1"
-        )
+        return f"{self.inputs.describe()}{self.trunk.name} {twice}{self.trunk.layers()}{core}, policy {self.distribution.describe()}, value 1"
 
     def _memories(self, state: Tensor) -> Iterator[tuple[LSTM, Trunk, Tensor]]:
         """Each core with the trunk before it and its part of the state."""
@@ -255,7 +306,9 @@ class ActionValues(Network):
         dueling: value + advantage - mean advantage, with separate heads (Wang et al. 2016, arXiv 1511.06581, equation 9).
     """
 
-    def __init__(self, inputs: Inputs, trunk: Trunk, num_actions: int, *, dueling: bool = False) -> None:
+    def __init__(
+        self, inputs: Inputs, trunk: Trunk, num_actions: int, *, dueling: bool = False
+    ) -> None:
         super().__init__(inputs, trunk)
         self.advantage = linear(trunk.size, num_actions)
         self.value = linear(trunk.size, 1) if dueling else None
@@ -280,7 +333,9 @@ class TwinCritics(Network):
         log_temperature: f32[1], logarithm of the entropy's weight. It is a parameter, so it is averaged and saved like the others.
     """
 
-    def __init__(self, inputs: Inputs, trunk: Trunk, critics: Critics, distribution: SquashedGaussian) -> None:
+    def __init__(
+        self, inputs: Inputs, trunk: Trunk, critics: Critics, distribution: SquashedGaussian
+    ) -> None:
         super().__init__(inputs, trunk)
         self.distribution = distribution
         self.policy = linear(trunk.size, distribution.outputs)
@@ -311,7 +366,8 @@ class TwinCritics(Network):
         return f"{self.inputs.describe()}{self.trunk.name} {self.trunk.layers()}, policy {policy}, 2 critics {self.critics.layers()}"
 
 
-@torch.random.fork_rng(devices=[])  # PyTorch's layers draw weights from the global generator; ``initialise`` replaces them
+# PyTorch's layers draw weights from the global generator; ``initialise`` replaces them
+@torch.random.fork_rng(devices=[])
 def build_network(
     spec: EnvironmentSpec,
     name: str,
@@ -350,9 +406,16 @@ def build_network(
     masked, spec = spec.masked, spec.without_masks()
     own = ":" in name
     if args and not own:
-        raise ValueError(f"{name} has no arguments; network.args are for a network of your own, path/to/mine.py:Class")
+        raise ValueError(
+            f"{name} has no arguments; network.args are for a network of your own, path/to/mine.py:Class"
+        )
     images = [part for part in spec.parts if image_trunk(name, part.shape) is not None]
-    if name not in ("auto", "mlp") and not own and not images and image_trunk(name, spec.observation_shape) is None:
+    if (
+        name not in ("auto", "mlp")
+        and not own
+        and not images
+        and image_trunk(name, spec.observation_shape) is None
+    ):
         smallest = IMAGE_TRUNKS[name].SIZE_MIN
         raise ValueError(
             f"{name} needs images of at least {smallest} x {smallest} pixels, which {spec.id} doesn't have. Use mlp for vectors."
@@ -360,14 +423,20 @@ def build_network(
 
     def of_one(shape: Sequence[int]) -> Trunk:
         kind = image_trunk(name, shape)
-        return MLP(shape, hidden_sizes, activation) if kind is None else kind(shape, channels_last=channels_last, contrast=contrast)
+        return (
+            MLP(shape, hidden_sizes, activation)
+            if kind is None
+            else kind(shape, channels_last=channels_last, contrast=contrast)
+        )
 
     def trunk() -> Trunk:
         if own:
             return OwnTrunk(name, args or {}, spec)
         if not spec.parts:
             return of_one(spec.observation_shape)
-        return Combined(spec.parts, {part.name: of_one(part.shape) for part in images}, hidden_sizes, activation)
+        return Combined(
+            spec.parts, {part.name: of_one(part.shape) for part in images}, hidden_sizes, activation
+        )
 
     torch.default_generator.manual_seed(seed)  # an ``OwnTrunk`` keeps the weights that it draws
     first = trunk()
@@ -375,11 +444,15 @@ def build_network(
     if normalize_observations:
         vectors = [part.shape for part in spec.parts if part not in images]
         if own and (spec.parts or len(spec.observation_shape) > 1):
-            raise ValueError(f"normalize_observations works only for single vectors if the network is your own. Normalise in {name}")
+            raise ValueError(
+                f"normalize_observations works only for single vectors if the network is your own. Normalise in {name}"
+            )
         if own or isinstance(first, MLP):
             vectors = [spec.observation_shape]
         if not vectors:
-            raise ValueError(f"normalize_observations works only for vectors, and {spec.id} has images. Set it to false or try contrast")
+            raise ValueError(
+                f"normalize_observations works only for vectors, and {spec.id} has images. Set it to false or try contrast"
+            )
         normalizer = Normalizer(sum(math.prod(shape) for shape in vectors))
     inputs = Inputs(() if own else spec.parts, [part.name for part in images], normalizer, masked)
     network: Network
@@ -392,15 +465,28 @@ def build_network(
             trunks = [[trunk()] for _ in range(2)]
             vector_size = 0
         else:
-            trunks = [[of_one(shape) for shape in shapes if image_trunk(name, shape) is not None] for _ in range(2)]
-            vector_size = sum(math.prod(shape) for shape in shapes if image_trunk(name, shape) is None)
+            trunks = [
+                [of_one(shape) for shape in shapes if image_trunk(name, shape) is not None]
+                for _ in range(2)
+            ]
+            vector_size = sum(
+                math.prod(shape) for shape in shapes if image_trunk(name, shape) is None
+            )
         features = vector_size + sum(image.size for image in trunks[0])
         mlp = TwinMLP(features + len(box.low), hidden_sizes, activation, critic_layer_norm)
-        network = TwinCritics(inputs, first, Critics(trunks, mlp), SquashedGaussian(box.low, box.high))
+        network = TwinCritics(
+            inputs, first, Critics(trunks, mlp), SquashedGaussian(box.low, box.high)
+        )
     else:
-        separate = first.name == MLP.name and core == "none" if separate_critic == "auto" else separate_critic
+        separate = (
+            first.name == MLP.name and core == "none"
+            if separate_critic == "auto"
+            else separate_critic
+        )
         distribution = distribution_for(spec.actions, squash=squash_actions)
         size = core_size if core == "lstm" else 0
-        network = ActorCritic(inputs, first, distribution, critic=trunk() if separate else None, core_size=size)
+        network = ActorCritic(
+            inputs, first, distribution, critic=trunk() if separate else None, core_size=size
+        )
     network.initialise(seed)
     return network

@@ -12,11 +12,14 @@ from torch import Tensor, nn
 
 HORIZON = 1_000_000.0  # observations of one node after which an old one weighs 1 / e
 CLIP = 10.0
-EPSILON = 1e-16  # added to the variance: smaller deviations than 1e-8 are errors of a simulator's arithmetic
+# added to the variance: smaller deviations than 1e-8 are errors of a simulator's arithmetic
+EPSILON = 1e-16
 ROUNDING = 2.0**-22  # relative to the mean: smaller deviations are rounding errors of float32
-FAR = 1e15  # largest distance from the origin that counts: the squares of larger ones are infinite in float32
+# largest distance from the origin that counts: the squares of larger ones are infinite in float32
+FAR = 1e15
 FOLD = 10_000  # observations
-STATISTICS = "inputs.normalizer."  # prefix of the names of running statistics among a network's parameters
+# prefix of the names of running statistics among a network's parameters
+STATISTICS = "inputs.normalizer."
 
 
 class Normalizer(nn.Module):
@@ -45,14 +48,17 @@ class Normalizer(nn.Module):
         self.total = nn.Parameter(torch.zeros(size, dtype=torch.float32), requires_grad=False)
         self.squares = nn.Parameter(torch.zeros(size, dtype=torch.float32), requires_grad=False)
         self._collected: Tensor  # f64[1 + 2 D], sums of 1, x - origin and (x - origin)^2
-        self.register_buffer("_collected", torch.zeros(1 + 2 * size, dtype=torch.float64), persistent=False)
+        self.register_buffer(
+            "_collected", torch.zeros(1 + 2 * size, dtype=torch.float64), persistent=False
+        )
         self._waiting = self._folded = 0  # observations collected, and added
 
     def forward(self, x: Tensor) -> Tensor:
         """f32[B, D] -> f32[B, D]."""
         mean, scale = self.statistics()
         limit = torch.full_like(self.weight, CLIP).where(self.weight > 0.0, 1.0)
-        return ((x - self.origin - mean) * scale).clamp(-limit, limit)  # in this order, which rounds least
+        # in this order, which rounds least
+        return ((x - self.origin - mean) * scale).clamp(-limit, limit)
 
     def statistics(self) -> tuple[Tensor, Tensor]:
         """Mean of x - origin and 1 / standard deviation, f32[D] each; 0 and 1 before the first observation, 1 / std is 0 where nothing
@@ -76,8 +82,12 @@ class Normalizer(nn.Module):
         """Adds ``x`` f32[B, D] where ``valid`` bool[B]."""
         if self.fixed:
             return
-        x = torch.where(valid.unsqueeze(-1), x.double() - self.origin.double(), 0.0).clamp(-FAR, FAR)
-        self._collected += torch.cat([valid.sum().double().unsqueeze(0), x.sum(0), x.square().sum(0)])
+        x = torch.where(valid.unsqueeze(-1), x.double() - self.origin.double(), 0.0).clamp(
+            -FAR, FAR
+        )
+        self._collected += torch.cat(
+            [valid.sum().double().unsqueeze(0), x.sum(0), x.square().sum(0)]
+        )
         self._waiting += len(valid)
         if self._waiting < min(FOLD, self._folded // 100):
             return
@@ -92,7 +102,12 @@ class Normalizer(nn.Module):
 
     def state(self) -> Tensor:
         """The collected observations that aren't in the parameters yet, f64[3 + 2 D]."""
-        return torch.cat([self._collected.cpu(), torch.tensor([self._folded, self._waiting], dtype=torch.float64)])
+        return torch.cat(
+            [
+                self._collected.cpu(),
+                torch.tensor([self._folded, self._waiting], dtype=torch.float64),
+            ]
+        )
 
     def load_state(self, state: Tensor) -> None:
         """Restores what ``state`` returned."""

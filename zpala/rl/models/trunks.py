@@ -26,7 +26,10 @@ ACTIVATIONS = {"tanh": torch.tanh_, "relu": torch.relu_}  # in place: faster
 CONTRAST = 10.0
 
 # An environment may have changed torch's default dtype.
-linear, _convolution = partial(nn.Linear, dtype=torch.float32), partial(Convolution, dtype=torch.float32)
+linear, _convolution = (
+    partial(nn.Linear, dtype=torch.float32),
+    partial(Convolution, dtype=torch.float32),
+)
 
 
 def as_numbers(x: Tensor) -> Tensor:
@@ -73,7 +76,9 @@ class MLP(Trunk):
 
     name = "mlp"
 
-    def __init__(self, observation_shape: Sequence[int], hidden_sizes: Sequence[int], activation: Activation) -> None:
+    def __init__(
+        self, observation_shape: Sequence[int], hidden_sizes: Sequence[int], activation: Activation
+    ) -> None:
         super().__init__()
         self.size = hidden_sizes[-1]
         self._activation_name = activation
@@ -127,14 +132,22 @@ class Convolutions(ImageTrunk):
     convolution1: Convolution
     convolution2: Convolution  # not in every network
 
-    def __init__(self, observation_shape: Sequence[int], *, channels_last: bool = False, contrast: bool = False) -> None:
+    def __init__(
+        self,
+        observation_shape: Sequence[int],
+        *,
+        channels_last: bool = False,
+        contrast: bool = False,
+    ) -> None:
         super().__init__(channels_last)
         self.contrast = contrast
         channels, height, width = observation_shape
         convolutions, self.size = self.layout(min(height, width))
         self._channels = [channels, *(layer[0] for layer in convolutions)]
         self._convolutions: list[Convolution] = []
-        for inputs, (outputs, kernel_size, stride) in zip(self._channels[:-1], convolutions, strict=True):
+        for inputs, (outputs, kernel_size, stride) in zip(
+            self._channels[:-1], convolutions, strict=True
+        ):
             self._convolutions.append(_convolution(inputs, outputs, kernel_size, stride))
             self.add_module(f"convolution{len(self._convolutions)}", self._convolutions[-1])
             height, width = ((pixels - kernel_size) // stride + 1 for pixels in (height, width))
@@ -176,7 +189,11 @@ class NatureCNN(Convolutions):
 
     @classmethod
     def layout(cls, side: int) -> tuple[tuple[tuple[int, int, int], ...], int]:
-        return (cls.CONVOLUTIONS if side >= 36 else cls.SMALL, cls.UNITS) if side >= 20 else (((16, 3, 1),), 128)
+        return (
+            (cls.CONVOLUTIONS if side >= 36 else cls.SMALL, cls.UNITS)
+            if side >= 20
+            else (((16, 3, 1),), 128)
+        )
 
 
 class NipsCNN(Convolutions):
@@ -228,7 +245,13 @@ class ImpalaResNet(ImageTrunk):
     size = 256
     CHANNELS = (16, 32, 32)
 
-    def __init__(self, observation_shape: Sequence[int], *, channels_last: bool = False, contrast: bool = False) -> None:
+    def __init__(
+        self,
+        observation_shape: Sequence[int],
+        *,
+        channels_last: bool = False,
+        contrast: bool = False,
+    ) -> None:
         if contrast:
             raise ValueError(
                 "initial_weights = contrast works only for nature_cnn and nips_cnn: padded convolutions see an edge in every image"
@@ -268,13 +291,19 @@ class Combined(Trunk):
     """
 
     def __init__(
-        self, parts: Sequence[ObservationPart], images: Mapping[str, Trunk], hidden_sizes: Sequence[int], activation: Activation
+        self,
+        parts: Sequence[ObservationPart],
+        images: Mapping[str, Trunk],
+        hidden_sizes: Sequence[int],
+        activation: Activation,
     ) -> None:
         super().__init__()
         self.images = nn.ModuleList(images.values())
         self._parts = [part for part in parts if part.name not in images]
         numbers = sum(math.prod(part.shape) for part in self._parts)
-        self.together = MLP((numbers + sum(trunk.size for trunk in images.values()),), hidden_sizes, activation)
+        self.together = MLP(
+            (numbers + sum(trunk.size for trunk in images.values()),), hidden_sizes, activation
+        )
         self.size = self.together.size
         self.name = "+".join([*(trunk.name for trunk in images.values()), "mlp"])
 
@@ -300,4 +329,6 @@ IMAGE_TRUNKS: Mapping[str, type[NatureCNN | NipsCNN | ImpalaResNet]] = {
 def image_trunk(name: str, shape: Sequence[int]) -> type[NatureCNN | NipsCNN | ImpalaResNet] | None:
     """The trunk ``name`` for images of ``shape``; None if they are no images or too small for it."""
     kind = IMAGE_TRUNKS.get(name)
-    return kind if kind is not None and is_image(shape) and min(shape[1:]) >= kind.SIZE_MIN else None
+    return (
+        kind if kind is not None and is_image(shape) and min(shape[1:]) >= kind.SIZE_MIN else None
+    )

@@ -31,11 +31,18 @@ STORED_NAME = re.compile(r"object:(\w+)_[0-9a-f]{16}")  # see ``objects``
 SCRIPT = sys.modules["__main__"]  # of the program that imports zpala
 PACKAGE = Path(__file__).resolve().parents[2]
 
-_TOPOLOGIES = PACKAGE.parent / "topologies"  # in a checkout, the shipped ones lie beside the package
-_NOT_THE_USERS = [PACKAGE, _TOPOLOGIES, *(Path(sysconfig.get_path(kind)).resolve() for kind in ("stdlib", "purelib", "platlib"))]
-_imported_texts: dict[str, tuple[Path, bytes]] = {}  # by module: its file, and the file's content at the import
+# in a checkout, the shipped ones lie beside the package
+_TOPOLOGIES = PACKAGE.parent / "topologies"
+_NOT_THE_USERS = [
+    PACKAGE,
+    _TOPOLOGIES,
+    *(Path(sysconfig.get_path(kind)).resolve() for kind in ("stdlib", "purelib", "platlib")),
+]
+# by module: its file, and the file's content at the import
+_imported_texts: dict[str, tuple[Path, bytes]] = {}
 _importing = threading.local()
-_caches_lock = ForkSafeLock()  # ``invalidate_caches`` can raise KeyError if two threads call it at once
+# ``invalidate_caches`` can raise KeyError if two threads call it at once
+_caches_lock = ForkSafeLock()
 _log = logging.getLogger(__name__)
 
 __path__: list[str] = []  # lets modules lie below this one; ``_Finder`` finds them
@@ -62,7 +69,9 @@ def absolute_file(name: str) -> str:
     file, _, attribute = os.fspath(user_path(name)).rpartition(":")
     if os.path.isabs(file) and not os.path.exists(file):
         parts = Path(file).parts
-        if found := next(filter(os.path.isfile, (os.path.join(*parts[i:]) for i in range(1, len(parts)))), None):
+        if found := next(
+            filter(os.path.isfile, (os.path.join(*parts[i:]) for i in range(1, len(parts)))), None
+        ):
             _log.warning("%s doesn't exist on this machine: using %s", file, os.path.abspath(found))
             file = found
     return f"{os.path.abspath(file)}:{attribute}"
@@ -111,13 +120,17 @@ def import_file(path: Path) -> ModuleType:
     if _is_script(path):
         return SCRIPT
     if "." in path.stem:
-        raise ConfigError(f"can't import {path.name}: a module name can't contain dots. Rename the file")
+        raise ConfigError(
+            f"can't import {path.name}: a module name can't contain dots. Rename the file"
+        )
     root = import_root(path)
     if str(root) not in sys.path:
         sys.path.append(str(root))
     with _caches_lock:
         importlib.invalidate_caches()  # the file may be newer than the cached listing of its folder
-    return importlib.import_module(".".join([__name__, _digest(str(root)), *path.relative_to(root).with_suffix("").parts]))
+    return importlib.import_module(
+        ".".join([__name__, _digest(str(root)), *path.relative_to(root).with_suffix("").parts])
+    )
 
 
 def import_root(path: Path) -> Path:
@@ -173,7 +186,9 @@ class _Loader(SourceFileLoader):
 class _Finder(MetaPathFinder):
     """Finds modules named by ``import_file``, in this process and in those that inherit its ``sys.path``."""
 
-    def find_spec(self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
         if not fullname.startswith(f"{__name__}."):
             return None
         name = fullname.removeprefix(f"{__name__}.")

@@ -39,11 +39,14 @@ def load(name: str) -> Any:
             return stored_object(name)
         module = _import_file(place) if place.endswith(".py") else _import_module(place, attribute)
     except (Exception, SystemExit) as error:  # of the user's code
-        if isinstance(error, ConfigError) and not raised_at(error):  # nothing was found, so no code of the user ran
+        # nothing was found, so no code of the user ran
+        if isinstance(error, ConfigError) and not raised_at(error):
             raise
         action = f"load {file_label(name)}" if is_stored_object(name) else f"import {place}"
         advice = f". {install_advice(error)}" if install_advice(error) else ""
-        raise ConfigError(f"can't {action}: {type(error).__name__}: {error}{raised_at(error)}{advice}") from error
+        raise ConfigError(
+            f"can't {action}: {type(error).__name__}: {error}{raised_at(error)}{advice}"
+        ) from error
     if not hasattr(module, attribute):
         missing = NotDefined(f"{place} has no {attribute!r}")
         missing.module = module
@@ -72,12 +75,18 @@ def parse_call(text: str) -> tuple[str, list[Any], dict[str, Any]]:
     name, bracket, rest = text.partition("(")
     try:
         call = ast.parse(f"f({rest}" if bracket else "f()", mode="eval").body
-        if not isinstance(call, ast.Call) or not isinstance(call.func, ast.Name) or None in [each.arg for each in call.keywords]:
+        if (
+            not isinstance(call, ast.Call)
+            or not isinstance(call.func, ast.Name)
+            or None in [each.arg for each in call.keywords]
+        ):
             raise ValueError("it is not one call")
         args = [ast.literal_eval(value) for value in call.args]
         kwargs = {str(keyword.arg): ast.literal_eval(keyword.value) for keyword in call.keywords}
     except (SyntaxError, ValueError):
-        raise ValueError(f"can't read {text!r}: write Name or Name(key=value), with numbers, quoted strings, lists, True or None") from None
+        raise ValueError(
+            f"can't read {text!r}: write Name or Name(key=value), with numbers, quoted strings, lists, True or None"
+        ) from None
     return name.strip(), args, kwargs
 
 
@@ -85,7 +94,11 @@ def raised_at(error: BaseException) -> str:
     """Where ``error`` was raised, as `` (file:line)``: in the user's code, else in a package; empty if it was in zpala."""
     if isinstance(error, SyntaxError) and error.filename:
         return f" ({error.filename}:{error.lineno})"
-    frames = [frame for frame in traceback.extract_tb(error.__traceback__) if not frame.filename.startswith("<")]
+    frames = [
+        frame
+        for frame in traceback.extract_tb(error.__traceback__)
+        if not frame.filename.startswith("<")
+    ]
     own = [frame for frame in frames if is_users(Path(frame.filename))]
     if not own and (not frames or PACKAGE in Path(frames[-1].filename).parents):
         return ""
@@ -108,10 +121,16 @@ def _import_module(name: str, attribute: str) -> ModuleType:
 def _import_file(name: str) -> ModuleType:
     path = user_path(name)
     if not path.is_file():
-        raise ConfigError(f"file {str(path)!r} not found" + ("" if path.is_absolute() else f" in {Path.cwd()}"))
+        raise ConfigError(
+            f"file {str(path)!r} not found" + ("" if path.is_absolute() else f" in {Path.cwd()}")
+        )
     return import_file(path)
 
 
 def describe(error: BaseException) -> str:
     """Type, text, and the line that raised it, if the text has no place already."""
-    return str(error) if isinstance(error, Error) else f"{type(error).__name__}: {error}{raised_at(error)}"
+    return (
+        str(error)
+        if isinstance(error, Error)
+        else f"{type(error).__name__}: {error}{raised_at(error)}"
+    )

@@ -32,15 +32,23 @@ from typing import TYPE_CHECKING, Any
 import cloudpickle
 
 from zpala.errors import ConfigError
-from zpala.system.user_code.files import STORED_NAME, file_label, is_users, script_attribute, searched_first
+from zpala.system.user_code.files import (
+    STORED_NAME,
+    file_label,
+    is_users,
+    script_attribute,
+    searched_first,
+)
 from zpala.system.user_code.fingerprints import essence
 
 if TYPE_CHECKING:
     from gymnasium.envs.registration import EnvSpec
 
-SHIPPED_VARIABLE = "SHIPPED_BY_ZPALA"  # on another machine: the folder below which the user's files have their usual paths
+# on another machine: the folder below which the user's files have their usual paths
+SHIPPED_VARIABLE = "SHIPPED_BY_ZPALA"
 
-_PYTHON = f"{sys.implementation.name} {sys.version_info.major}.{sys.version_info.minor}"  # these determine the bytecode
+# these determine the bytecode
+_PYTHON = f"{sys.implementation.name} {sys.version_info.major}.{sys.version_info.minor}"
 _CLASS_ID = re.compile("[0-9a-f]{32}")  # cloudpickle's random id of a class
 
 _pickles: dict[str, bytes] = {}  # by name
@@ -72,7 +80,9 @@ def name_of(value: Any) -> str:
 
 def names_of(values: Mapping[str, Any]) -> dict[str, str]:
     """Returns the name for each of ``values``, whose keys are settings. Raises ConfigError with the key of one that can't be pickled."""
-    names = {setting: name for setting, value in values.items() if (name := _importable_name(value))}
+    names = {
+        setting: name for setting, value in values.items() if (name := _importable_name(value))
+    }
     stored = {setting: value for setting, value in values.items() if setting not in names}
     if stored:
         pickled = _pickle(stored)
@@ -95,7 +105,9 @@ def comparable_name(name: str) -> str:
 def pickle_of(name: str) -> bytes:
     """Returns the pickle of the stored object ``name``. Raises ConfigError unless this process has named it or was given it."""
     if name not in _pickles:
-        raise ConfigError(f"{name} is an object that a Python program stored in its run directory. Use that run, or pass the object itself")
+        raise ConfigError(
+            f"{name} is an object that a Python program stored in its run directory. Use that run, or pass the object itself"
+        )
     return _pickles[name]
 
 
@@ -118,7 +130,9 @@ def header_of(name: str) -> Header:
     except (ValueError, TypeError):
         intact = False
     if not intact:
-        raise ConfigError(f"the pickle of {name} is damaged. Copy the run directory again, or pass the object itself")
+        raise ConfigError(
+            f"the pickle of {name} is damaged. Copy the run directory again, or pass the object itself"
+        )
     return _header(pickled)
 
 
@@ -146,7 +160,11 @@ def registrations_of(name: str) -> Iterator[None]:
     import gymnasium
 
     stored = _unpickle(_pickles[name])[1] if is_stored_object(name) else {}
-    replaced = {env_id: entry for env_id, entry in gymnasium.registry.items() if env_id in stored and entry is not stored[env_id]}
+    replaced = {
+        env_id: entry
+        for env_id, entry in gymnasium.registry.items()
+        if env_id in stored and entry is not stored[env_id]
+    }
     gymnasium.registry.update(stored)
     try:
         yield
@@ -161,7 +179,11 @@ def _importable_name(value: Any) -> str | None:
     """Returns the name by which other processes can import ``value``, or None if there is none."""
     module = sys.modules.get(getattr(value, "__module__", None) or "")
     attribute = getattr(value, "__qualname__", "")
-    if module is None or module.__name__ in _scripts() or getattr(module, attribute, None) is not value:
+    if (
+        module is None
+        or module.__name__ in _scripts()
+        or getattr(module, attribute, None) is not value
+    ):
         return None
     file = Path(getattr(module, "__file__", None) or "")
     if not file.is_file():
@@ -176,7 +198,11 @@ def _scripts() -> set[str]:
 
     In a worker of ``multiprocessing``, the main program is called ``__mp_main__``.
     """
-    running = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(None) if frame.f_code.co_name == "<module>"]
+    running = [
+        frame.f_globals.get("__name__", "")
+        for frame, _ in traceback.walk_stack(None)
+        if frame.f_code.co_name == "<module>"
+    ]
     return {"__main__", "__mp_main__", *running}
 
 
@@ -223,7 +249,11 @@ def _pickle(values: Mapping[str, Any]) -> bytes:
         registrations.update(mentioned)
     body, modules = _dump((list(values.values()), registrations))
     entry_points = [registration.entry_point for registration in registrations.values()]
-    modules.update(entry_point.partition(":")[0] for entry_point in entry_points if isinstance(entry_point, str))
+    modules.update(
+        entry_point.partition(":")[0]
+        for entry_point in entry_points
+        if isinstance(entry_point, str)
+    )
     searched = dict.fromkeys(os.path.abspath(folder) for folder in [*sys.path, os.curdir])
     folders = [folder for folder in searched if is_users(Path(folder)) and os.path.isdir(folder)]
     header = Header(_PYTHON, stems, sorted(modules), folders)
@@ -247,7 +277,8 @@ def _registrations(body: bytes) -> dict[str, EnvSpec]:
 
     Only the first word of an id has to occur in it, because code often composes the rest: ``f"MiniGrid-Empty-{size}-v0"``.
     """
-    import gymnasium  # child processes import this module before they set the variables that NumPy reads
+    # child processes import this module before they set the variables that NumPy reads
+    import gymnasium
 
     registrations = {}
     for env_id, registration in dict(gymnasium.registry).items():
@@ -282,7 +313,8 @@ def _scripts_by_value() -> Iterator[None]:
     with _lock, ExitStack() as registered:
         for name in _scripts() - {"__main__"} - cloudpickle.list_registry_pickle_by_value():
             module = sys.modules.get(name)
-            if module is not None and module.__name__ == name:  # in a main process, ``__mp_main__`` is an alias
+            # in a main process, ``__mp_main__`` is an alias
+            if module is not None and module.__name__ == name:
                 cloudpickle.register_pickle_by_value(module)
                 registered.callback(cloudpickle.unregister_pickle_by_value, module)
         yield
@@ -322,7 +354,10 @@ class _EssencePickler(_Pickler):
 
 
 def _without_id(arguments: Sequence[Any]) -> tuple[Any, ...]:
-    return tuple(None if isinstance(argument, str) and _CLASS_ID.fullmatch(argument) else argument for argument in arguments)
+    return tuple(
+        None if isinstance(argument, str) and _CLASS_ID.fullmatch(argument) else argument
+        for argument in arguments
+    )
 
 
 def _late_imports(code: CodeType) -> Iterator[str]:

@@ -22,7 +22,8 @@ from zpala.system.paths import user_path
 from zpala.system.user_code.files import import_root, is_users
 from zpala.system.user_code.objects import header_of, is_stored_object
 
-_ENTRY_POINT = re.compile(r"[\w.]+:[\w./-]+")  # as in gymnasium.register(entry_point="package.module:Class")
+# as in gymnasium.register(entry_point="package.module:Class")
+_ENTRY_POINT = re.compile(r"[\w.]+:[\w./-]+")
 _NEVER_TRUE_IN_A_RUN = ("__name__ == '__main__'", "TYPE_CHECKING", "typing.TYPE_CHECKING")
 
 
@@ -49,7 +50,12 @@ def source_files(names: Iterable[str]) -> dict[str, Path]:
     while waiting:
         source = waiting.popleft()
         path = source.path.resolve()
-        if path in files.values() or path.suffix != ".py" or not path.is_file() or not is_users(source.path):
+        if (
+            path in files.values()
+            or path.suffix != ".py"
+            or not path.is_file()
+            or not is_users(source.path)
+        ):
             continue
         name = str(source.name)
         number = 1
@@ -81,7 +87,9 @@ def _named(name: str) -> Iterator[_Source]:
         path = user_path(place).resolve()
         root = import_root(path)
         folders = [str(path.parent), *folders, str(root)]
-        yield from _files_along(path.relative_to(root).with_suffix("").parts, [str(root)], PurePosixPath(), folders)
+        yield from _files_along(
+            path.relative_to(root).with_suffix("").parts, [str(root)], PurePosixPath(), folders
+        )
     elif place:
         yield from _module_files(place, folders)
     registration = gymnasium.registry.get(attribute)
@@ -102,7 +110,9 @@ def _imported_by(source: _Source) -> Iterator[_Source]:
             yield from _module_files(module, source.folders)
         elif level <= len(source.name.parents):
             folder = str(source.path.parents[level - 1])
-            yield from _files_along(relative.split("."), [folder], source.name.parents[level - 1], source.folders)
+            yield from _files_along(
+                relative.split("."), [folder], source.name.parents[level - 1], source.folders
+            )
 
 
 def _imports(tree: ast.AST) -> Iterator[str]:
@@ -119,7 +129,10 @@ def _imports(tree: ast.AST) -> Iterator[str]:
             case ast.ImportFrom(module=module, names=aliases, level=level):
                 package = f"{module}." if module else ""
                 yield from ("." * level + package + alias.name for alias in aliases)
-            case ast.Call(func=ast.Name(id="import_module") | ast.Attribute(attr="import_module"), args=[ast.Constant(str(name)), *_]):
+            case ast.Call(
+                func=ast.Name(id="import_module") | ast.Attribute(attr="import_module"),
+                args=[ast.Constant(str(name)), *_],
+            ):
                 yield name
             case ast.Constant(str(text)) if _ENTRY_POINT.fullmatch(text):
                 yield text.partition(":")[0]
@@ -133,17 +146,21 @@ def _module_files(module: str, folders: Sequence[str]) -> Iterator[_Source]:
     if spec is None:
         return
     yield from _file_of(spec, PurePosixPath(top), folders)
-    yield from _files_along(parts, list(spec.submodule_search_locations or ()), PurePosixPath(top), folders)
+    yield from _files_along(
+        parts, list(spec.submodule_search_locations or ()), PurePosixPath(top), folders
+    )
 
 
 def _top_level_spec(name: str, folders: Sequence[str]) -> ModuleSpec | None:
     if not name or name == "__main__":
         return None
     imported = getattr(sys.modules.get(name), "__file__", None)
-    if imported is not None and not is_users(Path(imported)):  # a random.py in ``folders`` would not run
+    # a random.py in ``folders`` would not run
+    if imported is not None and not is_users(Path(imported)):
         return None
     local = PathFinder.find_spec(name, list(folders))
-    if local is not None and local.has_location:  # a folder without __init__.py hides no installed package
+    # a folder without __init__.py hides no installed package
+    if local is not None and local.has_location:
         return local
     try:
         return importlib.util.find_spec(name) or local
@@ -151,7 +168,9 @@ def _top_level_spec(name: str, folders: Sequence[str]) -> ModuleSpec | None:
         return None
 
 
-def _files_along(parts: Sequence[str], locations: list[str], package: PurePosixPath, folders: Sequence[str]) -> Iterator[_Source]:
+def _files_along(
+    parts: Sequence[str], locations: list[str], package: PurePosixPath, folders: Sequence[str]
+) -> Iterator[_Source]:
     """Yields the file of each of the nested modules ``parts`` of ``package``, whose folders are ``locations``, as far as they exist."""
     for part in parts:
         spec = PathFinder.find_spec(part, locations)
