@@ -1,4 +1,4 @@
-"""Real nodes with a slow simulator divide PPO's batch, and average within their updates."""
+"""Real nodes with a slow simulator divide the batch, and average within their updates."""
 
 from __future__ import annotations
 
@@ -35,3 +35,21 @@ def test_three_nodes_make_the_updates_of_one_together(tmp_path: Path, workers: i
         assert UPDATES - 3 <= last["updates"] <= UPDATES + 3, "with whole batches, each node would make a third of the updates"
         assert last["gossip/exchanges"] / last["updates"] > OPTIMISER_STEPS / 8
         assert last["gossip/gate_forced"] == 0
+
+
+def test_two_nodes_of_dqn_make_the_optimiser_steps_of_both_with_half_the_batch(tmp_path: Path) -> None:
+    run_file = tmp_path / "run.toml"
+    run_file.write_text("[algorithm]\nname = 'dqn'\nlearning_starts = 200\ntrain_frequency = 16\nmin_train_frequency = 8\n")
+    run = zpala.train(
+        run_file,
+        env="examples.benchmarks.slow_simulator:slow",
+        env_args={"id": "CartPole-v1", "step_s": 0.05},
+        nodes=2,
+        num_envs=8,
+        workers=0,
+        total_env_steps=2_000,
+        run_dir=tmp_path / "run",
+    )
+    for name in ("n0", "n1"):
+        assert "with 16 of the 32 transitions of a batch" in (run.path / "nodes" / name / "log.txt").read_text()
+        assert run.metrics(name)["losses/replay_ratio"][-1] > 1 / 8, "more than one node alone makes"
