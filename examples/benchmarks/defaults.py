@@ -132,7 +132,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--tasks", type=lambda text: text.split(","), default=list(TASKS), help=f"of {','.join(TASKS)}")
     parser.add_argument("--seeds", type=seeds, default=[1], metavar="FIRST-LAST")
-    parser.add_argument("--out", type=Path, default=ROOT / "examples/results/defaults.jsonl")
+    parser.add_argument("--out", type=Path, default=ROOT / "examples/docs/results/defaults.jsonl")
     options = parser.parse_args()
     if unknown := set(options.tasks) - set(TASKS):
         parser.error(f"unknown task {min(unknown)!r}; the tasks are {', '.join(TASKS)}")

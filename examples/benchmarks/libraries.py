@@ -308,7 +308,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--learners", nargs="+", choices=LEARNERS, default=list(LEARNERS), help="the columns (default: all)")
     parser.add_argument("--warmup", type=float, default=2.0, help="seconds between the first update and the window (default: 2)")
     parser.add_argument("--seconds", type=float, default=6.0, help="shortest duration of the window (default: 6)")
-    parser.add_argument("--out", type=Path, default=ROOT / "examples/results/libraries.jsonl", help="the data file")
+    parser.add_argument("--out", type=Path, default=ROOT / "examples/docs/results/libraries.jsonl", help="the data file")
     options = parser.parse_args(arguments)
     facts = machine()
     facts["versions"] |= installed_versions()

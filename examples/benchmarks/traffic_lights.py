@@ -215,7 +215,7 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3], help="seeds of the training")
     parser.add_argument("--env-steps", type=int, default=24_576, help="budget of each run")
     parser.add_argument("--episodes", type=int, default=3, help="episodes of each evaluation")
-    parser.add_argument("--out", type=Path, default=ROOT / "examples" / "results" / "traffic-lights.json")
+    parser.add_argument("--out", type=Path, default=ROOT / "examples" / "docs" / "results" / "traffic-lights.json")
     parser.add_argument("--redraw", action="store_true", help="only report and draw the results in --out")
     options = parser.parse_args()
     if not options.redraw:

@@ -118,7 +118,7 @@ class Convolutions(ImageTrunk):
     Frames of a game differ in few pixels; the others only add noise to the policy's gradient. With ``contrast`` the weights of every hidden
     unit start with mean 0, so that an even background gives 0, and those of the first layer are ten times larger (``CONTRAST``). This
     replaces standardised pixels, which would need shared statistics. Learning rates published for RMSprop don't apply.
-    examples/results/README.md shows the effect.
+    examples/docs/results/README.md shows the effect.
 
     Args:
         contrast: initial weights as above; otherwise orthogonal.
