@@ -1,1 +1,1 @@
-"""ZeroMQ between nodes: sockets, keys, the proxy thread, and finding peers. Doesn't use PyTorch."""
+"""ZeroMQ between nodes: sockets, keys, the proxy thread and finding peers, without PyTorch."""

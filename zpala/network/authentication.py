@@ -1,4 +1,7 @@
-"""Accepts connections with known keys (ZAP handler), and counts and logs failed handshakes. Used by the proxy thread."""
+"""Accepts only connections with known keys, and counts and logs failed handshakes.
+
+This is a handler for ZAP, ZeroMQ's authentication protocol. It runs in the proxy thread.
+"""
 
 from __future__ import annotations
 
@@ -11,14 +14,14 @@ from zmq.utils.monitor import parse_monitor_message
 
 from zpala.network import sockets
 
-ZAP_ADDRESS: Final = "inproc://zeromq.zap.01"  # where libzmq looks for it, in the same context
-LOGGED_MAX: Final = 64  # different rejections that are logged
+ZAP_ADDRESS: Final = "inproc://zeromq.zap.01"  # libzmq expects the context's ZAP handler here
+LOGGED_MAX: Final = 64  # the most distinct rejection messages that are logged
 
 _log = logging.getLogger(__name__)
 
 
 class Rejections:
-    """Counts failed handshakes of one node, in both directions, and logs each kind once per address."""
+    """Counts the failed handshakes of a node's incoming and outgoing connections, and logs them."""
 
     def __init__(self) -> None:
         self.keys_denied = 0
@@ -26,7 +29,7 @@ class Rejections:
         self._logged: set[str] = set()
 
     def log(self, text: str) -> None:
-        """Logs ``text`` once."""
+        """Logs ``text`` as a warning, unless the same text has been logged before."""
         if text not in self._logged and len(self._logged) < LOGGED_MAX:
             self._logged.add(text)
             _log.warning("%s", text)
@@ -35,10 +38,12 @@ class Rejections:
 class Gatekeeper:
     """Tells libzmq which keys may connect, and logs failed connections to this node.
 
-    Create it before the ROUTER of the same context, which gets ``monitor_address``, and close it after the ROUTER.
+    Create it before the ROUTER socket of the same context, pass ``monitor_address`` to that socket,
+    and close it after the socket.
 
     Args:
-        allowed: public keys in lower-case hex; None: the node has no keys.
+        allowed: The public keys that may connect, in lower-case hex, or None if the node uses no
+            keys.
     """
 
     def __init__(
@@ -59,7 +64,11 @@ class Gatekeeper:
         poller.register(self._monitor, zmq.POLLIN)
 
     def serve(self, ready: Mapping[object, int]) -> None:
-        """Reads what has arrived. ``ready``: the result of polling."""
+        """Handles pending authentication requests and failed handshakes.
+
+        Args:
+            ready: The readable sockets, as the poller has returned them.
+        """
         if self._zap in ready:
             self._answer(self._zap.recv_multipart())
         if self._monitor in ready:
@@ -68,39 +77,51 @@ class Gatekeeper:
                     continue
                 self._rejections.handshakes_failed += 1
                 if event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
-                    self._rejections.log(
-                        f"a connection to this node was rejected: {reason(value, self._keyed)}"
-                    )
+                    explanation = reason(value, self._keyed)
+                    self._rejections.log(f"a connection to this node was rejected: {explanation}")
 
     def close(self) -> None:
         self._monitor.close()
         self._zap.close(linger=0)
 
     def _answer(self, request: list[bytes]) -> None:
-        """Answers one request: [link, "", version, request id, domain, address, identity, mechanism, public key]."""
-        link, _, version, number, _, address, _, _, key = request
+        """Answers one authentication request.
+
+        Its frames are: link, "", version, request id, domain, address, identity, mechanism and
+        public key.
+        """
+        link, _, version, request_id, _, address, _, _, key = request
         public = key.hex()
-        known = public in self.allowed
-        if not known:
+        is_known = public in self.allowed
+        if not is_known:
             self._rejections.keys_denied += 1
             self._rejections.log(
-                f"a connection from {address.decode(errors='replace')} was rejected: its key {public} is not in hosts.txt. "
+                f"a connection from {address.decode(errors='replace')} was rejected: "
+                f"its key {public} is not in hosts.txt. "
                 "If it belongs to a node, add it to every copy"
             )
         # The User-Id becomes a property of all messages of this connection.
-        status = [b"200", b"OK", public.encode()] if known else [b"400", b"unknown key", b""]
-        self._zap.send_multipart([link, b"", version, number, *status, b""])
+        status = [b"200", b"OK", public.encode()] if is_known else [b"400", b"unknown key", b""]
+        self._zap.send_multipart([link, b"", version, request_id, *status, b""])
 
 
 def failed_handshakes(monitor: sockets.Socket) -> Iterator[tuple[int, int]]:
-    """(event, value) of every event that has arrived. The value is a status, an errno or a protocol error."""
+    """Yields the event and the value of each failed handshake that ``monitor`` has received.
+
+    Depending on the event, the value is a ZAP status, an errno or a protocol error.
+    """
     while monitor.poll(0):
         event = parse_monitor_message(monitor.recv_multipart())
         yield int(event["event"]), int(event["value"])
 
 
 def reason(value: int, keyed: bool) -> str:
-    """Why a handshake failed. ``value``: protocol error; ``keyed``: whether this node has a key."""
+    """Returns a message that explains why a handshake failed.
+
+    Args:
+        value: The protocol error that libzmq has reported.
+        keyed: Whether this node has a key.
+    """
     if value == zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC:
         return "the peer expects another key. Check this node's line in every copy of hosts.txt"
     if value != zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH:

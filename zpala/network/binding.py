@@ -1,7 +1,7 @@
-"""Finds this process's line of hosts.txt and reserves it by listening on its port.
+"""Finds this process's rank in hosts.txt, and reserves it by listening on that node's port.
 
-The kernel allows only one listener per port, so processes that start at the same instant get different lines. The proxy takes over the
-listening socket, so the port is never free in between.
+The kernel allows only one listener per port, so processes that start at the same instant get
+different ranks. The proxy takes over the listening socket, so the port is never free in between.
 """
 
 from __future__ import annotations
@@ -25,12 +25,18 @@ WILDCARD = "*"
 
 
 class PortInUse(NetworkError):
-    """Another program listens on the port of every line that this node could claim."""
+    """Other programs listen on the ports of all ranks that this process could claim."""
 
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """This process's line of hosts.txt, with its listening socket. ``key``: of the line; None if the file has no keys."""
+    """The rank that this process has reserved.
+
+    Attributes:
+        rank: The index of the node in hosts.txt.
+        listener: The socket that listens on the node's port.
+        key: The node's key pair, or None if hosts.txt has no keys.
+    """
 
     rank: int
     listener: socket.socket
@@ -42,7 +48,7 @@ class Claim:
 
 
 def is_own_address(address: str) -> bool:
-    """Whether a numeric address belongs to this machine, that is, whether a socket can be bound to it."""
+    """Returns whether a numeric address belongs to this machine, by binding a socket to it."""
     try:
         family, _, _, _, target = socket.getaddrinfo(
             address, 0, type=socket.SOCK_DGRAM, flags=socket.AI_NUMERICHOST
@@ -56,7 +62,13 @@ def is_own_address(address: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """Name and addresses of this machine; tests use another one."""
+    """The name and the addresses of this machine. Tests replace them.
+
+    Attributes:
+        hostname: The machine's name.
+        is_own: A function that tells whether a numeric address belongs to the machine.
+        look_up: A function that resolves host names, like ``look_up_all``.
+    """
 
     hostname: str = field(default_factory=socket.gethostname)
     is_own: Callable[[str], bool] = is_own_address
@@ -65,7 +77,7 @@ class Machine:
     )
 
     def own_addresses(self, hosts: HostList) -> dict[Host, list[str]]:
-        """The addresses of every line that belong to this machine. Names are resolved only once."""
+        """Returns each node's addresses that belong to this machine. Names are resolved once."""
         addresses = self.look_up(tuple(host.address for host in hosts))
         return {
             host: [address for address in addresses.get(host.address, ()) if self.is_own(address)]
@@ -83,21 +95,28 @@ def claim_line(
     machine: Machine | None = None,
     resumed: Collection[str] = (),
 ) -> Claim:
-    """Finds the first line with this machine's address and an unused port, and listens on that port.
+    """Claims the first rank with this machine's address and an unused port, and listens there.
 
-    A line belongs to this machine if its address does, or, if there is no such line, if its host is the machine's own name. For a loopback
-    address the node listens on that address, otherwise on all.
+    A node belongs to this machine if its address does. If there is no such node, the nodes whose
+    host is the machine's own name belong to it. A node with a loopback address listens on that
+    address, and any other node on all addresses.
 
     Args:
-        name: of the line to claim, or its host:port.
-        listen: "HOST", "HOST:PORT" or "*:PORT" to listen on instead.
-        insecure: allow connections from other machines without keys.
-        keys: secret keys of this machine; when the lines have public keys, only those of ``keys`` can be claimed.
-        resumed: names of lines whose checkpoints this node has; it tries them first.
+        hosts: All nodes of hosts.txt.
+        name: The name or the host:port of the node to claim. The default is to find the node by its
+            address.
+        listen: "HOST", "HOST:PORT" or "*:PORT" to listen on instead of the node's address.
+        insecure: Whether to allow connections from other machines without keys.
+        keys: The secret keys of this machine. If the nodes have public keys, only a node whose key
+            is among these can be claimed.
+        machine: A replacement for this machine, for tests.
+        resumed: The names of the nodes whose checkpoints this process has. They are tried first.
 
     Raises:
-        NetworkError: no line belongs to this machine, several do and ``name`` is missing, or all are in use.
-        SecurityError: other machines could connect without keys, or the secret key of the line is missing.
+        NetworkError: No node belongs to this machine, or several do and ``name`` is missing.
+        PortInUse: The ports of all possible nodes are in use.
+        SecurityError: Other machines could connect without keys, or the node's secret key is
+            missing.
         ConfigError: ``name`` is unknown, or ``listen`` is not an address of this machine.
     """
     machine = machine or Machine()
@@ -110,22 +129,22 @@ def claim_line(
         if not hosts.keyed and not insecure and not _is_loopback(address):
             where = "all addresses of this machine" if address == WILDCARD else address
             raise SecurityError(
-                f"line {host.source_line} of the hosts file ({host.host_port}) accepts connections from other machines "
-                f"({where}, port {host.port}), but has no key, so anyone could join the run. Run 'zpala keys new' "
-                "on every node and add the public key that it prints to the node's line, in every copy of the file. Or, in "
-                "a network that you trust, use --insecure. To try it on one machine, use 127.0.0.1."
+                f"line {host.source_line} of the hosts file ({host.host_port}) accepts connections "
+                f"from other machines ({where}, port {host.port}), but has no key, so anyone could "
+                "join the run. Run 'zpala keys new' on every node and add the public key that it "
+                "prints to the node's line, in every copy of the file. Or, in a network that you "
+                "trust, use --insecure. To try it on one machine, use 127.0.0.1."
             )
     for host, address in sorted(candidates, key=lambda candidate: candidate[0].name not in resumed):
         if (listener := _listen(host, address)) is not None:
-            return Claim(
-                host.rank, listener, next((key for key in keys if key.public == host.key), None)
-            )
+            secret_key = next((key for key in keys if key.public == host.key), None)
+            return Claim(host.rank, listener, secret_key)
     used = "; ".join(
         f"line {host.source_line} ({host.name}, port {host.port})" for host, _ in candidates
     )
     raise PortInUse(
-        f"all lines of the hosts file for this node are in use: {used}. Stop the node or program that uses the port ('ss -ltnp' shows it), "
-        "or add a line for another node."
+        f"all lines of the hosts file for this node are in use: {used}. Stop the node or program "
+        "that uses the port ('ss -ltnp' shows it), or add a line for another node."
     )
 
 
@@ -137,23 +156,31 @@ def _named(hosts: HostList, name: str, machine: Machine) -> tuple[Host, str]:
 
 
 def _matching(hosts: HostList, machine: Machine) -> list[tuple[Host, str]]:
-    """The lines of this machine, each with the address to listen on: several loopback lines, or one other."""
-    own = machine.own_addresses(hosts)
-    matching = [host for host in hosts if own[host]] or [
-        host for host in hosts if _is_own_name(host.address, machine.hostname)
-    ]
+    """Returns the nodes of this machine, each with the address to listen on.
+
+    There may be several only if all of them have loopback addresses.
+    """
+    local_addresses = machine.own_addresses(hosts)
+    matching = [host for host in hosts if local_addresses[host]]
+    if not matching:
+        matching = [host for host in hosts if _is_own_name(host.address, machine.hostname)]
     if not matching:
         addresses = machine.look_up(tuple(host.address for host in hosts))
         unknown = [host.address for host in hosts if not addresses.get(host.address)]
+        unresolved = f"; {', '.join(unknown[:8])} could not be resolved" if unknown else ""
         raise NetworkError(
-            f"the hosts file has no line for this machine ({machine.hostname}): none of {_listed(hosts)} is one of its addresses"
-            + (f"; {', '.join(unknown[:8])} could not be resolved" if unknown else "")
-            + ". Add a line with an address that the others can connect to, or choose a line with --name."
+            f"the hosts file has no line for this machine ({machine.hostname}): "
+            f"none of {_listed(hosts)} is one of its addresses{unresolved}. "
+            "Add a line with an address that the others can connect to, "
+            "or choose a line with --name."
         )
-    candidates = [(host, _listening_address(host, own[host], machine)) for host in matching]
+    candidates = [
+        (host, _listening_address(host, local_addresses[host], machine)) for host in matching
+    ]
     if len(candidates) > 1 and not all(_is_loopback(address) for _, address in candidates):
         raise NetworkError(
-            f"{len(candidates)} lines of the hosts file belong to this machine: {_listed(matching)}. Choose one with --name."
+            f"{len(candidates)} lines of the hosts file belong to this machine: "
+            f"{_listed(matching)}. Choose one with --name."
         )
     return candidates
 
@@ -161,17 +188,16 @@ def _matching(hosts: HostList, machine: Machine) -> list[tuple[Host, str]]:
 def _with_key(
     candidates: list[tuple[Host, str]], keys: Sequence[SecretKey]
 ) -> list[tuple[Host, str]]:
-    """The candidates whose secret key is among ``keys``. Raises SecurityError if there is none."""
-    if found := [
-        (host, address)
-        for host, address in candidates
-        if any(key.public == host.key for key in keys)
-    ]:
-        return found
+    """Returns the candidates whose secret key is among ``keys``, or raises SecurityError."""
+    public_keys = {key.public for key in keys}
+    usable = [(host, address) for host, address in candidates if host.key in public_keys]
+    if usable:
+        return usable
     if any(key.secret.hex() == host.key for host, _ in candidates for key in keys):
         raise SecurityError(
-            f"line {candidates[0][0].source_line} of the hosts file contains this node's secret key instead of its public key. "
-            "It is not secret any more: delete its file, run 'zpala keys new' and put the public key that it prints on the line."
+            f"line {candidates[0][0].source_line} of the hosts file contains this node's secret "
+            "key instead of its public key. It is not secret any more: delete its file, "
+            "run 'zpala keys new' and put the public key that it prints on the line."
         )
     wanted = "; ".join(
         f"line {host.source_line} of the hosts file ({host.name}) has the public key {host.key}"
@@ -179,41 +205,52 @@ def _with_key(
     )
     if not keys:
         raise SecurityError(
-            f"{wanted}, but this node has no secret key. Run 'zpala keys new' and put the public key that it prints on the line, in "
-            "every copy of the file. Or name the secret key with --key."
+            f"{wanted}, but this node has no secret key. Run 'zpala keys new' and put the public "
+            "key that it prints on the line, in every copy of the file. "
+            "Or name the secret key with --key."
         )
     ours = "; ".join(f"the secret key in {key.path} belongs to {key.public}" for key in keys[:4])
     raise SecurityError(
-        f"{wanted}, but {ours}. Put this node's public key on its line, in every copy of the file, or name the right secret key with --key."
+        f"{wanted}, but {ours}. Put this node's public key on its line, in every copy of the file, "
+        "or name the right secret key with --key."
     )
 
 
-def _listening_address(host: Host, own: list[str], machine: Machine) -> str:
-    """The line's address if it is a loopback one, else all. (/etc/hosts may resolve the machine's own name to 127.0.1.1.)"""
-    if own and all(map(_is_loopback, own)) and not _is_own_name(host.address, machine.hostname):
-        return own[0]
+def _listening_address(host: Host, local_addresses: list[str], machine: Machine) -> str:
+    """Returns the node's address if it is a loopback address, else the wildcard.
+
+    The machine's own name never counts as loopback, although /etc/hosts may map it to 127.0.1.1.
+    """
+    only_loopback = bool(local_addresses) and all(map(_is_loopback, local_addresses))
+    if only_loopback and not _is_own_name(host.address, machine.hostname):
+        return local_addresses[0]
     return WILDCARD
 
 
 def _listening(candidates: list[tuple[Host, str]], listen: str) -> tuple[Host, str]:
-    """The candidate for ``--listen``, with its address and port."""
+    """Returns the candidate that ``--listen`` selects, with the given port and address."""
     address, port = _parse_listen(listen)
-    chosen = [host for host, _ in candidates if host.port == port] or [
-        host for host, _ in candidates
-    ]
+    chosen = [host for host, _ in candidates if host.port == port]
+    if not chosen:
+        chosen = [host for host, _ in candidates]
     if len(chosen) > 1:
         raise NetworkError(f"--listen {listen} matches {_listed(chosen)}. Choose one with --name.")
     return replace(chosen[0], port=port or chosen[0].port), address
 
 
 def _parse_listen(listen: str) -> tuple[str, int | None]:
-    """("127.0.0.1", 5670) of "127.0.0.1:5670"; no port: None; "*", "0.0.0.0" and "[::]" are the wildcard."""
-    host, port = listen, None
+    """Splits the value of ``--listen`` into an address and a port, which is None if missing.
+
+    "*", "0.0.0.0" and "[::]" become the wildcard.
+    """
+    host = listen
+    port = None
     if not is_numeric(listen.strip("[]")) and ":" in listen:
         host, _, digits = listen.rpartition(":")
         if not (digits.isascii() and digits.isdigit() and 0 < int(digits) < 65536):
             raise ConfigError(
-                f"--listen {listen}: {digits!r} is not a port. Write HOST:PORT with a port from 1 to 65535."
+                f"--listen {listen}: {digits!r} is not a port. "
+                "Write HOST:PORT with a port from 1 to 65535."
             )
         port = int(digits)
     host = "127.0.0.1" if host == "localhost" else host.strip("[]")
@@ -221,13 +258,14 @@ def _parse_listen(listen: str) -> tuple[str, int | None]:
         return WILDCARD, port
     if not is_numeric(host):
         raise ConfigError(
-            f"--listen {listen}: {host!r} is not an IP address. Write one of this machine's, or * for all of them."
+            f"--listen {listen}: {host!r} is not an IP address. "
+            "Write one of this machine's, or * for all of them."
         )
     return host, port
 
 
 def _listen(host: Host, address: str) -> socket.socket | None:
-    """None when the port is in use."""
+    """Returns a socket that listens on the node's port, or None if the port is in use."""
     where = f"line {host.source_line} of the hosts file ({host.name}): port {host.port}"
     try:
         return sockets.listening_socket(address, host.port)
@@ -244,13 +282,18 @@ def _listen(host: Host, address: str) -> socket.socket | None:
 
 
 def _is_own_name(host: str, hostname: str) -> bool:
-    """Whether ``host`` is this machine's name. A name without a domain matches the first label of the other."""
-    host, hostname = host.lower(), hostname.lower()
-    if is_numeric(host) or host.split(".")[0] == "localhost":
+    """Returns whether ``host`` names the machine ``hostname``.
+
+    If one of the two names has no domain, only the parts before the first dot are compared.
+    """
+    host = host.lower()
+    hostname = hostname.lower()
+    short_host = host.split(".")[0]
+    if is_numeric(host) or short_host == "localhost":
         return False
-    return host == hostname or (
-        host.split(".")[0] == hostname.split(".")[0] and ("." not in host or "." not in hostname)
-    )
+    if "." in host and "." in hostname:
+        return host == hostname
+    return short_host == hostname.split(".")[0]
 
 
 def _is_loopback(address: str) -> bool:
@@ -258,22 +301,24 @@ def _is_loopback(address: str) -> bool:
 
 
 def _listed(hosts: Iterable[Host]) -> str:
-    shown = [host.line for host in hosts]
-    return ", ".join(shown[:8]) + (f" and {len(shown) - 8} more" if len(shown) > 8 else "")
+    lines = [host.line for host in hosts]
+    more = f" and {len(lines) - 8} more" if len(lines) > 8 else ""
+    return ", ".join(lines[:8]) + more
 
 
 def free_ports(count: int) -> list[int]:
-    """``count`` different TCP ports of 127.0.0.1 that are free now."""
-    found: list[int] = []
+    """Returns ``count`` different TCP ports of 127.0.0.1 that are free now."""
+    ports: list[int] = []
     for port in random.SystemRandom().sample(PORTS, len(PORTS)):
         with socket.socket() as probe:
             try:
                 probe.bind(("127.0.0.1", port))
             except OSError:
                 continue
-        found.append(port)
-        if len(found) == count:
-            return found
+        ports.append(port)
+        if len(ports) == count:
+            return ports
     raise ConfigError(
-        f"no {count} free ports between {PORTS.start} and {PORTS.stop - 1} on this machine. Start fewer nodes (-n)."
+        f"no {count} free ports between {PORTS.start} and {PORTS.stop - 1} on this machine. "
+        "Start fewer nodes (-n)."
     )

@@ -1,6 +1,7 @@
 """Resolves host names in separate threads, so that a silent DNS server blocks no other work.
 
-libzmq would resolve them in its I/O threads and block all sockets meanwhile (libzmq#3243, #2961), so it gets only numeric addresses.
+libzmq would resolve them in its I/O threads and block all sockets meanwhile (libzmq#3243, #2961),
+so it gets only numeric addresses.
 """
 
 from __future__ import annotations
@@ -13,14 +14,17 @@ from collections.abc import Iterable
 from concurrent.futures import Future, wait
 from typing import Final
 
-# if the first of two DNS servers is silent, the second one answers after 5 s
+# If the first of two DNS servers is silent, the second one answers after 5 s.
 START_LIMIT_S: Final = 7.0
 
 _log = logging.getLogger(__name__)
 
 
 def look_up(host: str) -> Future[tuple[str, ...]]:
-    """The numeric addresses of ``host``, IPv4 first; at once if it is numeric. The future raises ``OSError`` for an unknown name."""
+    """Starts to resolve ``host``, and returns a future of its numeric addresses, IPv4 first.
+
+    The future is done at once if ``host`` is numeric. It raises ``OSError`` for an unknown name.
+    """
     future: Future[tuple[str, ...]] = Future()
 
     def run() -> None:
@@ -37,13 +41,17 @@ def look_up(host: str) -> Future[tuple[str, ...]]:
 
 
 def look_up_all(hosts: Iterable[str], limit_s: float = START_LIMIT_S) -> dict[str, tuple[str, ...]]:
-    """The addresses of every host; empty for an unknown name. Names without an answer after ``limit_s`` seconds are logged and left out."""
+    """Returns the addresses of every host. An unknown name has no addresses.
+
+    Names without an answer after ``limit_s`` seconds are logged and left out.
+    """
     futures = {host: look_up(host) for host in dict.fromkeys(hosts)}
     wait(futures.values(), limit_s)
     if silent := [host for host, future in futures.items() if not future.done()]:
         more = f" and {len(silent) - 4} more" if len(silent) > 4 else ""
         _log.warning(
-            "can't resolve %s%s within %g s. Check the DNS server, or use IP addresses in hosts.txt.",
+            "can't resolve %s%s within %g s. "
+            "Check the DNS server, or use IP addresses in hosts.txt.",
             ", ".join(silent[:4]),
             more,
             limit_s,
@@ -56,21 +64,24 @@ def look_up_all(hosts: Iterable[str], limit_s: float = START_LIMIT_S) -> dict[st
 
 
 def addresses_of(host: str) -> tuple[str, ...]:
-    """Resolves ``host`` in this thread. IPv4 comes first, because a node on "localhost" listens on the first address."""
-    found = sorted(
+    """Resolves ``host`` in this thread.
+
+    IPv4 comes first, because a node on "localhost" listens on the first address.
+    """
+    entries = sorted(
         socket.getaddrinfo(host, None, type=socket.SOCK_STREAM),
         key=lambda entry: entry[0] != socket.AF_INET,
     )
-    # with IPv6 scope
+    # getnameinfo keeps the scope of an IPv6 address.
     numeric = [
         socket.getnameinfo(entry[4], socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)[0]
-        for entry in found
+        for entry in entries
     ]
     return tuple(dict.fromkeys(numeric))
 
 
 def is_numeric(host: str) -> bool:
-    """Whether a host is an IP address, not a name."""
+    """Returns whether ``host`` is an IP address, not a name."""
     try:
         ipaddress.ip_address(host)
     except ValueError:

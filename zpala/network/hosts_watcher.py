@@ -1,4 +1,4 @@
-"""Reads hosts.txt again when it changes during a run. Invalid changes are reported and ignored."""
+"""Reads hosts.txt again when it changes during a run. Invalid changes are logged and ignored."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from zpala.gossip.topology import Topology
 from zpala.network.topology_files import load_topology
 from zpala.system.paths import decode_text
 
-LOOK_S: Final = 1.0  # between two looks
+LOOK_S: Final = 1.0  # interval between two checks of the file
 BYTES_MAX: Final = 32 * 2**20  # more than the longest hosts.txt
 NAMES_SHOWN: Final = 8
 
@@ -30,22 +30,33 @@ class Growth(NamedTuple):
 
 
 class HostsFile:
-    """The file ``path``, which held ``hosts`` when the node started; ``topology`` is the graph over them."""
+    """Watches a hosts.txt for changes.
+
+    Args:
+        path: The file to watch.
+        hosts: The nodes that the file listed when this node started.
+        topology: The graph over these nodes.
+    """
 
     def __init__(self, path: Path, hosts: HostList, topology: Topology) -> None:
         self._path = path
         self._hosts = hosts
         self._topology = topology
-        self._seen: list[_Stamp | None] | None = None  # at the last look
-        self._read: list[_Stamp | None] | None = None
+        self._last_stamps: list[_Stamp | None] | None = None  # from the last check
+        self._parsed_stamps: list[_Stamp | None] | None = None  # from the last time it was read
         self._problem = ""
 
     def look(self) -> Growth | None:
-        """The new list, if the file has changed. It must be unchanged between two calls, so half-written files are not read."""
-        seen, self._seen = self._seen, self._stamps()
-        if self._seen != seen or self._seen == self._read:
+        """Checks the file, and returns the new nodes and topology if they have changed.
+
+        The file must stay the same between two calls, so that a half-written file is not read.
+        """
+        previous_stamps = self._last_stamps
+        self._last_stamps = self._stamps()
+        if self._last_stamps != previous_stamps or self._last_stamps == self._parsed_stamps:
             return None
-        growth, problem = None, ""
+        growth = None
+        problem = ""
         try:
             growth = self._parse()
         except OSError as error:
@@ -54,9 +65,9 @@ class HostsFile:
             problem = f"{self._path}: hosts.txt is not UTF-8 text; restore it"
         except ConfigError as error:
             problem = str(error)
-        if self._stamps() != self._seen:  # changed while it was read
+        if self._stamps() != self._last_stamps:  # the file changed while it was read
             return None
-        self._read = self._seen
+        self._parsed_stamps = self._last_stamps
         if problem and problem != self._problem:
             _log.warning(
                 "%s. This node continues with the %d nodes that it knows.",
@@ -70,35 +81,41 @@ class HostsFile:
         return growth
 
     def _stamps(self) -> list[_Stamp | None]:
-        """Of hosts.txt and of the topology's file, which may change together."""
+        """Returns the stamps of hosts.txt and the topology file, which may change together."""
         return [_stamp(self._path), _stamp(Path(self._topology.source))]
 
     def _parse(self) -> Growth | None:
-        """None if the nodes are the same. Raises OSError, UnicodeDecodeError, ConfigError."""
+        """Reads the file, and returns the new nodes and topology, or None if nothing differs.
+
+        Raises:
+            OSError: The file can't be read.
+            UnicodeDecodeError: The file is not text.
+            ConfigError: The file or its change is invalid.
+        """
         with self._path.open("rb") as file:
             content = file.read(BYTES_MAX + 1)
         if len(content) > BYTES_MAX:
             raise ConfigError(
-                f"{self._path}: larger than {BYTES_MAX >> 20} MiB, so not a hosts.txt; restore the file"
+                f"{self._path}: larger than {BYTES_MAX >> 20} MiB, so not a hosts.txt; "
+                "restore the file"
             )
         hosts = parse_hosts(decode_text(content), str(self._path))
         problem = self._hosts.discontinued(hosts, str(self._path))
         if problem is not None:
             raise ConfigError(problem)
-        if [(host.identity, host.host_port) for host in hosts] == [
-            (host.identity, host.host_port) for host in self._hosts
-        ]:
+        new_nodes = [(host.identity, host.host_port) for host in hosts]
+        old_nodes = [(host.identity, host.host_port) for host in self._hosts]
+        if new_nodes == old_nodes:
             return None
-        same_size = len(hosts) == len(self._hosts)
-        return Growth(
-            hosts, self._topology if same_size else load_topology(self._topology.source, len(hosts))
-        )
+        if len(hosts) == len(self._hosts):
+            return Growth(hosts, self._topology)
+        return Growth(hosts, load_topology(self._topology.source, len(hosts)))
 
     def _log_changes(self, hosts: HostList) -> None:
         before = len(self._hosts)
         if len(hosts) > before:
             names = [host.name for host in hosts.hosts[before : before + NAMES_SHOWN]]
-            more = " and more" * (len(hosts) - before > NAMES_SHOWN)
+            more = " and more" if len(hosts) - before > NAMES_SHOWN else ""
             _log.info(
                 "%s: %d nodes instead of %d; new: %s%s",
                 self._path,
@@ -120,7 +137,10 @@ class HostsFile:
 
 
 def _stamp(path: Path) -> _Stamp | None:
-    """None if the file can't be read. Opens the file, because NFS updates its attributes only then."""
+    """Returns the file's modification time, size and inode, or None if it can't be read.
+
+    It opens the file, because NFS updates these attributes only then.
+    """
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
         try:

@@ -1,7 +1,8 @@
 """Creates, saves and loads key pairs.
 
-A CURVE key pair authenticates a node. The public key, 64 hex digits, is on the node's line of hosts.txt. The secret key is in a file on the
-node's machine. The file has a prefix that public keys lack, so that the two can't be confused. Secret keys are never logged or printed.
+A CURVE key pair authenticates a node. The public key, 64 hex digits, is on the node's line of
+hosts.txt. The secret key is in a file on the node's machine. There it has a prefix that public keys
+lack, so that the two can't be confused. Secret keys are never logged or printed.
 """
 
 from __future__ import annotations
@@ -23,18 +24,25 @@ from zpala.system.paths import decode_text, user_path
 
 SUFFIX: Final = ".key"
 _FILE_MAX_BYTES: Final = 4096
-_TEXT: Final = """\
-# Secret key of a zpala node. Anyone who has it can pretend to be this node: keep it on this machine, with mode 600.
-# Put the public key into hosts.txt. To print it: zpala keys show
-zpala-secret-key {secret}
-"""
+_TEXT: Final = (
+    "# Secret key of a zpala node. Anyone who has it can pretend to be this node: "
+    "keep it on this machine, with mode 600.\n"
+    "# Put the public key into hosts.txt. To print it: zpala keys show\n"
+    "zpala-secret-key {secret}\n"
+)
 _SECRET: Final = re.compile(r"zpala-secret-key ([0-9a-f]{64})")
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 
 @dataclass(frozen=True, slots=True)
 class SecretKey:
-    """A key pair and the file of its secret key. ``public``: 64 lower-case hex digits, as in hosts.txt; ``secret``: 32 bytes."""
+    """A key pair.
+
+    Attributes:
+        public: The public key as 64 lower-case hex digits, as in hosts.txt.
+        secret: The secret key as 32 bytes.
+        path: The file that holds the secret key.
+    """
 
     public: str
     secret: bytes = field(repr=False)
@@ -42,31 +50,38 @@ class SecretKey:
 
 
 def default_folder() -> Path:
-    """The default folder of secret keys: ``$XDG_CONFIG_HOME/zpala``, without that variable ``~/.config/zpala``."""
+    """Returns the default folder of secret keys, ``$XDG_CONFIG_HOME/zpala``.
+
+    Without that variable, it is ``~/.config/zpala``.
+    """
     configured = os.environ.get("XDG_CONFIG_HOME", "")
     try:
         return user_path(configured if os.path.isabs(configured) else "~/.config") / "zpala"
     except ConfigError as error:
         raise ConfigError(
-            f"can't find the default folder for secret keys, ~/.config/zpala. {error}, or choose a place with --key or --dir."
+            "can't find the default folder for secret keys, ~/.config/zpala. "
+            f"{error}, or choose a place with --key or --dir."
         ) from None
 
 
 def new_key(folder: Path | None = None, name: str | None = None) -> SecretKey:
-    """Creates a key pair and writes the secret key into ``folder/name.key``, a new file of mode 0600.
+    """Creates a key pair, and writes the secret key to the new file ``folder/name.key``.
+
+    Only its owner can read the file (mode 0600).
 
     Args:
-        folder: created if it is missing; None: ``default_folder()``.
-        name: of the file, without its suffix; None: this machine's name.
+        folder: The folder, which is created if it is missing. The default is ``default_folder()``.
+        name: The file's name without its suffix. The default is this machine's name.
 
-    Raises: ConfigError when the file exists already or cannot be written.
+    Raises:
+        ConfigError: The name is invalid, or the file exists already or can't be written.
     """
     folder = default_folder() if folder is None else folder
     name = socket.gethostname() if name is None else name
     if not _NAME.fullmatch(name):
         raise ConfigError(
-            f"{name!r} can't be the name of a key. Choose a --name of 1 to 64 letters, digits, '.', '_' or '-', "
-            "starting with a letter or digit."
+            f"{name!r} can't be the name of a key. Choose a --name of 1 to 64 letters, digits, "
+            "'.', '_' or '-', starting with a letter or digit."
         )
     path = folder / f"{name}{SUFFIX}"
     public, secret = (z85.decode(text) for text in zmq.curve_keypair())
@@ -80,7 +95,8 @@ def new_key(folder: Path | None = None, name: str | None = None) -> SecretKey:
         _write_once(path, _TEXT.format(secret=secret.hex()).encode())
     except FileExistsError:
         raise ConfigError(
-            f"{path} exists already. Choose another --name, or print its public key: zpala keys show {path}"
+            f"{path} exists already. Choose another --name, or print its public key: "
+            f"zpala keys show {path}"
         ) from None
     except OSError as error:
         raise ConfigError(
@@ -90,9 +106,12 @@ def new_key(folder: Path | None = None, name: str | None = None) -> SecretKey:
 
 
 def secret_keys(place: Path | None) -> tuple[SecretKey, ...]:
-    """The secret key in the file ``place``, or all keys in the folder ``place``; None: in ``default_folder()``, which may be empty.
+    """Returns the secret key in the file ``place``, or all keys in the folder ``place``.
 
-    Raises: SecurityError for a file that can't be read, that other users can read, or that has no secret key.
+    None stands for ``default_folder()``, which may be missing or empty.
+
+    Raises:
+        SecurityError: A file can't be read, is readable by other users, or has no secret key.
     """
     path = default_folder() if place is None else place
     try:
@@ -104,7 +123,8 @@ def secret_keys(place: Path | None) -> tuple[SecretKey, ...]:
         pass
     except OSError as error:
         raise SecurityError(
-            f"{path}: can't read this folder ({error.strerror}). Name a key file or folder with --key."
+            f"{path}: can't read this folder ({error.strerror}). "
+            "Name a key file or folder with --key."
         ) from None
     else:
         return tuple(read_key(path / name) for name in names if name.endswith(SUFFIX))
@@ -112,19 +132,30 @@ def secret_keys(place: Path | None) -> tuple[SecretKey, ...]:
 
 
 def with_keys(hosts: HostList, folder: Path) -> str:
-    """The text of a hosts.txt in which every node of ``hosts`` has the public key of ``folder/NAME.key``. Raises SecurityError."""
-    return "".join(
-        f"{host.line} {read_key(folder / f'{host.name}{SUFFIX}').public}\n" for host in hosts
-    )
+    """Returns a hosts.txt in which every node has the public key of ``folder/NAME.key``.
+
+    Raises:
+        SecurityError: A key can't be read.
+    """
+    lines = []
+    for host in hosts:
+        key = read_key(folder / f"{host.name}{SUFFIX}")
+        lines.append(f"{host.line} {key.public}\n")
+    return "".join(lines)
 
 
 def read_key(path: Path) -> SecretKey:
-    """The key pair of one file. Checks owner and mode of the opened file, so that it can't be replaced in between.
+    """Reads the key pair from a file.
 
-    Raises: SecurityError; the text names the file and the fix, but never its content.
+    It checks the owner and the mode of the opened file, so that nobody can replace the file between
+    the check and the reading.
+
+    Raises:
+        SecurityError: The file is unusable. The message names the file and the fix, but never the
+            file's content.
     """
     try:
-        # NONBLOCK: opening a pipe would wait
+        # Without O_NONBLOCK, opening a named pipe would block.
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
         try:
             status = os.fstat(descriptor)
@@ -134,18 +165,20 @@ def read_key(path: Path) -> SecretKey:
             os.close(descriptor)
     except OSError as error:
         raise SecurityError(
-            f"{path}: can't read the secret key ({error.strerror}). Create one with 'zpala keys new', or name its file with --key."
+            f"{path}: can't read the secret key ({error.strerror}). "
+            "Create one with 'zpala keys new', or name its file with --key."
         ) from None
     try:
         text = decode_text(content)
     except UnicodeDecodeError:
         text = ""
     lines = [line for line in text.splitlines() if line.strip() and not line.startswith("#")]
-    found = _SECRET.fullmatch(lines[0].strip()) if len(lines) == 1 else None
-    if found is None:
+    match = _SECRET.fullmatch(lines[0].strip()) if len(lines) == 1 else None
+    if match is None:
         raise SecurityError(f"{path}: not a secret key. Name a file that 'zpala keys new' created.")
-    secret = bytes.fromhex(found[1])
-    return SecretKey(z85.decode(zmq.curve_public(z85.encode(secret))).hex(), secret, path)
+    secret = bytes.fromhex(match[1])
+    public = z85.decode(zmq.curve_public(z85.encode(secret)))
+    return SecretKey(public.hex(), secret, path)
 
 
 def _check_owner(path: Path, status: os.stat_result) -> None:
@@ -154,23 +187,28 @@ def _check_owner(path: Path, status: os.stat_result) -> None:
             f"{path}: not a regular file. Name a file that 'zpala keys new' created."
         )
     mode = stat.S_IMODE(status.st_mode)
-    # as Kubernetes mounts a Secret for another user
-    if status.st_uid == 0 != os.geteuid() and mode & 0o077 == 0o040:
+    # Kubernetes mounts a Secret for a non-root user as a file of root that its group can read.
+    if status.st_uid == 0 and os.geteuid() != 0 and mode & 0o077 == 0o040:
         return
     if status.st_uid != os.geteuid():
         raise SecurityError(
-            f"{path}: this secret key belongs to another user (user id {status.st_uid}, this process runs as {os.geteuid()}), who can read "
-            "it. Create your own with 'zpala keys new', or change the owner with chown."
+            f"{path}: this secret key belongs to another user (user id {status.st_uid}, this "
+            f"process runs as {os.geteuid()}), who can read it. "
+            "Create your own with 'zpala keys new', or change the owner with chown."
         )
     if mode & 0o077:
         raise SecurityError(
-            f"{path}: other users can access this secret key (mode {mode:04o}). If nobody has read it, run chmod 600 {path}. "
-            "Otherwise create a new one with 'zpala keys new'."
+            f"{path}: other users can access this secret key (mode {mode:04o}). If nobody has read "
+            f"it, run chmod 600 {path}. Otherwise create a new one with 'zpala keys new'."
         )
 
 
 def _write_once(path: Path, content: bytes) -> None:
-    """Writes a new file of mode 0600 and synchronises it to the disk. Raises FileExistsError; leaves no partial file."""
+    """Writes a new file of mode 0600 and flushes it to the disk. Leaves no partial file.
+
+    Raises:
+        FileExistsError: The file exists already.
+    """
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
         with open(descriptor, "wb") as file:

@@ -1,10 +1,12 @@
-"""The outgoing connections of a proxy: one DEALER per peer. Belongs to the proxy thread.
+"""The outgoing connections of a node: one DEALER socket per peer, used only by the proxy thread.
 
-libzmq reconnects by itself, but never resolves a host name again, and stops after a peer has rejected a key or sent a frame that is too
-large. So a connection is replaced when nothing could be sent over it for some time.
+libzmq reconnects by itself, but never resolves a host name again, and stops after a peer has
+rejected a key or sent a frame that is too large. So a connection is replaced when nothing could be
+sent over it for some time.
 
-A host name may have several addresses, of which only some lead to the peer. All are tried at once, and the first that can send is kept,
-as in Happy Eyeballs (RFC 8305). Each has its own DEALER, because one DEALER would spread its messages over all its connections.
+A host name may have several addresses, of which only some lead to the peer. All are tried at once,
+and the first that can send is kept, as in Happy Eyeballs (RFC 8305). Each has its own DEALER,
+because one DEALER would spread its messages over all its connections.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from zpala.network.keys import SecretKey
 
 REDIAL_S: Final = 5.0
 REDIAL_MAX_S: Final = 60.0
-BROKEN_OFF_MAX: Final = 5  # failed handshakes in a row; fewer are normal while a peer starts
+BROKEN_OFF_MAX: Final = 5  # failed handshakes in a row before a warning; a starting peer has fewer
 
 
 class _Route(NamedTuple):
@@ -37,22 +39,33 @@ class _Route(NamedTuple):
 
 @dataclass(slots=True)
 class _Link:
-    lookup: Future[tuple[str, ...]] | None  # of the peer's host name, until there are routes
-    # one for each address, until one of them has sent a frame
+    """The state of the connection to one peer.
+
+    Attributes:
+        lookup: The DNS lookup of the peer's host name, until its result has been used.
+        routes: One route per address. After the first frame, only the route that sent it is left.
+        hello: The HELLO message that waits for the connection.
+        failing_since: The time since which nothing could be sent, or None if sending works.
+        redial_after_s: Seconds of failure after which the connection is replaced.
+        failed_handshakes: Number of handshakes in a row that were broken off.
+    """
+
+    lookup: Future[tuple[str, ...]] | None
     routes: list[_Route] = field(default_factory=list)
-    hello: bytes | None = None  # waits for the connection
-    failing_since: float | None = None  # nothing could be sent
+    hello: bytes | None = None
+    failing_since: float | None = None
     redial_after_s: float = REDIAL_S
-    broken_off: int = 0  # handshakes in a row
+    failed_handshakes: int = 0
 
 
 class Links:
     """The outgoing connections of one node.
 
     Args:
-        poller: the sockets are registered with it.
-        hosts: addresses and public keys of the peers; may be replaced at any time.
-        payload_bytes: size of the largest frame from a peer.
+        poller: The poller with which the sockets are registered.
+        hosts: The addresses and public keys of the peers. The attribute of this name may be
+            replaced at any time.
+        payload_bytes: The size of the largest frame from a peer.
     """
 
     def __init__(
@@ -81,18 +94,22 @@ class Links:
             self._connect(rank, self._links[rank])
 
     def hangup(self, rank: int) -> None:
-        """Closes the connection to ``rank``, if there is one; what was sent may take half a second to leave."""
+        """Closes the connection to ``rank``, if any. Queued messages get half a second to leave."""
         if rank in self._links:
             self._disconnect(self._links.pop(rank))
 
     def drop(self, rank: int, now: float) -> None:
-        """Closes the connection to ``rank`` and opens a new one later, as if nothing could be sent since ``now``."""
+        """Closes the connection to ``rank``. Reconnects later, as after a failure at ``now``."""
         if rank in self._links:
             self._disconnect(self._links[rank])
             self._links[rank].failing_since = now
 
     def send(self, rank: int, frame: bytes, now: float, *, keep: bool) -> bool:
-        """Sends one frame. With ``keep`` it is stored until there is a connection, and replaces an earlier one. False: it is lost."""
+        """Sends one frame to ``rank``, and returns False if the frame is lost.
+
+        With ``keep``, the frame is stored until there is a connection. It replaces a frame that was
+        stored earlier.
+        """
         link = self._links.get(rank)
         if link is None:
             return False
@@ -105,16 +122,25 @@ class Links:
         return sent or keep
 
     def dealers(self) -> list[tuple[int, sockets.Socket]]:
-        """Rank and DEALER of every connection."""
+        """Returns the peer's rank and the DEALER socket of every connection."""
         return [(rank, route.dealer) for rank, link in self._links.items() for route in link.routes]
 
     def maintain(self, ready: Mapping[object, int], now: float) -> bool:
-        """Continues connecting and replaces failed connections. ``ready``: the result of polling. True: a peer rejects this node's key."""
+        """Continues connecting, and replaces failed connections.
+
+        Args:
+            ready: The readable sockets, as the poller has returned them.
+            now: The time in seconds of a monotonic clock.
+
+        Returns:
+            Whether a peer has rejected this node's key.
+        """
         denied = False
         for rank, link in self._links.items():
             for monitor in [route.monitor for route in link.routes if route.monitor in ready]:
                 for event, value in failed_handshakes(monitor):
-                    denied = denied or event == zmq.EVENT_HANDSHAKE_FAILED_AUTH
+                    if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
+                        denied = True
                     self._note_failure(link, self.hosts[rank].host_port, event, value)
             if link.failing_since is not None and now - link.failing_since >= link.redial_after_s:
                 link.failing_since = now
@@ -130,10 +156,14 @@ class Links:
             self._disconnect(link)
 
     def _connect(self, rank: int, link: _Link) -> None:
-        """Connects once the name is resolved. If that fails, it is resolved again later, as for any connection that can't send."""
+        """Connects to the peer if its name has been resolved.
+
+        If the lookup has failed, it is repeated later, as for any connection that can't send.
+        """
         if link.lookup is None or not link.lookup.done():
             return
-        lookup, link.lookup = link.lookup, None
+        lookup = link.lookup
+        link.lookup = None
         host = self.hosts[rank]
         if (error := lookup.exception()) is not None:
             self._rejections.log(
@@ -142,7 +172,7 @@ class Links:
             return
         for address in lookup.result():
             endpoint = sockets.endpoint(address, host.port)
-            place = sockets.monitor_address()
+            monitor_address = sockets.monitor_address()
             dealer = sockets.dealer_socket(
                 self._context,
                 endpoint,
@@ -150,9 +180,9 @@ class Links:
                 self._dead_link_s,
                 self._own_key,
                 host.key,
-                place,
+                monitor_address,
             )
-            monitor = sockets.monitor_socket(self._context, place)
+            monitor = sockets.monitor_socket(self._context, monitor_address)
             self._poller.register(dealer, zmq.POLLIN)
             self._poller.register(monitor, zmq.POLLIN)
             link.routes.append(_Route(dealer, monitor))
@@ -175,7 +205,9 @@ class Links:
         for route in link.routes:
             if sockets.try_to_send(route.dealer, [frame]):
                 self._disconnect(link, keep=route)
-                link.failing_since, link.redial_after_s, link.broken_off = None, REDIAL_S, 0
+                link.failing_since = None
+                link.redial_after_s = REDIAL_S
+                link.failed_handshakes = 0
                 return True
         return False
 
@@ -185,16 +217,16 @@ class Links:
         if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH and self._own_key is not None:
             key = self._own_key.public
             self._rejections.log(
-                f"{peer} rejects this node, because its hosts.txt doesn't contain this node's key {key}"
+                f"{peer} rejects this node, "
+                f"because its hosts.txt doesn't contain this node's key {key}"
             )
         elif event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
-            self._rejections.log(
-                f"connection to {peer} failed: {reason(value, self._own_key is not None)}"
-            )
+            explanation = reason(value, keyed=self._own_key is not None)
+            self._rejections.log(f"connection to {peer} failed: {explanation}")
         elif value != errno.EAGAIN:
-            # that is a timeout: a node that starts listens before it answers
-            link.broken_off += 1
-            if link.broken_off == BROKEN_OFF_MAX:
+            # EAGAIN is a timeout, which is normal: a starting node listens before it answers.
+            link.failed_handshakes += 1
+            if link.failed_handshakes == BROKEN_OFF_MAX:
                 self._rejections.log(
                     f"every handshake with {peer} fails. Check the key on its line of hosts.txt"
                 )

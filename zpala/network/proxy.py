@@ -1,7 +1,8 @@
-"""The proxy thread: owns the network sockets of a node and runs ``gossip.protocol.Protocol``.
+"""The proxy thread, which owns the network sockets of a node and runs the gossip ``Protocol``.
 
-Messages, timers and calls of the learner become events of the protocol; its actions become messages. The thread never blocks: a send that
-would block is dropped, and the protocol treats the connection as lost.
+Messages, timers and calls of the learner become events of the protocol, and the protocol's actions
+become messages. The thread never blocks: a send that would block is dropped, and the protocol
+treats the connection as lost.
 """
 
 from __future__ import annotations
@@ -30,10 +31,10 @@ from zpala.network.links import Links
 from zpala.system.threads import Supervisor, Worker
 
 POLL_MAX_S: Final = 0.1
-MESSAGES_PER_TURN: Final = 32  # most messages read from one socket before the others
-WAKE_BYTES: Final = 4096  # most wake-up calls that one read takes from the pipe
+MESSAGES_PER_TURN: Final = 32  # the most messages read from a socket before the next one
+WAKE_BYTES: Final = 4096  # the most wake-up calls that one read takes from the pipe
 HANGUP_S: Final = 0.1  # within this time, peers close their connections to a node that leaves
-# the protocol tells all peers within about a second that this node leaves
+# The protocol tells all peers within about a second that this node leaves.
 LEAVE_LIMIT_S: Final = 1.5
 
 _LEVELS: Final = {
@@ -50,14 +51,18 @@ class Proxy:
     """The proxy thread of one node.
 
     Args:
-        protocol: used only by the proxy thread from ``start()`` on, with its buffers, except those lent by events.
-        hosts: addresses and public keys of the peers.
-        claim: this node's listening socket, which the proxy takes over, and its key; without a key nothing is encrypted.
-        dead_link_s: a connection that doesn't transmit for this time is closed; must exceed the longest exchange.
-        terminate: ends this process as SIGTERM does. The proxy thread calls it.
+        protocol: The node's protocol. After ``start()``, only the proxy thread may use it and its
+            buffers, except for the buffers that an event lends to the learner.
+        hosts: The addresses and public keys of the peers.
+        claim: This node's key and its listening socket, which the proxy takes over. Without a key,
+            nothing is encrypted.
+        dead_link_s: A connection that can't transmit for this many seconds is closed. It must be
+            longer than the longest exchange.
+        terminate: A function that ends this process as SIGTERM does. The proxy thread calls it.
+
     Attributes:
-        events: for the learner.
-        rejections: counts of failed handshakes.
+        events: The queue of events for the learner.
+        rejections: The counts of failed handshakes.
     """
 
     def __init__(
@@ -80,17 +85,22 @@ class Proxy:
         self._calls: deque[tuple[Callable[..., Iterable[events.Action]], tuple[Any, ...]]] = deque()
         self._wake_reader, self._wake_writer = os.pipe()
         os.set_blocking(self._wake_writer, False)
-        self._left = False  # the protocol has told all peers that this node leaves
-        self._router: sockets.Socket  # these belong to the thread
+        self._left = False  # whether the protocol has told all peers that this node leaves
+        # The proxy thread creates these, and no other thread uses them.
+        self._router: sockets.Socket
         self._links: Links
         self._gatekeeper: Gatekeeper
 
     def start(self) -> None:
-        """Starts the thread; returns when it listens and has started to connect to the peers."""
+        """Starts the thread, and waits until it listens and has begun to connect to the peers."""
         self._worker.start()
 
     def stop(self, limit_s: float = 10.0) -> None:
-        """Leaves the run, if the protocol has not, and ends the thread. Raises ``Error`` after ``limit_s`` seconds."""
+        """Leaves the run, unless the protocol has left it already, and ends the thread.
+
+        Raises:
+            Error: The thread hasn't ended after ``limit_s`` seconds.
+        """
         self._worker.stopping.set()
         self._wake()
         self._worker.join(limit_s)
@@ -98,7 +108,10 @@ class Proxy:
         os.close(self._wake_writer)
 
     def call(self, method: Callable[..., Iterable[events.Action]], *arguments: object) -> None:
-        """Makes the proxy thread call ``method(*arguments, now)`` of the protocol. Only for the thread that starts and stops the proxy."""
+        """Makes the proxy thread call the protocol's ``method(*arguments, now)``.
+
+        Only the thread that starts and stops the proxy may use this.
+        """
         self._calls.append((method, arguments))
         self._wake()
 
@@ -108,7 +121,7 @@ class Proxy:
             os.write(self._wake_writer, b"\0")
 
     def change_hosts(self, hosts: HostList, topology: Topology) -> None:
-        """hosts.txt has changed. Any thread may call this."""
+        """Passes a changed hosts.txt and its topology to the protocol. Any thread may call this."""
         self._calls.append((self._on_hosts, (hosts, topology)))
 
     def _on_hosts(self, hosts: HostList, topology: Topology, now: float) -> list[events.Action]:
@@ -121,18 +134,14 @@ class Proxy:
         with ExitStack() as stack:
             # One I/O thread moves 1 GB/s, but encrypts only 0.34 GB/s.
             context: sockets.Context = zmq.Context(io_threads=2 if encrypted else 1)
-            # the default is enough for 340 peers
+            # The default number of sockets is enough for only 340 peers.
             context.set(zmq.MAX_SOCKETS, context.get(zmq.SOCKET_LIMIT))
-            # ``term`` would wait forever for a socket whose setup has failed
+            # ``context.term`` would wait forever for a socket whose setup has failed.
             stack.callback(context.destroy)
             poller = zmq.Poller()
             poller.register(self._wake_reader, zmq.POLLIN)
-            self._gatekeeper = Gatekeeper(
-                context,
-                poller,
-                self.rejections,
-                {host.key for host in self._hosts} if encrypted else None,
-            )
+            allowed_keys = {host.key for host in self._hosts} if encrypted else None
+            self._gatekeeper = Gatekeeper(context, poller, self.rejections, allowed_keys)
             stack.callback(self._gatekeeper.close)
             self._router = sockets.router_socket(
                 context,
@@ -165,14 +174,17 @@ class Proxy:
             while not self._left and time.monotonic() < deadline:
                 self._turn(poller)
             if len(self._hosts) > 1:
-                self._read_rest()
+                self._discard_incoming()
 
-    def _read_rest(self) -> None:
-        """Drops what peers send until they have read LEAVE: the kernel discards it if the socket closes with unread messages."""
-        until = time.monotonic() + HANGUP_S
-        while (left_s := until - time.monotonic()) > 0 and self._router.poll(
-            math.ceil(1000 * left_s)
-        ):
+    def _discard_incoming(self) -> None:
+        """Discards incoming messages while the peers read this node's LEAVE message.
+
+        If the socket were closed with unread messages, the kernel would discard the LEAVE.
+        """
+        deadline = time.monotonic() + HANGUP_S
+        while (remaining_s := deadline - time.monotonic()) > 0:
+            if not self._router.poll(math.ceil(1000 * remaining_s)):
+                break
             with suppress(zmq.Again):
                 self._router.recv_multipart(zmq.DONTWAIT, copy=False)
 
@@ -181,7 +193,7 @@ class Proxy:
         protocol = self._protocol
         wait_s = min(protocol.deadline() - time.monotonic(), POLL_MAX_S)
         ready = dict(poller.poll(max(0, math.ceil(1000 * wait_s))))
-        began_s = time.thread_time()
+        cpu_start_s = time.thread_time()
         if self._wake_reader in ready:
             os.read(self._wake_reader, WAKE_BYTES)
         while self._calls:
@@ -197,15 +209,16 @@ class Proxy:
                 self._read_dealer(rank, dealer)
         if (now := time.monotonic()) >= protocol.deadline():
             self._perform(protocol.on_timer(now))
-        self._perform(protocol.on_cost(time.thread_time() - began_s, time.monotonic()))
+        self._perform(protocol.on_cost(time.thread_time() - cpu_start_s, time.monotonic()))
 
     def _read_router(self) -> None:
         for _ in range(MESSAGES_PER_TURN):
             try:
-                first, *frames = self._router.recv_multipart(zmq.DONTWAIT, copy=False)
+                routing_id, *frames = self._router.recv_multipart(zmq.DONTWAIT, copy=False)
             except zmq.Again:
                 return
-            link, now = first.bytes, time.monotonic()
+            link = routing_id.bytes
+            now = time.monotonic()
             try:
                 if len(frames) != 1:
                     raise codec.ProtocolError(
@@ -215,18 +228,19 @@ class Proxy:
             except codec.ProtocolError as error:
                 self._perform(self._protocol.on_bad_frame(None, link, error, now))
             else:
-                # set by ``Gatekeeper``, not by the peer
-                key = str(first.get("User-Id")) if self._claim.key is not None else None
+                # ``Gatekeeper`` sets the User-Id, so the peer can't forge it.
+                key = str(routing_id.get("User-Id")) if self._claim.key is not None else None
                 self._perform(self._protocol.on_up(link, message, now, key))
 
     def _read_dealer(self, rank: int, dealer: sockets.Socket) -> None:
-        """Reads until the socket is empty.
+        """Handles the messages from ``rank`` until the socket is empty.
 
-        libzmq aborts the process if the connection ends between two frames that are read; it checks this at every hundredth frame. So a
-        peer that sends invalid messages, or more than can be read, is disconnected for a while.
+        libzmq aborts the process if the connection ends between two frames that are read; it checks
+        this at every hundredth frame. So a peer that sends invalid messages, or more than can be
+        read, is disconnected for a while.
         """
         for _ in range(MESSAGES_PER_TURN):
-            if dealer.closed:  # by an action of the last message
+            if dealer.closed:  # an action of the last message has closed it
                 return
             try:
                 header = dealer.recv(zmq.DONTWAIT)
@@ -261,7 +275,8 @@ class Proxy:
                     self._terminate()
                 case events.ToLearner(event):
                     self.events.put(event)
-                    self._left = self._left or isinstance(event, events.Drained | events.Fatal)
+                    if isinstance(event, events.Drained | events.Fatal):
+                        self._left = True
                 case events.Log(level, text):
                     _log.log(_LEVELS[level], text)
 
@@ -278,6 +293,6 @@ class Proxy:
             parts.append(self._protocol.payload_array(payload).data.cast("B"))
         sent = sockets.try_to_send(self._router, parts)
         now = time.monotonic()
-        # libzmq has its own copy
+        # libzmq has its own copy of the payload, so the protocol may reuse the buffer.
         actions = [] if payload is None else self._protocol.on_sent(payload, now)
         return actions if sent else [*actions, *self._protocol.on_link_lost(link, None, now)]

@@ -2,18 +2,25 @@
 
 Reasons for the options (measured with libzmq 4.3.5):
 
-* ``LINGER`` is 0 from the start: a socket that waits for a lost peer would keep the process alive (libzmq#2586).
+* ``LINGER`` is 0 from the start: a socket that waits for a lost peer would keep the process alive
+  (libzmq#2586).
 * ``IPV6`` is always 1: with 0 an IPv6 endpoint connects nowhere, silently.
-* No routing id is set, nor ROUTER_HANDOVER: with it any client could take over a peer's messages, without it a restarted peer can't connect
-  (libzmq#4503, #2892). The ROUTER chooses ids; HELLO tells which peer has which id.
-* ``ROUTER_MANDATORY``: a send to a peer that is gone raises EHOSTUNREACH instead of losing the message silently.
-* ``IMMEDIATE`` on a DEALER: nothing is queued for a peer that is not connected; the send fails with EAGAIN.
-* ``MAXMSGSIZE`` limits one frame. Peers send only small messages to the ROUTER; a DEALER also receives parameters. CURVE adds 33 bytes.
-* libzmq's own heartbeats are off: if a connection ends while its queue is full, their timer aborts the process (libzmq#3937, #4364, #4841).
-  The protocol has heartbeats, ``TCP_MAXRT`` (TCP_USER_TIMEOUT) frees the buffers of a stopped peer, and keepalive finds a lost one.
+* No routing id is set, nor ROUTER_HANDOVER: with it any client could take over a peer's messages,
+  without it a restarted peer can't connect (libzmq#4503, #2892). The ROUTER chooses ids; HELLO
+  tells which peer has which id.
+* ``ROUTER_MANDATORY``: a send to a peer that is gone raises EHOSTUNREACH instead of losing the
+  message silently.
+* ``IMMEDIATE`` on a DEALER: nothing is queued for a peer that is not connected; the send fails with
+  EAGAIN.
+* ``MAXMSGSIZE`` limits one frame. Peers send only small messages to the ROUTER; a DEALER also
+  receives parameters. CURVE adds 33 bytes.
+* libzmq's own heartbeats are off: if a connection ends while its queue is full, their timer aborts
+  the process (libzmq#3937, #4364, #4841). The protocol has heartbeats, ``TCP_MAXRT``
+  (TCP_USER_TIMEOUT) frees the buffers of a stopped peer, and keepalive finds a lost one.
 * ``HANDSHAKE_IVL`` closes connections that send nothing after 3 s instead of 30.
 * High-water marks count messages, not bytes.
-* With keys every socket uses CURVE. ``ZAP_ENFORCE_DOMAIN`` makes the ROUTER ask ``authentication.Gatekeeper`` about every key.
+* With keys every socket uses CURVE. ``ZAP_ENFORCE_DOMAIN`` makes the ROUTER ask
+  ``authentication.Gatekeeper`` about every key.
 """
 
 from __future__ import annotations
@@ -42,14 +49,22 @@ _HANDSHAKES_FAILED: Final = (
     | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
     | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
 )
-_numbers = itertools.count()
+_monitor_ids = itertools.count()
 
 
 def listening_socket(host: str, port: int) -> socket.socket:
-    """A TCP socket that listens on ``host`` (numeric, or "*": every address of either family) and ``port`` (0: the kernel chooses).
+    """Returns a TCP socket that listens on ``host`` and ``port``.
 
-    With SO_REUSEADDR a restarted node gets its port back at once. The kernel still rejects a second *listening* socket, so only one of
-    several processes that call this at the same instant succeeds. Raises ``OSError`` (``EADDRINUSE``: the port is in use).
+    With SO_REUSEADDR, a restarted node gets its port back at once. The kernel still rejects a
+    second *listening* socket, so only one of several processes that call this at the same instant
+    succeeds.
+
+    Args:
+        host: A numeric address, or "*" for all IPv4 and IPv6 addresses.
+        port: The port, or 0 to let the kernel choose one.
+
+    Raises:
+        OSError: The socket can't listen. ``EADDRINUSE`` means that the port is in use.
     """
     if host == "*":
         host = "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
@@ -64,7 +79,7 @@ def listening_socket(host: str, port: int) -> socket.socket:
 
 
 def endpoint(host: str, port: int) -> str:
-    """The libzmq endpoint of a numeric address: "tcp://127.0.0.1:5670", "tcp://[::1]:5670"."""
+    """Returns the libzmq endpoint of a numeric address, such as "tcp://[::1]:5670"."""
     return f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"
 
 
@@ -75,11 +90,12 @@ def router_socket(
     own_key: SecretKey | None = None,
     monitor: str | None = None,
 ) -> Socket:
-    """The ROUTER that accepts connections on ``listener``, which it takes over and closes.
+    """Returns a ROUTER socket that accepts connections on ``listener``, which it takes over.
 
     Args:
-        own_key: with it, only keys that ``authentication.Gatekeeper`` allows can connect.
-        monitor: address at which ``monitor_socket`` receives failed handshakes.
+        own_key: This node's key pair. If it is given, only keys that ``authentication.Gatekeeper``
+            allows can connect.
+        monitor: The address at which a ``monitor_socket`` receives failed handshakes.
     """
     host, port = listener.getsockname()[:2]
     options: dict[int, Any] = {
@@ -110,13 +126,14 @@ def dealer_socket(
     peer_key: str | None = None,
     monitor: str | None = None,
 ) -> Socket:
-    """A DEALER that connects in the background to the endpoint ``address``, as often as necessary.
+    """Returns a DEALER socket that connects and reconnects to ``address`` in the background.
 
     Args:
-        payload_bytes: size of the largest frame from the peer.
-        own_key, peer_key: with them, it connects only to the node with the public key ``peer_key``, and stops when that node rejects its
-            key.
-        monitor: as for ``router_socket``.
+        payload_bytes: The size of the largest frame from the peer.
+        own_key: This node's key pair.
+        peer_key: The peer's public key. If both keys are given, the socket connects only to the
+            node with this key, and gives up when that node rejects ``own_key``.
+        monitor: The address at which a ``monitor_socket`` receives failed handshakes.
     """
     options: dict[int, Any] = {
         zmq.IMMEDIATE: 1,
@@ -139,10 +156,14 @@ def dealer_socket(
 
 
 def _network_socket(
-    context: Context, kind: int, dead_link_s: float, monitor: str | None, options: dict[int, Any]
+    context: Context,
+    socket_type: int,
+    dead_link_s: float,
+    monitor: str | None,
+    options: dict[int, Any],
 ) -> Socket:
-    made = context.socket(kind)
-    general = {
+    new_socket = context.socket(socket_type)
+    common_options = {
         zmq.LINGER: 0,
         zmq.IPV6: 1,
         zmq.HEARTBEAT_IVL: 0,
@@ -153,45 +174,51 @@ def _network_socket(
         zmq.TCP_KEEPALIVE_CNT: 3,
         zmq.HANDSHAKE_IVL: _HANDSHAKE_MS,
     }
-    for option, value in (general | options).items():
-        made.setsockopt(option, value)
+    for option, value in (common_options | options).items():
+        new_socket.setsockopt(option, value)
     if monitor is not None:
-        made.monitor(monitor, _HANDSHAKES_FAILED)
-    return made
+        new_socket.monitor(monitor, _HANDSHAKES_FAILED)
+    return new_socket
 
 
 def monitor_address() -> str:
-    """A new address for the events of one socket."""
-    return f"inproc://monitor-{next(_numbers)}"
+    """Returns a new address for the events of one socket."""
+    return f"inproc://monitor-{next(_monitor_ids)}"
 
 
 def monitor_socket(context: Context, address: str) -> Socket:
-    """Receives the events of the socket that was created with ``monitor=address``. Close it after ``disable_monitor`` of that socket."""
-    made = context.socket(zmq.PAIR)
-    made.setsockopt(zmq.LINGER, 0)
-    made.setsockopt(zmq.RCVHWM, 0)  # with a limit, libzmq's I/O thread would wait for room
-    made.connect(address)
-    return made
+    """Returns a socket that receives the events of the socket created with ``monitor=address``.
+
+    Close it after calling ``disable_monitor`` on the monitored socket.
+    """
+    new_socket = context.socket(zmq.PAIR)
+    new_socket.setsockopt(zmq.LINGER, 0)
+    new_socket.setsockopt(zmq.RCVHWM, 0)  # with a limit, libzmq's I/O thread would wait for room
+    new_socket.connect(address)
+    return new_socket
 
 
 def thread_socket(address: str, *, bind: bool, timeout_s: float) -> Socket:
-    """One end of an inproc connection between two threads. Each thread creates, uses and closes its own. ``recv`` waits ``timeout_s``."""
-    made: Socket = zmq.Context.instance().socket(zmq.PAIR)
-    made.setsockopt(zmq.LINGER, 0)
-    # no message may be lost while the other thread waits for a simulator
-    made.setsockopt(zmq.SNDHWM, 0)
-    made.setsockopt(zmq.RCVTIMEO, int(1000 * timeout_s))
+    """Returns one end of an inproc connection between two threads.
+
+    Each thread creates, uses and closes its own end. ``recv`` waits at most ``timeout_s`` seconds.
+    """
+    new_socket: Socket = zmq.Context.instance().socket(zmq.PAIR)
+    new_socket.setsockopt(zmq.LINGER, 0)
+    # No message may be lost while the other thread waits for a simulator.
+    new_socket.setsockopt(zmq.SNDHWM, 0)
+    new_socket.setsockopt(zmq.RCVTIMEO, int(1000 * timeout_s))
     if bind:
-        made.bind(address)
+        new_socket.bind(address)
     else:
-        made.connect(address)
-    return made
+        new_socket.connect(address)
+    return new_socket
 
 
-def try_to_send(to: Socket, frames: Sequence[Any]) -> bool:
-    """Sends a message without waiting. False: nothing was sent, because the peer is not connected or doesn't read."""
+def try_to_send(sender: Socket, frames: Sequence[Any]) -> bool:
+    """Sends a message without waiting. Returns False if the peer is absent or doesn't read."""
     try:
-        to.send_multipart(frames, zmq.DONTWAIT)
+        sender.send_multipart(frames, zmq.DONTWAIT)
     except zmq.ZMQError as error:
         if error.errno not in (zmq.EAGAIN, zmq.EHOSTUNREACH):
             raise

@@ -1,4 +1,4 @@
-"""Asks running nodes for their state, or to stop, over their own port. For ``zpala status`` and ``zpala stop``."""
+"""The client of ``zpala status`` and ``zpala stop``, which talks to nodes over their own ports."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ LOOKUP_S = 7.0
 
 
 class NoAnswer(StrEnum):
-    """Why a node didn't send its status."""
+    """The reason why a node didn't send its status."""
 
     NO_KEY = "no key"
     UNKNOWN_NAME = "unknown name"
     UNREACHABLE = "unreachable"
     PORT_CLOSED = "port closed"
-    SILENT = "no answer"  # although its port is open
+    SILENT = "no answer"  # the port is open, but the node doesn't answer
     KEY_REJECTED = "key rejected"
     KEY_MISMATCH = "key mismatch"
     OTHER_VERSION = "other version"
@@ -45,9 +45,14 @@ class NoAnswer(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """The answer of one node. ``round_trip_s``: seconds between request and answer.
+    """The answer of one node, or the reason why there is none.
 
-    ``status`` is None without an answer; then ``problem`` and ``advice`` explain why.
+    Attributes:
+        host: The node that was asked.
+        status: The node's status, or None if it didn't send one.
+        round_trip_s: Seconds between the request and the answer.
+        problem: The reason why ``status`` is None.
+        advice: A message that explains the problem and what to do.
     """
 
     host: Host
@@ -64,17 +69,24 @@ def ask(
     *,
     stop: bytes | None = None,
 ) -> list[Answer]:
-    """Asks ``THREADS`` nodes at a time, each for at most about 7 seconds and ``answer_s`` per address of its name.
+    """Asks all nodes for their status, ``THREADS`` at a time, and returns their answers.
 
     Args:
-        keys: the secret keys of this machine.
-        stop: the nodes of this run (its nonce; empty: of any run) end, each as after SIGTERM. They answer first.
+        hosts: The nodes to ask.
+        keys: The secret keys of this machine.
+        answer_s: Seconds to wait for an answer at each address of a node. Resolving its name may
+            take up to ``LOOKUP_S`` seconds more.
+        stop: The id of a run whose nodes shall stop, or empty bytes for any run. The nodes answer
+            first, and then end as after SIGTERM.
     """
-    own = next((key for key in keys if any(host.key == key.public for host in hosts)), None)
+    own_key = next((key for key in keys if any(host.key == key.public for host in hosts)), None)
     context: sockets.Context = zmq.Context()
     try:
         with ThreadPoolExecutor(min(THREADS, len(hosts))) as pool:
-            return list(pool.map(lambda host: _ask(context, host, own, answer_s, stop=stop), hosts))
+            answers = pool.map(
+                lambda host: _ask(context, host, own_key, answer_s, stop=stop), hosts
+            )
+            return list(answers)
     finally:
         context.destroy()
 
@@ -102,7 +114,8 @@ def _ask(
         if answer.status is not None:
             return answer
         failures.append(answer)
-    # A program that listens on one address tells more than a closed port, and a closed port more than an address out of reach.
+    # Report the most informative failure. A program that listens tells more than a closed port, and
+    # a closed port more than an unreachable address.
     return min(
         failures,
         key=lambda answer: (
@@ -121,15 +134,10 @@ def _ask_at(
     answer_s: float,
 ) -> Answer:
     """Asks the node at one of its addresses."""
-    place = sockets.monitor_address()
-    with (
-        closing(
-            sockets.dealer_socket(
-                context, sockets.endpoint(address, host.port), 0, CONNECT_S, key, host.key, place
-            )
-        ) as dealer,
-        closing(sockets.monitor_socket(context, place)) as monitor,
-    ):
+    endpoint = sockets.endpoint(address, host.port)
+    monitor_address = sockets.monitor_address()
+    dealer = sockets.dealer_socket(context, endpoint, 0, CONNECT_S, key, host.key, monitor_address)
+    with closing(dealer), closing(sockets.monitor_socket(context, monitor_address)) as monitor:
         try:
             return _converse(
                 host, address, question, dealer, monitor, answer_s, keyed=key is not None
@@ -148,7 +156,7 @@ def _converse(
     *,
     keyed: bool,
 ) -> Answer:
-    """Sends the question as soon as there is a connection."""
+    """Sends the question as soon as there is a connection, and waits for the answer."""
     asked_at: float | None = None
     advice = "the node is starting or hangs, or another program has its port; read its log.txt"
     silence = Answer(host, problem=NoAnswer.SILENT, advice=advice)
@@ -168,11 +176,8 @@ def _converse(
                 return Answer(host, problem=NoAnswer.OTHER_VERSION, advice=error.detail)
             if isinstance(message, Status):
                 if message.condition.phase not in set(Phase):
-                    return Answer(
-                        host,
-                        problem=NoAnswer.OTHER_VERSION,
-                        advice=f"its phase {message.condition.phase!r} is unknown here",
-                    )
+                    advice = f"its phase {message.condition.phase!r} is unknown here"
+                    return Answer(host, problem=NoAnswer.OTHER_VERSION, advice=advice)
                 return Answer(host, message, time.monotonic() - (asked_at or now))
             if isinstance(message, Reject):
                 rejection = (
@@ -186,7 +191,7 @@ def _converse(
                     return Answer(host, problem=NoAnswer.KEY_REJECTED, advice=advice)
                 if event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
                     return Answer(host, problem=NoAnswer.KEY_MISMATCH, advice=reason(value, keyed))
-                # a timeout: a node that starts listens before it answers
+                # EAGAIN is a timeout, which is normal: a starting node listens before it answers.
                 if asked_at is None and keyed and value != errno.EAGAIN:
                     advice = "its key is not that of its line in hosts.txt; check the line"
                     silence = Answer(host, problem=NoAnswer.KEY_MISMATCH, advice=advice)
@@ -194,7 +199,11 @@ def _converse(
 
 
 def wait_until_closed(hosts: Sequence[Host], limit_s: float) -> list[bool]:
-    """Waits until the ports of ``hosts`` are closed, for at most ``limit_s`` seconds. Returns whether each one is."""
+    """Waits at most ``limit_s`` seconds until the ports of ``hosts`` are closed.
+
+    Returns:
+        For each host, whether its port is closed.
+    """
     deadline = time.monotonic() + limit_s
 
     def wait(host: Host) -> bool:
@@ -213,7 +222,7 @@ def wait_until_closed(hosts: Sequence[Host], limit_s: float) -> list[bool]:
 
 
 def _is_closed(host: Host, addresses: Sequence[str]) -> bool:
-    """Whether the port of ``host`` refuses connections at one of its ``addresses``, and accepts them at none."""
+    """Returns whether the node's port refuses connections at one address and accepts at none."""
     answers = [_probe(host, address) for address in addresses]
     return None not in answers and any(
         answer is not None and answer.problem is NoAnswer.PORT_CLOSED for answer in answers
@@ -221,7 +230,10 @@ def _is_closed(host: Host, addresses: Sequence[str]) -> bool:
 
 
 def _probe(host: Host, address: str) -> Answer | None:
-    """The problem of a port; None if it accepts connections. Only for silent nodes, because a node counts this as a failed handshake."""
+    """Tries a plain TCP connection to the node's port. Returns the problem, or None if it works.
+
+    Use it only for silent nodes, because a node counts the attempt as a failed handshake.
+    """
     try:
         socket.create_connection((address, host.port), CONNECT_S).close()
     except ConnectionRefusedError:

@@ -1,21 +1,28 @@
-"""Checkpoints of one node: written atomically and verified when read. Old ones are removed.
+"""Writes the checkpoints of one node atomically, verifies them when read, and removes old ones.
 
     checkpoints/000012/     one folder per checkpoint, numbered in the order of writing
-    checkpoints/final/      the last one of a process that ended in order
-    checkpoints/best/       the model with the best evaluation during training (evaluation.json), without the files for resuming
-        manifest.json       size and xxh3 digest of every other file
-        state.json          counters and episode statistics
-        record.toml         what the run was when the model was trained, see ``record``
-        model.safetensors   the network's parameters by name
-        learned.json        what wrappers of the environments have learned, such as NormalizeReward; missing if they learn nothing
-        optimizer.safetensors, local.safetensors
-        replay.safetensors  the replay buffer, in one checkpoint only. It is written last, so it can't take the model's space.
-        replay.xxh3         its digest; the buffer counts from the moment that this file exists
+    checkpoints/final/      the last checkpoint of a process that ended normally
+    checkpoints/best/       the model with the best evaluation during training (evaluation.json),
+                            without the files for resuming
 
-No folder is ever renamed, because a mounted bucket can rename only files. The first file in a new folder is manifest.unfinished. When the
-other files are on the disk, it is renamed to manifest.json, and the checkpoint exists. Removal takes these steps in reverse. If the process
-is killed meanwhile, the other checkpoints stay, and the next process removes the unfinished folder. A checkpoint that can't be read is
-skipped with a warning, and the one before it is used.
+Each of these folders holds:
+
+    manifest.json           the xxh3 digests of the next six files
+    state.json              counters and episode statistics
+    record.toml             the settings and code that the model was trained with, see ``record``
+    model.safetensors       the network's parameters by name
+    learned.json            the state of wrappers such as NormalizeReward, if any has state
+    optimizer.safetensors   the optimiser's state
+    local.safetensors       the algorithm's other state
+    replay.safetensors      the replay buffer, in one checkpoint only. It is written last, so it
+                            can't take the disk space that the model needs.
+    replay.xxh3             the buffer's digest; the buffer is valid once this file exists
+
+No folder is ever renamed, because a mounted bucket can rename only files. The first file in a new
+folder is manifest.unfinished. When the other files are on the disk, it is renamed to manifest.json,
+and the checkpoint exists. Removal takes these steps in reverse. If the process is killed meanwhile,
+the other checkpoints stay, and the next process removes the unfinished folder. A checkpoint that
+can't be read is skipped with a warning, and the one before it is used.
 """
 
 from __future__ import annotations
@@ -47,24 +54,22 @@ from zpala.version import __version__
 FORMAT_VERSION = 2
 FINAL = "final"
 BEST = "best"
-EVALUATION = "evaluation.json"  # output of ``zpala eval --json``, beside the model that it is about
-KEPT = 3  # newest checkpoints; besides them, one is kept every few hours
+EVALUATION = "evaluation.json"  # the output of ``zpala eval --json``, beside the evaluated model
+KEPT = 3  # number of newest checkpoints to keep; besides them, one is kept every few hours
 _NEXT_BEST = "next_best"  # holds the best model while the folder ``BEST`` is rewritten
 _UNFINISHED = "manifest.unfinished"  # the manifest's name while a checkpoint is written or removed
 _CHUNK = 1 << 22  # bytes per read when a file is verified
 _RECORD = "record.toml"
 _REPLAY_DIGEST = "replay.xxh3"
-_MANIFEST, _STATE, _MODEL, _LEARNED, _OPTIMIZER, _LOCAL, _REPLAY = (
-    "manifest.json",
-    "state.json",
-    "model.safetensors",
-    "learned.json",
-    "optimizer.safetensors",
-    "local.safetensors",
-    "replay.safetensors",
-)
-# the files that a manifest can list
-_VERIFIED = (_STATE, _RECORD, _MODEL, _LEARNED, _OPTIMIZER, _LOCAL)
+_MANIFEST = "manifest.json"
+_STATE = "state.json"
+_MODEL = "model.safetensors"
+_WRAPPER_STATES = "learned.json"
+_OPTIMIZER = "optimizer.safetensors"
+_LOCAL = "local.safetensors"
+_REPLAY = "replay.safetensors"
+# A manifest can list these files.
+_VERIFIED = (_STATE, _RECORD, _MODEL, _WRAPPER_STATES, _OPTIMIZER, _LOCAL)
 
 Tensors = Mapping[str, NDArray[Any]]
 
@@ -73,15 +78,18 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Content:
-    """Content of a checkpoint.
+    """The content of a checkpoint.
 
     Attributes:
-        model: parameters by name, f32.
-        optimizer: the optimiser's vectors by name, f32[numel].
-        state: must be JSON: counters, episode statistics, and the ``task`` of the record.
-        local: other state of the algorithm: random generators, a target network.
-        replay: the replay buffer, if it is to be written. Reading leaves it empty, see ``verified_replay``.
-        learned: JSON for each environment: what its wrappers have learned. Empty if they learn nothing.
+        model: The network's parameters by name, as float32.
+        optimizer: The optimiser's state by name, as flat float32 vectors.
+        state: Counters, episode statistics and the ``task`` of the record. It must be serialisable
+            as JSON.
+        local: The algorithm's other state, such as random generators and a target network.
+        replay: The replay buffer, if it is to be written. Reading a checkpoint leaves this empty,
+            see ``verified_replay``.
+        learned: The state of each environment's wrappers, serialisable as JSON. It is empty if the
+            wrappers have no state.
         record: The node's ``Record`` as TOML.
     """
 
@@ -96,19 +104,25 @@ class Content:
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint(Content):
-    """A checkpoint that was read from ``path``. ``node``: the name of the node that wrote it."""
+    """A checkpoint that was read from the disk.
+
+    Attributes:
+        node: The name of the node that wrote it.
+        path: The folder that it was read from.
+    """
 
     node: str = ""
     path: Path = Path()
 
 
 class CheckpointFolder:
-    """The folder ``checkpoints`` of one node. One thread writes at a time.
+    """The folder ``checkpoints`` of one node. Only one thread may write at a time.
 
     Args:
-        path: may be missing.
-        node: name of the node, for the files.
-        keep_every_s: besides the newest and the best, one checkpoint per interval of this many seconds of training is kept.
+        path: The folder, which need not exist yet.
+        node: The node's name, which is stored in each checkpoint.
+        keep_every_s: Besides the newest and the best checkpoints, one is kept per this many seconds
+            of training.
     """
 
     def __init__(self, path: Path, node: str, keep_every_s: float) -> None:
@@ -117,34 +131,41 @@ class CheckpointFolder:
         self._keep_every_s = keep_every_s
 
     def prepare(self) -> None:
-        """Call before the first ``write``: removes partial checkpoints of a killed process."""
+        """Removes the partial checkpoints of a killed process.
+
+        Call it before the first ``write``.
+        """
         for path in self._path.glob("*"):
             if path.match(".*.tmp") or _is_unfinished(path):
                 shutil.rmtree(path, ignore_errors=True)
 
     def newest(self) -> Path | None:
-        """The folder of the newest checkpoint; None if there is none."""
+        """Returns the folder of the newest checkpoint, or None if there is none."""
         paths = checkpoint_paths(self._path)
         return paths[-1] if paths else None
 
     def write(self, content: Content, *, final: bool = False) -> Path:
-        """Writes one checkpoint and removes those that are no longer needed; returns its folder.
+        """Writes one checkpoint, removes those that are no longer needed, and returns its folder.
 
-        If the disk is full, ``final`` writes the model without the rest and logs a warning.
+        Args:
+            final: Whether this is the process's last checkpoint. If the disk is full, a final
+                checkpoint gets only the model, and an error is logged.
 
         Raises:
-            OSError: nothing was written. Earlier checkpoints remain, but the earlier ``final`` may have got a number.
+            OSError: Nothing was written. Earlier checkpoints remain, but an earlier ``final`` may
+                have become a numbered one.
         """
-        # of an earlier process: ``final`` is always the newest
+        # ``final`` must be the newest checkpoint, so that of an earlier process gets a number.
         if is_checkpoint(self._path / FINAL):
             _move(self._path / FINAL, self._path / self._next_name())
-        _remove(self._path / FINAL)  # it may be left without a manifest
+        _remove(self._path / FINAL)  # a folder without a manifest may be left
         target = self._path / (FINAL if final else self._next_name())
         with _creating(target):
             _write_files(target, content, self._node, allow_partial=final)
             if not final:
                 _add_replay(target, content.replay)
-        # the process may be killed soon, so the model doesn't wait for the buffer
+        # The process may be killed soon, so a final checkpoint is completed before the slow replay
+        # buffer is added.
         if final and _read_state(target) is not None:
             _add_replay(target, content.replay)
         self._remove_older_replays()
@@ -152,14 +173,20 @@ class CheckpointFolder:
         return target
 
     def write_model(self, content: Content) -> Path:
-        """Writes a checkpoint that is no part of the folder until ``keep_as_best``. It may be removed. Raises OSError."""
+        """Writes a candidate for the best model into a hidden folder, and returns that folder.
+
+        Pass the folder to ``keep_as_best``, or remove it.
+
+        Raises:
+            OSError: The model can't be written.
+        """
         path = self._path / f".{secrets.token_hex(4)}.tmp"
         with _creating(path):
             _write_files(path, content, self._node, allow_partial=False)
         return path
 
     def keep_as_best(self, path: Path) -> None:
-        """Replaces the best model with that of ``write_model``, which has been evaluated. Raises OSError."""
+        """Makes the evaluated result of ``write_model`` the best model. May raise OSError."""
         next_best = self._path / _NEXT_BEST
         if is_checkpoint(next_best):  # the last replacement was interrupted
             _move(next_best, self._path / BEST)
@@ -167,11 +194,16 @@ class CheckpointFolder:
         _move(next_best, self._path / BEST)
 
     def adopt(self, copy: Path, name: str, edit_record: Callable[[bytes], bytes]) -> None:
-        """Verifies the ``portable_files`` in the hidden folder ``copy``, and makes them the checkpoint ``name``, with an edited record.
+        """Verifies a checkpoint that was copied from another machine, and adds it to this folder.
+
+        Args:
+            copy: A hidden folder with the checkpoint's ``portable_files``.
+            name: The name that the checkpoint gets.
+            edit_record: A function that changes the content of the copy's record.toml.
 
         Raises:
             ValueError: The copy is incomplete or damaged.
-            OSError: It can't be written.
+            OSError: The checkpoint can't be written.
         """
         manifest = _verified_manifest(copy)
         record = edit_record((copy / _RECORD).read_bytes())
@@ -184,17 +216,13 @@ class CheckpointFolder:
             _move(copy, self._path / name)
 
     def keep_only(self, names: Collection[str]) -> None:
-        """Removes all checkpoints but the best one and ``names``. Raises OSError."""
+        """Removes all checkpoints but the best one and ``names``. May raise OSError."""
         for path in checkpoint_paths(self._path):
             if path.name not in names:
                 _remove(path)
 
     def _next_name(self) -> str:
-        numbers = (
-            [int(path.name) for path in self._path.glob("[0-9]*") if path.name.isdecimal()]
-            if self._path.is_dir()
-            else []
-        )
+        numbers = [int(path.name) for path in self._path.glob("[0-9]*") if path.name.isdecimal()]
         return f"{max(numbers, default=0) + 1:06d}"
 
     def _remove_older_replays(self) -> None:
@@ -204,29 +232,33 @@ class CheckpointFolder:
                 _remove_replay(path)
 
     def _remove_superseded(self) -> None:
-        """Never raises: a checkpoint that can't be removed stays."""
-        found = checkpoint_paths(self._path)
-        states = {path: _read_state(path) for path in found}
-        complete = [path for path in found if states[path] is not None]
-        # the newest may have only its model
-        keep = {*complete[-KEPT:], *found[-1:], checkpoint_with_replay(self._path)}
+        """Removes the checkpoints that are no longer needed. One that can't be removed stays."""
+        paths = checkpoint_paths(self._path)
+        states = {path: _read_state(path) for path in paths}
+        complete = [path for path in paths if states[path] is not None]
+        # The newest checkpoint is kept even if it has only its model.
+        keep = {*complete[-KEPT:], *paths[-1:], checkpoint_with_replay(self._path)}
         if len(complete) < KEPT:
             return
-        interval = -1
+        previous_interval = -1
         for path in complete:
-            # the machine's clock may jump
+            # The intervals are in training time, because the machine's clock may jump.
             trained_s = float((states[path] or {}).get("report", {}).get("time_s", 0.0))
-            if int(trained_s // self._keep_every_s) != interval:
-                interval = int(trained_s // self._keep_every_s)
+            interval = int(trained_s // self._keep_every_s)
+            if interval != previous_interval:
+                previous_interval = interval
                 keep.add(path)
-        for path in found:
+        for path in paths:
             if path not in keep:
                 with suppress(OSError):
                     _remove(path)
 
 
 def checkpoint_paths(folder: Path) -> list[Path]:
-    """The checkpoints in ``folder``, oldest first; ``final`` is always the newest. Unfinished ones are left out, damaged ones are not."""
+    """Returns the checkpoints in ``folder``, oldest first. ``final`` is always the newest.
+
+    Unfinished checkpoints are left out, but damaged ones are not.
+    """
     numbered = sorted(
         (path for path in folder.glob("[0-9]*") if path.name.isdecimal()),
         key=lambda path: int(path.name),
@@ -237,15 +269,19 @@ def checkpoint_paths(folder: Path) -> list[Path]:
 
 
 def checkpoint_with_replay(folder: Path) -> Path | None:
-    """The newest checkpoint in ``folder`` that has a replay buffer; None if there is none."""
-    return next(
-        (path for path in reversed(checkpoint_paths(folder)) if (path / _REPLAY_DIGEST).exists()),
-        None,
-    )
+    """Returns the newest checkpoint in ``folder`` that has a replay buffer, or None."""
+    for path in reversed(checkpoint_paths(folder)):
+        if (path / _REPLAY_DIGEST).exists():
+            return path
+    return None
 
 
 def verified_replay(path: Path) -> Path:
-    """The safetensors file with the replay buffer of the checkpoint ``path``. Raises RunDirectoryError if it is damaged."""
+    """Returns the safetensors file with the replay buffer of the checkpoint ``path``.
+
+    Raises:
+        RunDirectoryError: The file is damaged or can't be read.
+    """
     file = path / _REPLAY
     try:
         if _digest_of(file).encode() != (path / _REPLAY_DIGEST).read_bytes():
@@ -256,18 +292,23 @@ def verified_replay(path: Path) -> Path:
 
 
 def newest_state(node: Path) -> dict[str, Any] | None:
-    """The state in the newest complete checkpoint of a node, without reading its model; None if there is none."""
+    """Returns the content of state.json in a node's newest complete checkpoint, or None."""
     states = map(_read_state, reversed(checkpoint_paths(node / "checkpoints")))
     return next((state for state in states if state is not None), None)
 
 
 def best_checkpoint(nodes: Iterable[Path], measure: Measure | None = None) -> Path | None:
-    """The model of ``nodes`` (their directories) with the best evaluation during training; None if no evaluation has the measure.
+    """Returns the checkpoint with the best evaluation during training.
 
     Evaluations of different tasks can't be compared, so only the models of the newest task count.
 
     Args:
-        measure: by default ``run.best_by`` of the checkpoint with the most env_steps.
+        nodes: The directories of the nodes.
+        measure: The measure to compare. The default is ``run.best_by`` of the checkpoint with the
+            most env_steps.
+
+    Returns:
+        The checkpoint's folder, or None if no evaluation has the measure.
     """
     folders = [node / "checkpoints" for node in nodes]
     paths = [path for folder in folders for path in (_best_in(folder), *checkpoint_paths(folder))]
@@ -282,23 +323,22 @@ def best_checkpoint(nodes: Iterable[Path], measure: Measure | None = None) -> Pa
     }
     if measure is None:
         measure = parse_measure(newest["best_by"]) if "best_by" in newest else Measure(RETURN)
-    return best_of(
-        {path: score["outcomes"] for path, score in scores.items() if score is not None}, measure
-    )
+    evaluations = {path: score["outcomes"] for path, score in scores.items() if score is not None}
+    return best_of(evaluations, measure)
 
 
 def task_of(path: Path) -> str | None:
-    """The ``Record.task`` of the checkpoint ``path``; None if it can't be read."""
+    """Returns the ``Record.task`` of the checkpoint ``path``, or None if it can't be read."""
     return (_read_state(path) or {}).get("task")
 
 
 def _best_in(folder: Path) -> Path:
-    """The place of the best evaluated model among the checkpoints in ``folder``."""
+    """Returns the path of the best evaluated model among the checkpoints in ``folder``."""
     return folder / (_NEXT_BEST if is_checkpoint(folder / _NEXT_BEST) else BEST)
 
 
 def evaluated_score(path: Path) -> dict[str, Any] | None:
-    """The ``Score`` of the checkpoint ``path`` in its evaluation during training, as JSON; None if there was none."""
+    """Returns the checkpoint's ``Score`` as JSON, or None if it wasn't evaluated in training."""
     try:
         score = dict(json.loads((path / EVALUATION).read_text(encoding="utf-8"))["scores"][0])
     except (OSError, ValueError, KeyError, TypeError, IndexError):
@@ -307,25 +347,31 @@ def evaluated_score(path: Path) -> dict[str, Any] | None:
 
 
 def is_checkpoint(path: Path) -> bool:
-    """Whether ``path`` is the folder of one checkpoint."""
+    """Returns whether ``path`` is the folder of one checkpoint."""
     return (path / _MANIFEST).exists()
 
 
 def portable_files(path: Path) -> list[Path]:
-    """The files of the checkpoint ``path`` without its replay buffer, the manifest last; none if ``path`` is no checkpoint."""
+    """Returns the files of the checkpoint ``path`` without its replay buffer, the manifest last.
+
+    The list is empty if ``path`` is not a checkpoint.
+    """
     files = [path / name for name in (*_VERIFIED, EVALUATION, _MANIFEST)]
     return [file for file in files if file.exists()] if is_checkpoint(path) else []
 
 
 def fingerprint(path: Path) -> str:
-    """A digest that is equal for a checkpoint and its copies, also with an edited record; empty if ``path`` is no checkpoint."""
+    """Returns a digest that is equal for a checkpoint and its copies, even with an edited record.
+
+    It is empty if ``path`` is not a checkpoint.
+    """
     return " ".join(
         _digest_of(file) for file in portable_files(path) if file.name in (_STATE, EVALUATION)
     )
 
 
 def newest_env_steps(folder: Path) -> int | None:
-    """The node's env_steps in the newest readable checkpoint of ``folder``; None if there is none."""
+    """Returns the node's env_steps in the newest readable checkpoint of ``folder``, or None."""
     for path in reversed(checkpoint_paths(folder)):
         with suppress(OSError, ValueError, KeyError, TypeError, OverflowError):
             return int(json.loads((path / _STATE).read_bytes())["env_steps"])
@@ -333,38 +379,46 @@ def newest_env_steps(folder: Path) -> int | None:
 
 
 def names_best(path: Path) -> bool:
-    """Whether ``path`` is RUN/best, which is no folder but stands for the best model of RUN."""
+    """Returns whether ``path`` is RUN/best, which doesn't exist but stands for the best model."""
     return path.name == BEST and not path.exists() and path.parent.is_dir()
 
 
 def named_folder(path: Path) -> Path:
-    """The folder of a run, node or checkpoint; ``path`` can also be a file in it, or its folder ``nodes`` or ``checkpoints``."""
+    """Returns the folder of the run, node or checkpoint that the user means by ``path``.
+
+    ``path`` may be that folder, a file in it, or its subfolder ``nodes`` or ``checkpoints``.
+    """
     folder = path.parent if path.is_file() else path
-    return folder.parent if folder.name in ("nodes", "checkpoints") and folder.is_dir() else folder
+    if folder.name in ("nodes", "checkpoints") and folder.is_dir():
+        return folder.parent
+    return folder
 
 
 def result_path(run: Path, name: str) -> Path:
-    """Where a file made from ``run`` (see ``named_folder``) goes by default: into it, or, if it is a checkpoint, which is removed later,
-    into the directory of its node."""
+    """Returns the default path of the file ``name`` that a command makes from ``run``.
+
+    The file goes into the ``named_folder`` of ``run``. If that is a checkpoint, which may be
+    removed later, the file goes into the directory of the checkpoint's node instead.
+    """
     if names_best(run):
         return named_folder(run.parent) / f"{BEST}-{name}"
     folder = named_folder(run)
     if not is_checkpoint(folder):
         return folder / name
     folder = folder.resolve()
-    return (
-        folder.parents[1] if folder.parent.name == "checkpoints" else folder.parent
-    ) / f"{folder.name}-{name}"
+    parent = folder.parents[1] if folder.parent.name == "checkpoints" else folder.parent
+    return parent / f"{folder.name}-{name}"
 
 
 def load_checkpoint(directory: Path, *, complete: bool = False) -> Checkpoint:
-    """Reads the newest intact checkpoint of a node, or a given one.
+    """Reads the newest intact checkpoint of a node, or a given checkpoint.
 
     Args:
         directory: ``RUN/nodes/NAME``, or the folder of one checkpoint below it.
-        complete: also read the files that only resuming needs.
+        complete: Whether to also read the files that only resuming needs.
+
     Raises:
-        RunDirectoryError: there is no checkpoint, or none can be read.
+        RunDirectoryError: There is no checkpoint, or none can be read.
     """
     if is_checkpoint(directory):
         return _read(directory, complete)
@@ -378,21 +432,24 @@ def load_checkpoint(directory: Path, *, complete: bool = False) -> Checkpoint:
     if first_error is not None:
         raise first_error
     raise RunDirectoryError(
-        f"{directory / 'checkpoints'}: no checkpoint yet. A node saves one every run.checkpoint_interval_s seconds and when it ends. "
+        f"{directory / 'checkpoints'}: no checkpoint yet. "
+        "A node saves one every run.checkpoint_interval_s seconds and when it ends. "
         f"See {directory / 'log.txt'}."
     )
 
 
 def _read(path: Path, complete: bool) -> Checkpoint:
-    """Reads one checkpoint and verifies its digests; raises RunDirectoryError."""
+    """Reads one checkpoint and verifies its digests. Raises RunDirectoryError if that fails."""
     file = path / _MANIFEST
-    # if the disk was full, it is missing
-    needed = [_STATE, _RECORD, _MODEL, *([_LEARNED] if (path / _LEARNED).exists() else [])]
+    needed = [_STATE, _RECORD, _MODEL]
+    if (path / _WRAPPER_STATES).exists():  # the file may be missing because the disk was full
+        needed.append(_WRAPPER_STATES)
     try:
         manifest = json.loads(file.read_text(encoding="utf-8"))
         if int(manifest["format_version"]) > FORMAT_VERSION:
             raise RunDirectoryError(
-                f"{file}: format_version {manifest['format_version']}; this zpala reads up to {FORMAT_VERSION}. Update zpala."
+                f"{file}: format_version {manifest['format_version']}; "
+                f"this zpala reads up to {FORMAT_VERSION}. Update zpala."
             )
         digests: Mapping[str, str] = {
             name: digest for name, digest in manifest["files"].items() if complete or name in needed
@@ -413,7 +470,7 @@ def _read(path: Path, complete: bool) -> Checkpoint:
         optimizer=parts.get(_OPTIMIZER, {}),
         state=state,
         local=parts.get(_LOCAL, {}),
-        learned=parts.get(_LEARNED, ()),
+        learned=parts.get(_WRAPPER_STATES, ()),
         record=parts.get(_RECORD, ""),
         node=str(state.get("node", path.parent.parent.name)),
         path=path,
@@ -421,7 +478,13 @@ def _read(path: Path, complete: bool) -> Checkpoint:
 
 
 def _verified_manifest(path: Path) -> dict[str, Any]:
-    """The manifest of a checkpoint from another machine, without reading any other path that it may name. Raises ValueError."""
+    """Verifies a checkpoint from another machine, and returns its manifest.
+
+    It reads only the usual files of a checkpoint, whatever paths the manifest may name.
+
+    Raises:
+        ValueError: The checkpoint is incomplete or damaged.
+    """
     try:
         manifest = dict(json.loads((path / _MANIFEST).read_bytes()))
         digests = manifest["files"] = dict(manifest["files"])
@@ -430,7 +493,7 @@ def _verified_manifest(path: Path) -> dict[str, Any]:
     if not {_STATE, _RECORD, _MODEL} <= digests.keys() <= set(_VERIFIED):
         raise ValueError(f"{_MANIFEST} lists other files than a checkpoint has")
     for name, digest in digests.items():
-        # if the node's disk was full, the others are missing
+        # The other files are missing if the node's disk was full.
         is_needed = name in (_STATE, _RECORD, _MODEL)
         if (path / name).exists() and _digest_of(path / name) != digest:
             raise ValueError(f"the checksum of {name} differs from {_MANIFEST}")
@@ -441,7 +504,10 @@ def _verified_manifest(path: Path) -> dict[str, Any]:
 
 @contextmanager
 def _creating(path: Path) -> Iterator[None]:
-    """Makes ``path`` a checkpoint, in place of an earlier one. The block writes its files, and the manifest as ``_UNFINISHED``."""
+    """Creates the checkpoint ``path``, in place of an earlier one.
+
+    The ``with`` block must write the files, and the manifest under the name ``_UNFINISHED``.
+    """
     _remove(path)
     try:
         path.mkdir(parents=True, exist_ok=True)
@@ -458,7 +524,7 @@ def _creating(path: Path) -> Iterator[None]:
 
 
 def _move(source: Path, target: Path) -> None:
-    """Moves a checkpoint file by file. At any moment, at least one of the two folders has all of it."""
+    """Moves a checkpoint file by file. At any moment, one of the two folders is complete."""
     with _creating(target):
         for file in _files_in(source):
             if file.name == _MANIFEST:
@@ -472,7 +538,7 @@ def _move(source: Path, target: Path) -> None:
 
 
 def _link_or_copy(file: Path, copy: Path) -> None:
-    """A hard link takes neither time nor space, but not every file system has them."""
+    """Makes a hard link, which takes no time or space, or a copy if the file system has none."""
     try:
         os.link(file, copy)
     except OSError:
@@ -490,13 +556,16 @@ def _remove(path: Path) -> None:
 
 
 def _is_unfinished(path: Path) -> bool:
-    """Whether the folder ``path`` is being written or removed, or was so when its process was killed."""
+    """Returns whether writing or removing the checkpoint ``path`` has begun, but not ended."""
     names = [file.name for file in _files_in(path)]
     return not names or _UNFINISHED in names
 
 
 def _files_in(path: Path) -> list[Path]:
-    """The files of a checkpoint, without the hidden ones that NFS keeps while a removed file is open."""
+    """Returns the files of a checkpoint.
+
+    Hidden files are left out: NFS keeps them while a removed file is still open.
+    """
     try:
         return [
             file for file in path.iterdir() if not file.name.startswith(".") and not file.is_dir()
@@ -513,7 +582,7 @@ def _load(file: Path) -> Any:
 
 
 def _write_files(folder: Path, content: Content, node: str, *, allow_partial: bool) -> None:
-    """Writes the most useful files first, in case the disk is full."""
+    """Writes the files of a checkpoint, the most useful first in case the disk becomes full."""
     document = {
         "node": node,
         "zpala_version": __version__,
@@ -527,15 +596,17 @@ def _write_files(folder: Path, content: Content, node: str, *, allow_partial: bo
     files = {
         _STATE: f"{{\n{lines}\n}}\n".encode(),
         _RECORD: content.record.encode(),
-        _MODEL: _packed(content.model),
+        _MODEL: _to_safetensors(content.model),
     }
     if content.learned:
-        files[_LEARNED] = json.dumps(content.learned).encode()
-    files |= {_OPTIMIZER: _packed(content.optimizer), _LOCAL: _packed(content.local)}
+        files[_WRAPPER_STATES] = json.dumps(content.learned).encode()
+    files |= {
+        _OPTIMIZER: _to_safetensors(content.optimizer),
+        _LOCAL: _to_safetensors(content.local),
+    }
     digests = {name: xxhash.xxh3_128_hexdigest(data) for name, data in files.items()}
-    manifest = (
-        json.dumps({"format_version": FORMAT_VERSION, "files": digests}, indent=2).encode() + b"\n"
-    )
+    manifest_text = json.dumps({"format_version": FORMAT_VERSION, "files": digests}, indent=2)
+    manifest = manifest_text.encode() + b"\n"
     for name, data in {_UNFINISHED: manifest, **files}.items():
         file = folder / name
         try:
@@ -546,7 +617,8 @@ def _write_files(folder: Path, content: Content, node: str, *, allow_partial: bo
             if not allow_partial or name in (_UNFINISHED, _STATE, _RECORD, _MODEL):
                 raise
             _log.error(
-                "%s can't be written (%s): this checkpoint contains only the model: zpala eval works, resuming doesn't",
+                "%s can't be written (%s): this checkpoint contains only the model: "
+                "zpala eval works, resuming doesn't",
                 name,
                 error.strerror or error,
             )
@@ -554,7 +626,10 @@ def _write_files(folder: Path, content: Content, node: str, *, allow_partial: bo
 
 
 def _add_replay(path: Path, replay: Tensors) -> None:
-    """Writes the replay buffer, if there is one, without copying it. If the disk is full, it is left out with a warning."""
+    """Adds the replay buffer, if there is one, to a checkpoint without copying it in memory.
+
+    If the disk is full, the buffer is left out with a warning.
+    """
     if not replay:
         return
     file = path / _REPLAY
@@ -574,13 +649,13 @@ def _add_replay(path: Path, replay: Tensors) -> None:
 
 
 def _remove_replay(path: Path) -> None:
-    """Never raises: a buffer that can't be removed stays."""
+    """Removes the replay buffer from a checkpoint. A buffer that can't be removed stays."""
     with suppress(OSError):
         (path / _REPLAY_DIGEST).unlink(missing_ok=True)
         (path / _REPLAY).unlink(missing_ok=True)
 
 
-def _packed(arrays: Tensors) -> bytes:
+def _to_safetensors(arrays: Tensors) -> bytes:
     return save({name: np.asarray(array, order="C") for name, array in arrays.items()})
 
 
@@ -593,14 +668,12 @@ def _digest_of(file: Path) -> str:
 
 
 def _read_state(path: Path) -> dict[str, Any] | None:
-    """``state.json`` of a complete checkpoint; None if a file is missing."""
+    """Returns the content of a checkpoint's state.json, or None if any of its files is missing."""
     try:
         names = json.loads((path / _MANIFEST).read_text(encoding="utf-8"))["files"]
         state = json.loads((path / _STATE).read_text(encoding="utf-8"))
-        return (
-            state
-            if isinstance(state, dict) and all((path / name).exists() for name in names)
-            else None
-        )
+        if isinstance(state, dict) and all((path / name).exists() for name in names):
+            return state
+        return None
     except (OSError, ValueError, KeyError, TypeError):
         return None

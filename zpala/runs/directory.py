@@ -1,16 +1,19 @@
-"""Layout of a run directory, and atomic writes. Never overwrites or deletes files of another run.
+"""The layout of a run directory, and atomic writes.
 
 RUN/
-  run.json config.toml hosts.txt      written by the first node (or by launch)
-  records/  unfetched                 only with launch --peers: the launcher's record; a sign that the machines may have newer files
+  run.json config.toml hosts.txt    written by the first node, or by zpala launch
+  records/                          only with launch --peers: the launcher's record
+  unfetched                         only with launch --peers: the machines may have newer files
   nodes/<name>/
-    run.json config.toml              this node's command, versions, host, start and end (see ``node_state``); its resolved configuration
-    records/                          see ``zpala.runs.record``
+    run.json                        command, versions, host, start and end, see ``node_state``
+    config.toml                     the node's resolved settings
+    records/                        see ``zpala.runs.record``
     metrics.jsonl  tb/  log.txt
-    checkpoints/                      see ``zpala.runs.checkpoints``
+    checkpoints/                    see ``zpala.runs.checkpoints``
 
-A node directory that exists is an error unless the node resumes. Files are written to a temporary name and renamed, so they are never
-partial.
+Files of another run are never overwritten or deleted: a node directory that exists already is an
+error unless the node resumes. Files are written under a temporary name and then renamed, so they
+are never partial.
 """
 
 from __future__ import annotations
@@ -39,7 +42,7 @@ from zpala.system.paths import flush_to_disk
 from zpala.version import __version__
 
 FORMAT_VERSION = 1
-# others may be secret
+# run.json records only these environment variables, because others may hold secrets.
 RECORDED_VARIABLES = ("CUDA_VISIBLE_DEVICES", "OMP_NUM_THREADS", "SLURM_JOB_ID", "SLURM_PROCID")
 LOCK_S = 1.0  # time for which a node tries to get its lock
 _log = logging.getLogger(__name__)
@@ -49,10 +52,10 @@ _PACKAGES = ("torch", "numpy", "pyzmq", "msgpack", "gymnasium", "ale-py")
 class Resume(StrEnum):
     """Whether a node continues in an existing directory."""
 
-    UNFINISHED = "unfinished"  # the rule of ``zpala.node.resume``
+    UNFINISHED = "unfinished"  # ``zpala.node.resume`` decides
     NEVER = "never"
-    AUTO = "auto"  # from its newest checkpoint in the given run directory, if there is one
-    MUST = "must"  # as AUTO, but a missing checkpoint is an error
+    AUTO = "auto"  # resume from the newest checkpoint in the run directory, if there is one
+    MUST = "must"  # like AUTO, but a missing checkpoint is an error
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,9 +85,9 @@ class NodeDirectory:
     def record_training(self, reason: EndReason, checkpoint: Path | None) -> None:
         """Records in run.json why training has ended, and the newest checkpoint. Never raises.
 
-        It is separate from ``finish``, because an environment may end the process while it is closed.
+        It is separate from ``finish``, because closing an environment may end the process.
         """
-        with suppress(OSError, ValueError):  # ``finish`` has the same problem, and logs it
+        with suppress(OSError, ValueError):  # ``finish`` will meet the same error, and log it
             self._record(reason=reason, checkpoint=None if checkpoint is None else str(checkpoint))
 
     def finish(self, exit_code: int) -> None:
@@ -102,7 +105,9 @@ class NodeDirectory:
 
 
 def reserve_run(run: Path, hosts_text: str) -> None:
-    """Creates ``run`` with its hosts.txt. Of several commands that do so at once, also on different machines, one writes the file.
+    """Creates the directory ``run`` with its hosts.txt.
+
+    If several commands do this at once, even on different machines, only one writes the file.
 
     Raises:
         RunDirectoryError: The directory can't be written.
@@ -115,9 +120,10 @@ def reserve_run(run: Path, hosts_text: str) -> None:
 
 
 def unwritable(path: Path, error: OSError) -> RunDirectoryError:
-    """The error for a run directory that can't be written at ``path``."""
+    """Returns the error for a run directory that can't be written at ``path``."""
     return RunDirectoryError(
-        f"{error.filename or path}: can't write the run directory ({error.strerror}). Solve this, or start anew with another --run-dir."
+        f"{error.filename or path}: can't write the run directory ({error.strerror}). "
+        "Solve this, or start anew with another --run-dir."
     )
 
 
@@ -130,14 +136,18 @@ def create_node_directory(
     command: list[str] | None = None,
     resume: bool = False,
 ) -> NodeDirectory:
-    """Creates ``run/nodes/<node>``, and the run's shared files unless they exist.
+    """Creates and locks ``run/nodes/<node>``, and writes the run's shared files unless they exist.
 
     Args:
-        resume: reuse an existing directory: logs and metrics continue, ``run.json`` lists the earlier processes.
+        resume: Whether to reuse an existing directory. Then logs and metrics continue, and run.json
+            lists the earlier processes.
+
     Raises:
-        RunDirectoryError: the node's directory exists already and ``resume`` is false, or it can't be created.
+        RunDirectoryError: The node's directory exists already and ``resume`` is False, or it can't
+            be created.
     """
-    # an environment may change the working directory, and a new run changes runs/latest
+    # Resolve the path now: an environment may change the working directory, and a new run changes
+    # runs/latest.
     run = run.resolve()
     path = node_path(run, node)
     facts: dict[str, object] = {"node": node, **process_facts(command)}
@@ -145,21 +155,15 @@ def create_node_directory(
         refuse_links(path)
         path.parent.mkdir(parents=True, exist_ok=True)
         if resume and path.is_dir():
-            facts["earlier"] = _earlier(path / "run.json")
+            facts["earlier"] = _earlier_processes(path / "run.json")
         else:
             path.mkdir()  # fails for the second of two nodes with the same name
-            if resume and (
-                others := sorted({found.parts[-3] for found in path.parent.glob("*/checkpoints/*")})
-            ):
-                _log.info(
-                    "%s has no checkpoint of %s, only of %s: starting without one. A node finds its own by its name in hosts.txt.",
-                    run,
-                    node,
-                    ", ".join(others[:4]) + " and others" * (len(others) > 4),
-                )
+            if resume:
+                _log_checkpoints_of_other_nodes(run, node)
         lock(path)
         write_run_files(run, config_toml=config_toml, hosts_text=hosts_text, command=command)
-        # zpala status reads the addresses there. Lines may be appended during a run, also since this node has read the file.
+        # zpala status reads the addresses from the run's hosts.txt. Nodes may be appended during a
+        # run, even after this node has read the file, so a longer version is kept.
         before = (run / "hosts.txt").read_text(encoding="utf-8")
         if not before.startswith(hosts_text) and (resume or hosts_text.startswith(before)):
             write_atomically(run / "hosts.txt", hosts_text)
@@ -167,44 +171,66 @@ def create_node_directory(
         write_atomically(path / "run.json", json.dumps(facts, indent=2) + "\n")
     except FileExistsError:
         raise RunDirectoryError(
-            f"{path} exists already, and zpala never overwrites a run. Resume it with --resume auto, choose another "
-            "--run-dir, or move it away."
+            f"{path} exists already, and zpala never overwrites a run. "
+            "Resume it with --resume auto, choose another --run-dir, or move it away."
         ) from None
     except OSError as error:
         raise unwritable(path, error) from None
     return NodeDirectory(run, path, node)
 
 
+def _log_checkpoints_of_other_nodes(run: Path, node: str) -> None:
+    """Tells the user if ``node`` starts without a checkpoint although other nodes have some."""
+    others = sorted({path.parts[-3] for path in (run / "nodes").glob("*/checkpoints/*")})
+    if not others:
+        return
+    more = " and others" if len(others) > 4 else ""
+    _log.info(
+        "%s has no checkpoint of %s, only of %s: starting without one. "
+        "A node finds its own by its name in hosts.txt.",
+        run,
+        node,
+        ", ".join(others[:4]) + more,
+    )
+
+
 def refuse_links(node: Path) -> None:
-    """Raises RunDirectoryError if a link is where ``node`` writes and deletes. In a run that somebody has sent, it may lead anywhere."""
-    for path in (
+    """Raises RunDirectoryError if there is a symbolic link where ``node`` writes or deletes.
+
+    In a run that somebody else has sent, a link may lead anywhere.
+    """
+    paths = [
         node.parent,
         node,
         *node.glob("*"),
         *node.glob("checkpoints/*"),
         *node.glob("checkpoints/*/*"),
         node / "wandb/id",
-    ):
+    ]
+    for path in paths:
         if path.is_symlink():
             raise RunDirectoryError(
-                f"{path} is a link, and zpala doesn't write through links within a run. Replace it by a copy."
+                f"{path} is a link, and zpala doesn't write through links within a run. "
+                "Replace it by a copy."
             )
 
 
 def node_path(run: Path, node: str) -> Path:
-    """The directory of the node called ``node``."""
+    """Returns the directory of the node called ``node``."""
     return run / "nodes" / directory_name(node)
 
 
 def lock(path: Path) -> int:
-    """Locks the directory of a node or run until the returned descriptor is closed. Does nothing if the file system has no locks.
+    """Locks the directory of a node or run until the returned file descriptor is closed.
+
+    Nothing is locked if the file system has no locks.
 
     Raises:
-        RunDirectoryError: a process is running in it.
+        RunDirectoryError: Another process is running in the directory.
     """
     descriptor = os.open(path, os.O_RDONLY)
     deadline = time.monotonic() + LOCK_S
-    # ``is_locked`` in another process holds the lock for a moment
+    # Retry, because ``is_locked`` in another process holds the lock for a moment.
     while not _try_lock(descriptor, fcntl.LOCK_EX):
         if time.monotonic() > deadline:
             os.close(descriptor)
@@ -216,13 +242,13 @@ def lock(path: Path) -> int:
 
 
 def is_locked(path: Path) -> bool:
-    """Whether a node is running in the directory ``path``."""
+    """Returns whether a node is running in the directory ``path``."""
     try:
         descriptor = os.open(path, os.O_RDONLY)
     except OSError:
         return False
     try:
-        # shared, so that two callers don't take each other for a node
+        # The lock is shared, so that two callers don't mistake each other for a node.
         return not _try_lock(descriptor, fcntl.LOCK_SH)
     finally:
         os.close(descriptor)
@@ -239,14 +265,14 @@ def _try_lock(descriptor: int, operation: int) -> bool:
     return True
 
 
-def _earlier(file: Path) -> list[dict[str, object]]:
-    """Start, end and exit status of the earlier processes of this node, oldest first."""
+def _earlier_processes(file: Path) -> list[dict[str, object]]:
+    """Returns start, end and exit status of this node's earlier processes, oldest first."""
     try:
         last = json.loads(file.read_text(encoding="utf-8"))
-        told = {
+        summary = {
             key: last.get(key) for key in ("started", "finished", "exit_code", "host", "commit")
         }
-        return [*last.get("earlier", []), told]
+        return [*last.get("earlier", []), summary]
     except (OSError, ValueError, AttributeError, TypeError):
         return []
 
@@ -259,7 +285,10 @@ def write_run_files(
     command: list[str] | None = None,
     resume: bool = False,
 ) -> None:
-    """Writes the files that the nodes of a run share, unless they exist. ``resume``: replaces them."""
+    """Writes the files that the nodes of a run share, unless they exist.
+
+    With ``resume``, config.toml and hosts.txt are replaced.
+    """
     run.mkdir(parents=True, exist_ok=True)
     if resume:
         write_atomically(run / "config.toml", config_toml)
@@ -272,19 +301,16 @@ def write_run_files(
 
 
 def node_directories(run: Path) -> list[Path]:
-    """The nodes' directories under ``run``, in the order of their names.
+    """Returns the directories of the nodes of ``run``, sorted by name.
 
     Raises:
-        RunDirectoryError: there is none.
+        RunDirectoryError: There is none.
     """
-    nodes = (
-        sorted(path for path in (run / "nodes").glob("*") if path.is_dir())
-        if (run / "nodes").is_dir()
-        else []
-    )
+    nodes = sorted(path for path in (run / "nodes").glob("*") if path.is_dir())
     if not nodes:
         raise RunDirectoryError(
-            f"{run} is not a run directory: {run / 'nodes'} is missing or empty. Name the directory that the run printed."
+            f"{run} is not a run directory: {run / 'nodes'} is missing or empty. "
+            "Name the directory that the run printed."
         )
     return nodes
 
@@ -302,7 +328,7 @@ def write_atomically(path: Path, content: str | bytes) -> None:
 
 
 def directory_name(name: str) -> str:
-    """A node's or an environment's name as one portable path component."""
+    """Converts the name of a node or an environment into one portable path component."""
     return re.sub(r"[^A-Za-z0-9._-]+", "_", name).strip("._") or "_"
 
 
@@ -325,14 +351,17 @@ def _write_once(path: Path, text: str) -> None:
 def _point_latest(run: Path) -> None:
     """Points ``runs/latest`` at the newest run, if the file system supports links."""
     link = run.parent / "latest"
-    with suppress(OSError):  # also if another node has just done the same
+    with suppress(OSError):  # also if another node has just made the link
         if link.is_symlink() and link.readlink() != Path(run.name):
-            link.unlink()  # first, so that it never names an older run
+            link.unlink()  # first, so that the link never names an older run
         link.symlink_to(run.name)
 
 
 def create_folder_of(out: Path) -> None:
-    """Creates the folder of the result ``out``. Libraries use it for temporary files where the system has no folder for them."""
+    """Creates the folder for the output file ``out``.
+
+    If the system has no folder for temporary files, this folder also takes that role.
+    """
     out.parent.mkdir(parents=True, exist_ok=True)
     try:
         tempfile.gettempdir()
@@ -345,7 +374,7 @@ def _now() -> str:
 
 
 def process_facts(command: list[str] | None = None) -> dict[str, object]:
-    """Facts about this process for run.json: command, commit, versions, machine, variables and start time."""
+    """Returns this process's command, commit, versions, machine and start time, for run.json."""
     return {
         "format_version": FORMAT_VERSION,
         "command": sys.orig_argv if command is None else command,
@@ -360,7 +389,7 @@ def process_facts(command: list[str] | None = None) -> dict[str, object]:
 
 
 def package_versions() -> dict[str, str]:
-    """The versions of zpala, Python and the packages that training depends on."""
+    """Returns the versions of zpala, Python and the packages that training depends on."""
     return {
         "zpala": __version__,
         "python": platform.python_version(),
@@ -376,22 +405,17 @@ def _version(package: str) -> str:
 
 
 def _commit() -> str | None:
-    """The git commit of the checkout that this code runs from, with "-dirty" if files differ; None when it is no checkout."""
+    """Returns the git commit that this code runs from, or None outside of a checkout.
+
+    "-dirty" is appended if files have been changed.
+    """
     checkout = Path(__file__).resolve().parents[2]
     if not (checkout / ".git").exists():
         return None
-    command = [
-        "git",
-        "-C",
-        str(checkout),
-        "describe",
-        "--always",
-        "--dirty",
-        "--abbrev=40",
-        "--exclude=*",
-    ]
+    options = ["--always", "--dirty", "--abbrev=40", "--exclude=*"]
+    command = ["git", "-C", str(checkout), "describe", *options]
     try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=5, check=False)
+        result = subprocess.run(command, capture_output=True, text=True, timeout=5, check=False)
     except (OSError, subprocess.TimeoutExpired):
         return None
-    return done.stdout.strip() or None
+    return result.stdout.strip() or None

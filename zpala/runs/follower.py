@@ -13,17 +13,20 @@ from zpala.system.line_buffer import Lines
 
 
 class NodeFollower:
-    """Returns what a node's next process writes into ``directory``. Create it before that process starts.
+    """Follows what a node's next process writes into ``directory``.
+
+    Create it before that process starts.
 
     Args:
-        started: The process has started before, so the facts in ``directory`` are its own.
+        started: Whether the process has started already, so that run.json describes it and not an
+            earlier process.
     """
 
     def __init__(self, directory: Path, *, started: bool = False) -> None:
         self._directory = directory
         self._metrics = _GrowingFile(directory / "metrics.jsonl")
         self._log = _GrowingFile(directory / "log.txt")
-        self._level = logging.INFO  # of the newest message
+        self._level = logging.INFO  # the level of the newest message
         self._earlier_facts = None if started else read_process_facts(directory)
 
     def take_rows(self) -> list[dict[str, Any]]:
@@ -40,13 +43,16 @@ class NodeFollower:
         return lines
 
     def facts(self) -> ProcessFacts | None:
-        """Returns the facts of the process, or None if it has not written any."""
+        """Returns the process's run.json, or None if the process has not written it yet."""
         facts = read_process_facts(self._directory)
         return None if facts == self._earlier_facts else facts
 
 
 class _GrowingFile:
-    """A file that may not exist yet. It is opened for each reading, so that many nodes need no descriptors."""
+    """A file that grows, and may not exist yet.
+
+    It is opened anew for each read, so that following many nodes holds no file descriptors.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path

@@ -25,7 +25,10 @@ class LogLine(NamedTuple):
 
 
 def parse_log_line(line: str, level: int) -> LogLine:
-    """Parses a line of ``FORMATTER``. Any other line, such as one of a traceback, stays as it is and gets ``level``."""
+    """Parses a line that ``FORMATTER`` has written.
+
+    Any other line, such as one of a traceback, stays as it is and gets ``level``.
+    """
     match = _FIRST_LINE.fullmatch(line)
     if match is None:
         return LogLine(level, line)
@@ -33,13 +36,16 @@ def parse_log_line(line: str, level: int) -> LogLine:
 
 
 class LogFile(logging.FileHandler):
-    """Appends messages to ``path``. A message that can't be written, as on a full disk, goes to ``fallback`` or is dropped."""
+    """Appends log messages to the file ``path``.
+
+    A message that can't be written, as on a full disk, goes to ``fallback`` or is dropped.
+    """
 
     def __init__(self, path: Path, fallback: logging.Handler | None = None) -> None:
         super().__init__(path, encoding="utf-8", errors="backslashreplace", delay=True)
         self.setFormatter(FORMATTER)
         self._fallback = fallback
-        self._cut_off = False  # the file may end in the middle of a line
+        self._cut_off = False  # whether the file may end in the middle of a line
 
     def format(self, record: logging.LogRecord) -> str:
         text = super().format(record)

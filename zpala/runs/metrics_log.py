@@ -1,9 +1,11 @@
-"""Writes metrics: each row becomes a line of metrics.jsonl, scalars for TensorBoard, and one line on the console.
+"""Writes rows of metrics to metrics.jsonl and TensorBoard, and formats them for the console.
 
-To add a metric, see ``node/metrics.py``, which computes the rows. Statistics of a loss belong to their algorithm.
+To add a metric, see ``node/metrics.py``, which computes the rows. Statistics of a loss belong to
+their algorithm.
 
-Only one thread may use the writer. The keys of a row are the same in metrics.jsonl and TensorBoard, such as ``charts/SPS``. A full disk
-or an error of TensorBoard never ends a run: only the first failure is logged.
+Only one thread may use the writer. The keys of a row are the same in metrics.jsonl and TensorBoard,
+such as ``charts/SPS``. A full disk or an error of TensorBoard never ends a run, and only the first
+failure is logged.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ Row = Mapping[str, Value]
 EVAL = "eval/"  # names with this prefix are only in the one row that reports an evaluation
 EVAL_RETURN = "eval/return"
 EVAL_CRASHED = "eval/crashed_share"
-EVAL_ENV_STEPS = "eval/cluster_env_steps"  # when the evaluated model was copied
+EVAL_ENV_STEPS = "eval/cluster_env_steps"  # the env_steps at which the model was copied
 
 LOG = logging.getLogger(__name__)
 
@@ -34,9 +36,11 @@ class MetricsLog:
     """Writes the rows of one node to ``node_directory``.
 
     Args:
-        tensorboard: write TensorBoard events under ``tb/`` too, if the tb extra is installed.
-        hyperparameters: the resolved run file, shown as text in TensorBoard.
-        env_steps: of the checkpoint that the node resumes from; TensorBoard discards later points.
+        tensorboard: Whether to also write TensorBoard events under ``tb/``, if the tb extra is
+            installed.
+        hyperparameters: The resolved settings as TOML, which TensorBoard shows as text.
+        env_steps: The env_steps of the checkpoint that the node resumes from. TensorBoard discards
+            later points.
     """
 
     def __init__(
@@ -49,39 +53,38 @@ class MetricsLog:
     ) -> None:
         self._path = node_directory / "metrics.jsonl"
         self._file: int | None = None
-        self._torn = False  # the last line was cut by a full disk
-        self._told: set[str] = set()
-        self._writer = (
-            self._open_tensorboard(node_directory / "tb", hyperparameters, env_steps)
-            if tensorboard
-            else None
-        )
+        self._cut_off = False  # whether a full disk has cut off the last line
+        self._failed_outputs: set[str] = set()
+        self._writer: SummaryWriter | None = None
+        if tensorboard:
+            self._writer = self._open_tensorboard(node_directory / "tb", hyperparameters, env_steps)
 
     def log(self, row: Row) -> None:
         """Adds one row. Never raises."""
         try:
             self._append(row)
         except (OSError, ValueError, TypeError) as error:
-            self._tell("metrics.jsonl", error)
+            self._warn_once("metrics.jsonl", error)
         if self._writer is not None:
             try:
                 step = int(row.get("env_steps", 0))
                 for tag, value in scalars(row).items():
                     self._writer.add_scalar(tag, value, step)
-            except Exception as error:  # of the writer's thread
-                self._tell("TensorBoard", error)
+            except Exception as error:  # the writer passes on any error of its thread
+                self._warn_once("TensorBoard", error)
 
     def close(self) -> None:
         """Flushes and closes everything; a second call does nothing."""
         if self._file is not None:
             os.close(self._file)
             self._file = None
-        writer, self._writer = self._writer, None
+        writer = self._writer
+        self._writer = None
         if writer is not None:
             try:
                 writer.close()
             except Exception as error:
-                self._tell("TensorBoard", error)
+                self._warn_once("TensorBoard", error)
 
     def __enter__(self) -> MetricsLog:
         return self
@@ -93,16 +96,16 @@ class MetricsLog:
         line = json.dumps(jsonable(row), allow_nan=False).encode() + b"\n"
         if self._file is None:
             self._file = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
-        data = b"\n" + line if self._torn else line
-        self._torn = True
+        data = b"\n" + line if self._cut_off else line
+        self._cut_off = True
         if os.write(self._file, data) != len(data):
             raise OSError(f"{self._path}: only a part of the line was written")
-        self._torn = False
+        self._cut_off = False
 
-    def _tell(self, what: str, error: Exception) -> None:
-        if what not in self._told:
-            self._told.add(what)
-            LOG.warning("can't write %s (%s); training continues without it", what, error)
+    def _warn_once(self, output: str, error: Exception) -> None:
+        if output not in self._failed_outputs:
+            self._failed_outputs.add(output)
+            LOG.warning("can't write %s (%s); training continues without it", output, error)
 
     def _open_tensorboard(
         self, directory: Path, hyperparameters: str, env_steps: int
@@ -112,19 +115,19 @@ class MetricsLog:
         except ImportError:
             return None
         try:
-            # the last evaluation of a run has the env_steps of its checkpoint
+            # Keep the points at ``env_steps`` itself, which include the run's last evaluation.
             first_discarded = env_steps + 1 if env_steps else None
             writer = SummaryWriter(str(directory), purge_step=first_discarded)
             if hyperparameters:
                 writer.add_text("hyperparameters", "    " + hyperparameters.replace("\n", "\n    "))
         except OSError as error:
-            self._tell("TensorBoard", error)
+            self._warn_once("TensorBoard", error)
             return None
         return writer
 
 
 def scalars(row: Row) -> dict[str, float]:
-    """The numbers of a row by their tags in TensorBoard and Weights & Biases."""
+    """Returns the numbers of a row by their tags in TensorBoard and Weights & Biases."""
     tagged = {tag: value for tag, value in row.items() if "/" in tag}
     tagged |= {
         f"charts/{name}": row[name]
@@ -135,13 +138,13 @@ def scalars(row: Row) -> dict[str, float]:
 
 
 def read_rows(path: Path) -> Iterator[dict[str, Any]]:
-    """The rows of a metrics.jsonl, in order."""
+    """Yields the rows of a metrics.jsonl, in order."""
     with path.open(encoding="utf-8", errors="replace") as file:
         yield from parse_rows(file)
 
 
 def parse_rows(lines: Iterable[str]) -> Iterator[dict[str, Any]]:
-    """The rows in ``lines``, without incomplete ones, which a crash or a full disk leaves."""
+    """Yields the rows in ``lines``. Skips incomplete rows, which a crash or a full disk leaves."""
     for line in lines:
         try:
             row = json.loads(line)
@@ -152,7 +155,7 @@ def parse_rows(lines: Iterable[str]) -> Iterator[dict[str, Any]]:
 
 
 def jsonable(row: Row) -> dict[str, Value | None]:
-    """``row`` with None for NaN and infinity, which JSON doesn't have."""
+    """Returns ``row`` with None in place of NaN and infinity, which JSON doesn't have."""
     return {
         key: None if isinstance(value, float) and not math.isfinite(value) else value
         for key, value in row.items()
@@ -160,12 +163,15 @@ def jsonable(row: Row) -> dict[str, Value | None]:
 
 
 def format_line(row: Row) -> str:
-    """One line for the console. Missing values are shown as "-"."""
+    """Formats a row as one line for the console. Missing values are shown as "-"."""
+    env_steps = format_number(row, "env_steps")
+    cluster_env_steps = format_number(row, "cluster_env_steps")
+    mean_return = format_return(row.get("charts/episodic_return"), row.get("charts/crashed_share"))
     parts = [
         f"[{row['node']}]" if "node" in row else "",
-        f"env_steps {format_number(row, 'env_steps')} (cluster {format_number(row, 'cluster_env_steps')})",
+        f"env_steps {env_steps} (cluster {cluster_env_steps})",
         f"SPS {format_number(row, 'charts/SPS')}",
-        f"return {format_return(row.get('charts/episodic_return'), row.get('charts/crashed_share'))}",
+        f"return {mean_return}",
         averaged_with(row),
     ]
     phase = str(row.get("phase", "running")).lower()
@@ -175,8 +181,14 @@ def format_line(row: Row) -> str:
 
 
 def averaged_with(row: Row) -> str:
-    """``averaged with 3/3 peers``: peers averaged with in the last 30 s / live peers that can be averaged with."""
-    return f"averaged with {format_number(row, 'gossip/averaged')}/{format_number(row, 'gossip/live')} peers"
+    """Returns a text such as ``averaged with 2/3 peers``.
+
+    The first number counts the peers that the node has averaged with in the last 30 s. The second
+    counts the live peers that it can average with.
+    """
+    averaged = format_number(row, "gossip/averaged")
+    live = format_number(row, "gossip/live")
+    return f"averaged with {averaged}/{live} peers"
 
 
 def format_number(row: Row, key: str, form: str = ",.0f") -> str:
@@ -185,20 +197,25 @@ def format_number(row: Row, key: str, form: str = ",.0f") -> str:
 
 
 def format_return(value: object, crashed_share: object = None) -> str:
-    """One decimal, but two below 10: many tasks have returns from 0 to 1. ``-`` without a number.
+    """Formats an episode return, or gives "-" if ``value`` is not a number.
 
+    Returns below 10 get two decimals instead of one, because many tasks have returns from 0 to 1.
     If episodes have crashed, their share follows: ``-20.5 (3 % crashed)``.
     """
     if not isinstance(value, int | float) or math.isnan(value):
         return "-"
-    text = f"{value:.{1 if abs(value) >= 10 else 2}f}"
+    decimals = 1 if abs(value) >= 10 else 2
+    text = f"{value:.{decimals}f}"
     if isinstance(crashed_share, int | float) and crashed_share > 0:
         return f"{text} ({max(100 * crashed_share, 1):.0f} % crashed)"
     return text
 
 
 def format_evaluation(row: Row, measure: str) -> str:
-    """``return -20.5``, or ``return -20.5 and env/waiting_time 8.1`` if ``measure`` names a metric of the evaluation in ``row``."""
+    """Formats the evaluation in ``row``, such as ``return -20.5``.
+
+    If ``measure`` is another metric, it is added: ``return -20.5 and env/waiting_time 8.1``.
+    """
     text = f"return {format_return(row.get(EVAL_RETURN), row.get(EVAL_CRASHED))}"
     if EVAL + measure == EVAL_RETURN:
         return text

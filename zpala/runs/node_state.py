@@ -1,4 +1,7 @@
-"""The states of a node, and what its directory says about it. Shared by ``zpala status``, ``stop``, ``dashboard`` and ``launch``."""
+"""The states of a node, and what its directory says about it.
+
+``zpala status``, ``stop``, ``dashboard`` and ``launch`` share this module.
+"""
 
 from __future__ import annotations
 
@@ -13,32 +16,35 @@ from zpala.runs.directory import is_locked
 
 
 class State(StrEnum):
-    """The state of a node. A node that works as it should is in a ``Phase`` between ``STARTING`` and ``ENDING``."""
+    """The state of a node that is not training normally.
+
+    Between ``STARTING`` and ``ENDING``, a healthy node is described by a ``Phase`` instead.
+    """
 
     NOT_STARTED = "not started"
     STARTING = "starting"  # its process lives, but doesn't answer yet
     ENDING = "ending"  # its process lives, but has closed its port
 
-    # It answers, but doesn't average.
+    # The node answers, but doesn't average.
     OTHER_SETTING = "other setting"
     OTHER_RUN = "other run"
-    SEPARATED = "separated"  # it hears none of the nodes that answer
+    SEPARATED = "separated"  # it hears from none of the other nodes that answer
     NOT_AVERAGING = "does not average"
 
-    # It has trained, and doesn't answer any more.
+    # The node has trained, and doesn't answer any more.
     STOPPED = "stopped"  # its port is open: the process is suspended, or hangs
     ENDED = "ended"  # it has told its peers that it leaves
     KILLED = "killed"  # its process has ended without an exit status
     GONE = "gone"  # neither files nor peers tell how it ended
 
-    # Its exit status is known.
+    # The node's exit status is known.
     FINISHED = "finished"
     INTERRUPTED = "interrupted"
     FAILED = "failed"
 
     @staticmethod
     def after_exit(exit_code: int) -> State:
-        """The state of a node whose process has ended with ``exit_code``."""
+        """Returns the state of a node whose process has ended with ``exit_code``."""
         if exit_code in (ExitCode.FINISHED, ExitCode.TARGET_MISSED):
             return State.FINISHED
         if exit_code in (ExitCode.STOPPED, ExitCode.HANGUP, ExitCode.INTERRUPTED):
@@ -50,13 +56,14 @@ class ProcessFacts(BaseModel, frozen=True):
     """The newest process of a node, as its run.json and the lock of its directory describe it.
 
     Attributes:
-        host: Name of the machine that the process was started on.
-        started: Time of its start, in ISO 8601.
-        reason: Why its training ended. None until then.
+        host: The name of the machine that the process was started on.
+        started: The time of its start, in ISO 8601.
+        reason: The reason why its training ended, or None until then.
         checkpoint: The node's newest checkpoint at the end of training.
-        finished: Time of its end. None while it runs, and if it was killed.
-        exit_code: Its exit status. None in the same cases.
-        alive: Whether the process holds the lock. A process on another machine may hold it unseen.
+        finished: The time of its end, or None if it still runs or was killed.
+        exit_code: Its exit status, or None if it still runs or was killed.
+        alive: Whether the process holds the lock. The lock of a process on another machine may be
+            invisible.
     """
 
     host: str = ""
@@ -69,8 +76,8 @@ class ProcessFacts(BaseModel, frozen=True):
 
 
 def read_process_facts(directory: Path) -> ProcessFacts | None:
-    """Reads the facts in the directory of a node. Returns None if run.json is missing or damaged."""
-    # in the other order, a node that ends between the two steps would seem killed
+    """Reads the run.json in a node's directory. Returns None if it is missing or damaged."""
+    # Check the lock first. Otherwise a node that ends between the two steps would seem killed.
     alive = is_locked(directory)
     try:
         facts = ProcessFacts.model_validate_json((directory / "run.json").read_bytes())

@@ -1,7 +1,9 @@
 """Compares the evaluations of models, so that crashes of the simulator can't help a model.
 
-A crash shortens an episode, which raises a negative return. Leaving the episode out would favour a model that crashes in hard situations.
-So a crashed episode counts as the worst episode of the evaluations that are compared. Above ``CRASHED_MAX``, fewer crashes always win.
+A crash shortens an episode, which raises a negative return. Leaving the episode out would favour a
+model that crashes in hard situations. So a crashed episode counts as the worst episode of the
+evaluations that are compared. If the share of crashed episodes is above ``CRASHED_MAX``, the model
+with fewer crashes always wins.
 """
 
 from __future__ import annotations
@@ -13,17 +15,21 @@ from statistics import fmean
 from zpala.config.measures import Measure
 from zpala.gossip.returns import CRASHED_MAX
 
-# One episode of an evaluation: "return", "crashed", and the environment's metrics such as "env/is_success".
+# One episode of an evaluation: "return", "crashed", and the environment's metrics such as
+# "env/is_success".
 Outcome = Mapping[str, float]
 
 
 def is_measured(outcomes: Sequence[Outcome], measure: Measure) -> bool:
-    """Whether any of the episodes has a value of ``measure``."""
+    """Returns whether any of the episodes has a value of ``measure``."""
     return any(measure.name in outcome for outcome in outcomes)
 
 
 def best_of(evaluations: Mapping[Path, Sequence[Outcome]], measure: Measure) -> Path | None:
-    """The model with the best evaluation, the first of equal ones; None if no evaluation has a value of ``measure``."""
+    """Returns the model with the best evaluation, or None if no evaluation has ``measure``.
+
+    The first of equally good models wins.
+    """
     measured = {
         path: outcomes for path, outcomes in evaluations.items() if is_measured(outcomes, measure)
     }
@@ -36,13 +42,16 @@ def best_of(evaluations: Mapping[Path, Sequence[Outcome]], measure: Measure) -> 
         if measure.name in outcome
     ]
     worst = min(map(measure.merit, values))
-    return max(measured, key=lambda path: _rank(measured[path], measure, worst))
+    return max(measured, key=lambda path: _sort_key(measured[path], measure, worst))
 
 
-def _rank(
+def _sort_key(
     outcomes: Sequence[Outcome], measure: Measure, worst: float
 ) -> tuple[float, float, float]:
-    """A key that is higher for better evaluations. ``worst``: the merit of a crashed episode."""
+    """Returns a sort key that is higher for better evaluations.
+
+    ``worst`` is the merit that a crashed episode gets.
+    """
     crashes = [worst for outcome in outcomes if outcome["crashed"]]
     merits = [
         measure.merit(outcome[measure.name])

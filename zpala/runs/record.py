@@ -1,8 +1,9 @@
-"""The record of what a run is: its resolved settings, its spaces, the user's code, and the versions of packages.
+"""The record of a run: its resolved settings, its spaces, the user's code and package versions.
 
-A node keeps the revisions of its record in ``records/``, and adds one whenever it resumes with a change. Every checkpoint contains the
-revision that it was trained with, so it can be copied without its run. Reading a record executes nothing; ``trust`` decides whether the
-code that it names may run.
+A node keeps the revisions of its record in ``records/``, and adds one whenever it resumes with a
+change. Every checkpoint contains the revision that it was trained with, so it can be copied without
+its run. Reading a record executes nothing; ``trust`` decides whether the code that it names may
+run.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from zpala.system.user_code.sources import checksum, source_files
 if TYPE_CHECKING:
     from zpala.rl.environments.stepping import EnvironmentSpec
 
-Differences = dict[str, tuple[object, object]]  # name -> (before, now)
+Differences = dict[str, tuple[object, object]]  # name -> (old value, new value)
 
 _RECORDS = "records"  # the folder in a node's directory
 # The settings whose names begin like these don't affect learning.
@@ -51,7 +52,7 @@ _log = logging.getLogger(__name__)
 
 
 class SourceFile(BaseModel, frozen=True):
-    """One of the user's Python files, with its place on the machine that trained."""
+    """One of the user's Python files, with its path on the machine that trained."""
 
     path: str
     checksum: str
@@ -62,14 +63,16 @@ class Record(BaseModel, frozen=True):
     """One revision of the record of a node.
 
     Attributes:
-        revision: Its number in the node's directory, from 1; 0 before it is written.
-        task: A checksum of everything that decides the return of a policy: the environment with its arguments, wrappers and code.
-        settings: All settings by dotted name, also those that are None.
-        workers: The number of worker processes, which is the decision if the setting is "auto".
-        spaces: See ``EnvironmentSpec.spaces``.
+        revision: The revision's number in the node's directory, from 1, or 0 before it is written.
+        task: A checksum of everything that decides the return of a policy: the environment with its
+            arguments, wrappers and code.
+        settings: All settings by dotted name, including those that are None.
+        workers: The number of worker processes that was used, also if the setting is "auto".
+        spaces: The observation and action spaces as text, see ``EnvironmentSpec.spaces``.
         versions: The versions of Python and of packages.
         sources: The user's files that the run imports, by a name that is equal on all machines.
-        objects: The pickles of the functions and objects that no file holds, in Base64, by their names in the settings.
+        objects: The pickles of the functions and objects that no file holds, in Base64, by their
+            names in the settings.
     """
 
     revision: int = 0
@@ -82,7 +85,10 @@ class Record(BaseModel, frozen=True):
     objects: dict[str, str]
 
     def learning(self) -> dict[str, object]:
-        """Everything that affects learning, by name and without the folders of this machine: settings, spaces and checksums of files."""
+        """Returns all that affects learning, by name: settings, spaces and checksums of files.
+
+        Paths lose their folders, so that the result is equal on all machines.
+        """
         settings = {
             name: _comparable(value)
             for name, value in self.settings.items()
@@ -92,11 +98,11 @@ class Record(BaseModel, frozen=True):
         return {**settings, **self.spaces, **checksums}
 
     def differences(self, now: Record) -> Differences:
-        """The entries of ``learning`` that differ in ``now``. A missing entry is None."""
+        """Returns the entries of ``learning`` that differ in ``now``. A missing entry is None."""
         return _differences(self.learning(), now.learning())
 
     def edited_files(self) -> list[str]:
-        """The paths of the user's files whose content is no longer the recorded one."""
+        """Returns the paths of the user's files that have changed since they were recorded."""
         return [
             file.path
             for file in self.sources.values()
@@ -104,15 +110,15 @@ class Record(BaseModel, frozen=True):
         ]
 
     def to_toml(self) -> str:
-        """The document that ``parse_record`` reads."""
+        """Returns the TOML document that ``parse_record`` reads."""
         return toml_document(self.model_dump(), multiline_strings=True)
 
 
 def make_record(config: Config, spec: EnvironmentSpec) -> Record:
-    """The record of a run with ``config`` in this process. Call it after the user's code was imported."""
+    """Returns the record of a run with ``config``. Call it after importing the user's code."""
     names = config.own_names()
     return Record(
-        task=_task(config),
+        task=_task_checksum(config),
         settings=config.values(),
         workers=config.environment.worker_count,
         spaces={name: shortened(space) for name, space in spec.spaces.items()},
@@ -125,7 +131,11 @@ def make_record(config: Config, spec: EnvironmentSpec) -> Record:
 
 
 def parse_record(text: str, place: Path) -> Record:
-    """Reads a record from ``text``. Raises RunDirectoryError, which names ``place``."""
+    """Parses a record from TOML.
+
+    Raises:
+        RunDirectoryError: The text is not a record. The message names the path ``place``.
+    """
     try:
         return Record.model_validate(toml_tables(text))
     except ValueError as error:
@@ -136,28 +146,29 @@ def parse_record(text: str, place: Path) -> Record:
 
 
 def read_revisions(node: Path) -> list[Record]:
-    """All revisions in the directory of a node, oldest first. Raises RunDirectoryError."""
+    """Returns all revisions in a node's directory, oldest first. May raise RunDirectoryError."""
     return [_read(file) for file in _revision_files(node)]
 
 
 def newest_record(node: Path) -> Record | None:
-    """The newest revision in the directory of a node; None if it has none. Raises RunDirectoryError."""
+    """Returns the newest revision in a node's directory, or None. May raise RunDirectoryError."""
     files = _revision_files(node)
     return _read(files[-1]) if files else None
 
 
 def add_revision(node: Path, record: Record) -> Record:
-    """Writes ``record`` into the directory of a node, unless the newest revision equals it. Returns it with its number.
+    """Writes ``record`` into the directory of a node, unless the newest revision equals it.
+
+    Returns:
+        The record with its revision number.
 
     Raises:
         RunDirectoryError: The record can't be read or written.
     """
     newest = newest_record(node)
     number = 0 if newest is None else newest.revision
-    if (
-        newest is not None
-        and newest.to_toml() == record.model_copy(update={"revision": number}).to_toml()
-    ):
+    renumbered = record.model_copy(update={"revision": number})
+    if newest is not None and newest.to_toml() == renumbered.to_toml():
         return newest
     added = record.model_copy(update={"revision": number + 1})
     file = node / _RECORDS / f"{added.revision:06d}.toml"
@@ -166,22 +177,27 @@ def add_revision(node: Path, record: Record) -> Record:
         write_atomically(file, added.to_toml())
     except OSError as error:
         raise RunDirectoryError(
-            f"{file}: can't write the record ({error.strerror}). Solve this, or give another --run-dir."
+            f"{file}: can't write the record ({error.strerror}). "
+            "Solve this, or give another --run-dir."
         ) from None
     return added
 
 
 def refuse_other_parts(trained: Record, now: Record, model: str) -> None:
-    """Raises ConfigError if the observation has other parts than when ``model`` was trained: it would take one part for another."""
+    """Raises ConfigError if the observation has other parts than when ``model`` was trained.
+
+    The model would mistake one part for another.
+    """
     if trained.spaces.keys() != now.spaces.keys():
+        changes = describe_differences(_differences(trained.spaces, now.spaces))
         raise ConfigError(
-            f"{model} was trained with other parts of the observation: {describe_differences(_differences(trained.spaces, now.spaces))}. "
+            f"{model} was trained with other parts of the observation: {changes}. "
             "Give the environment the spaces that it had then, or train a new model."
         )
 
 
 def warn_of_changes(trained: Record, now: Record, model: str) -> None:
-    """Logs warnings for the spaces, the user's files and the versions that have changed since ``model`` was trained."""
+    """Warns of spaces, files and versions that have changed since ``model`` was trained."""
     if changed := _differences(trained.spaces, now.spaces):
         _log.warning(
             "%s was trained with other spaces, so it may act wrongly: %s",
@@ -191,7 +207,8 @@ def warn_of_changes(trained: Record, now: Record, model: str) -> None:
     for name, file in now.sources.items():
         if name in trained.sources and trained.sources[name].checksum != file.checksum:
             _log.warning(
-                "%s has changed since %s was trained. The current version runs; the record has the earlier one",
+                "%s has changed since %s was trained. The current version runs; "
+                "the record has the earlier one",
                 file.path,
                 model,
             )
@@ -200,16 +217,16 @@ def warn_of_changes(trained: Record, now: Record, model: str) -> None:
 
 
 def describe_differences(differences: Differences) -> str:
-    """The differences in one line, such as ``algorithm.gamma 0.99 -> 0.9``."""
+    """Returns the differences in one line, such as ``algorithm.gamma 0.99 -> 0.9``."""
     return ", ".join(f"{name} {before!r} -> {now!r}" for name, (before, now) in differences.items())
 
 
 def digest(value: object) -> str:
-    """The SHA-256 of settings or other plain values."""
+    """Returns the SHA-256 of settings or other plain values."""
     return hashlib.sha256(json.dumps(value, sort_keys=True, default=repr).encode()).hexdigest()
 
 
-def _task(config: Config) -> str:
+def _task_checksum(config: Config) -> str:
     settings = {
         name: _comparable(value)
         for name, value in config.values().items()
@@ -227,7 +244,11 @@ def _source_file(path: Path) -> SourceFile:
 
 
 def _comparable(value: object) -> object:
-    """``value`` with ``file.py:Class(1)`` for ``/path/to/file.py:Class(1)`` and the ``comparable_name`` of an object, also in a list."""
+    """Removes from a setting's value what may differ between machines for the same code.
+
+    ``/path/to/file.py:Class(1)`` becomes ``file.py:Class(1)``, and the name of a stored object
+    becomes its ``comparable_name``. Lists are converted entry by entry.
+    """
     if isinstance(value, list):
         return [_comparable(entry) for entry in value]
     if not isinstance(value, str):
@@ -238,7 +259,7 @@ def _comparable(value: object) -> object:
 
 def _differences(before: Mapping[str, object], now: Mapping[str, object]) -> Differences:
     pairs = {name: (before.get(name), now.get(name)) for name in sorted(before.keys() | now.keys())}
-    # NaN != NaN
+    # The digests are compared, too, because NaN != NaN.
     return {
         name: (old, new)
         for name, (old, new) in pairs.items()

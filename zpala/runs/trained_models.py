@@ -39,33 +39,37 @@ _log = logging.getLogger(__name__)
 def agents(
     runs: Sequence[Path], node: str | None = None, checkpoint: str | None = None
 ) -> list[Path]:
-    """The folders of the agents in ``runs``, for ``load_checkpoints``.
+    """Returns the folders of the selected nodes or checkpoints, for ``load_checkpoints``.
 
     Args:
-        runs: run directories, one per machine if the run had several; or the folder of one node or checkpoint; or RUN/best.
-        node: only this one, named as in hosts.txt or as its directory.
-        checkpoint: instead of the newest: "best", which one of the nodes has (``best_checkpoint``), or the name of its folder.
+        runs: Run directories, one per machine if the run had several. The folder of one node or
+            checkpoint, or RUN/best, is also possible.
+        node: The only node to select, named as in hosts.txt or as its directory.
+        checkpoint: The checkpoint to select instead of the newest: the name of its folder, or
+            "best" for the ``best_checkpoint`` of all nodes.
 
     Raises:
-        ConfigError: there is no such node or checkpoint.
-        RunDirectoryError: a run doesn't exist or has no nodes, or they are different runs.
+        ConfigError: There is no such node or checkpoint.
+        RunDirectoryError: A run doesn't exist or has no nodes, or the directories belong to
+            different runs.
     """
     if any(map(names_best, runs)):
         if checkpoint not in (None, BEST):
             raise ConfigError(
-                f"--checkpoint {checkpoint}: RUN/{BEST} names another checkpoint. Give only one of them."
+                f"--checkpoint {checkpoint}: RUN/{BEST} names another checkpoint. "
+                "Give only one of them."
             )
         return agents([run.parent if names_best(run) else run for run in runs], node, BEST)
-    found: dict[Path, tuple[str, Path]] = {}  # runs/latest is another name of a run
+    # The keys are resolved paths, because runs/latest is a second name of a run.
+    by_path: dict[Path, tuple[str, Path]] = {}
     for run in runs:
-        found |= {
-            directory.resolve(): (name, directory)
-            for name, directory in _agents_in(named_folder(run))
-        }
-    names = [name for name, _ in found.values()]
+        for name, directory in _agents_in(named_folder(run)):
+            by_path[directory.resolve()] = (name, directory)
+    names = [name for name, _ in by_path.values()]
     if len(set(names)) < len(names):
         raise RunDirectoryError(
-            f"{' and '.join(map(str, runs))} have nodes with the same names, so they are different runs. Name one of them."
+            f"{' and '.join(map(str, runs))} have nodes with the same names, "
+            "so they are different runs. Name one of them."
         )
     if node is not None and directory_name(node) not in names:
         raise ConfigError(
@@ -73,59 +77,60 @@ def agents(
         )
     chosen = [
         directory
-        for name, directory in found.values()
+        for name, directory in by_path.values()
         if node is None or name == directory_name(node)
     ]
     if checkpoint is None:
         return chosen
     if checkpoint == BEST:
-        best = _best_model(runs[0], [directory for _, directory in found.values()])
+        best = _best_model(runs[0], [directory for _, directory in by_path.values()])
         if best.parents[1] not in chosen:
             raise ConfigError(
-                f"--node {node}: the best model is that of the node {best.parents[1].name}. Leave out --node."
+                f"--node {node}: the best model is that of the node {best.parents[1].name}. "
+                "Leave out --node."
             )
         return [best]
-    named = [
-        path
-        for directory in chosen
-        if is_checkpoint(path := directory / "checkpoints" / checkpoint)
-    ]
+    candidates = [directory / "checkpoints" / checkpoint for directory in chosen]
+    named = [path for path in candidates if is_checkpoint(path)]
     if not named:
-        names = sorted(
-            {
-                path.name
-                for directory in chosen
-                for path in checkpoint_paths(directory / "checkpoints")
-            }
-        )
+        folders = [directory / "checkpoints" for directory in chosen]
+        names = sorted({path.name for folder in folders for path in checkpoint_paths(folder)})
         if best_checkpoint(chosen) is not None:
             names.insert(0, BEST)
         raise ConfigError(
-            f"{runs[0]}: there is no checkpoint {checkpoint!r}. It has {', '.join(names) or 'none'}."
+            f"{runs[0]}: there is no checkpoint {checkpoint!r}. "
+            f"It has {', '.join(names) or 'none'}."
         )
     return named
 
 
 def _best_model(run: Path, directories: Sequence[Path]) -> Path:
-    """The best model in the ``directories`` of nodes. Warns if ``run`` has further nodes; raises ConfigError if there is no such model."""
-    present = {directory.resolve().name for directory in directories}
+    """Returns the best model in the ``directories`` of nodes. Warns if ``run`` has more nodes.
+
+    Raises:
+        ConfigError: There is no best model.
+    """
+    available = {directory.resolve().name for directory in directories}
     absent = ", ".join(
-        name for name in _node_names(directories[0].resolve()) if name not in present
+        name for name in _node_names(directories[0].resolve()) if name not in available
     )
     best = best_checkpoint(directories)
     if best is None and absent:
         raise ConfigError(
-            f"{run}: there is no checkpoint {BEST!r}, because no evaluation took place on {', '.join(sorted(present))}. With --eval-every, "
-            f"the first node of hosts.txt keeps it. Use the run directory of another node: {absent}."
+            f"{run}: there is no checkpoint {BEST!r}, because no evaluation took place on "
+            f"{', '.join(sorted(available))}. With --eval-every, the first node of hosts.txt keeps "
+            f"it. Use the run directory of another node: {absent}."
         )
     if best is None:
         raise ConfigError(
-            f"{run}: there is no checkpoint {BEST!r}, because no evaluation has ended during training, or none had the metric of "
-            "--best-by. Train with --eval-every, or use the newest checkpoint, which is the default."
+            f"{run}: there is no checkpoint {BEST!r}, because no evaluation has ended during "
+            "training, or none had the metric of --best-by. "
+            "Train with --eval-every, or use the newest checkpoint, which is the default."
         )
     if absent:
         _log.warning(
-            "%s lacks the files of %s. If the first node was down for a time, another one may have a better model",
+            "%s lacks the files of %s. "
+            "If the first node was down for a time, another one may have a better model",
             run,
             absent,
         )
@@ -133,26 +138,33 @@ def _best_model(run: Path, directories: Sequence[Path]) -> Path:
 
 
 def _agents_in(folder: Path) -> list[tuple[str, Path]]:
-    """Name of the node and folder of every agent in the run, node or checkpoint ``folder``."""
-    place = folder.resolve()
+    """Returns the node name and the folder of each agent in a run, node or checkpoint folder."""
+    resolved = folder.resolve()
     if is_checkpoint(folder):
-        return [
-            (place.parents[1].name if place.parent.name == "checkpoints" else place.name, folder)
-        ]
-    if place.parent.name == "checkpoints":
+        name = resolved.parents[1].name if resolved.parent.name == "checkpoints" else resolved.name
+        return [(name, folder)]
+    if resolved.parent.name == "checkpoints":
         raise RunDirectoryError(
-            f"{folder}: there is no such checkpoint. Of old ones, only one per run.checkpoint_keep_h hours is kept."
+            f"{folder}: there is no such checkpoint. "
+            "Of old ones, only one per run.checkpoint_keep_h hours is kept."
         )
-    if place.parent.name == "nodes" and place.parent.is_dir():
+    if resolved.parent.name == "nodes" and resolved.parent.is_dir():
         if not folder.is_dir():
-            others = ", ".join(path.name for path in node_directories(place.parents[1]))
+            others = ", ".join(path.name for path in node_directories(resolved.parents[1]))
             raise ConfigError(f"{folder}: there is no such node. The run has {others}.")
-        return [(place.name, folder)]
+        return [(resolved.name, folder)]
     return [(directory.name, directory) for directory in node_directories(folder)]
 
 
 class Trained(NamedTuple):
-    """A trained agent: its settings, its parameters, what the wrappers of its environments have learned, and the record of its run."""
+    """A trained agent.
+
+    Attributes:
+        config: The settings of its environment, network and algorithm.
+        parameters: The network's parameters by name.
+        learned: The state of the wrappers in each environment of the training.
+        record: The record of its run.
+    """
 
     config: Config
     parameters: dict[str, NDArray[np.float32]]
@@ -168,12 +180,17 @@ def trained(
     *,
     trust: bool = False,
 ) -> Trained:
-    """The average agent of the nodes of ``run`` that have a checkpoint.
+    """Loads the agent whose parameters are the mean over the nodes of ``run``.
+
+    Nodes without a usable checkpoint are left out with a warning.
 
     Args:
-        run, node, checkpoint: see ``agents``.
-        overrides: settings that differ from the run's: dotted name -> value.
-        trust: Whether the code that the run names may be executed, even if this user has not trained it here.
+        run: The directory of a run, a node or a checkpoint, see ``agents``.
+        node: The only node to use. The default is all nodes.
+        checkpoint: "best" or the name of a checkpoint. The default is the newest.
+        overrides: Values that replace the run's settings, by dotted name.
+        trust: Whether the code that the run names may be executed, even if this user has not
+            trained it here.
 
     Raises:
         ConfigError: ``run`` has no such node or checkpoint.
@@ -188,21 +205,28 @@ def trained(
 def load_agents(
     runs: Sequence[Path], node: str | None = None, checkpoint: str | None = None
 ) -> tuple[list[Checkpoint], list[str]]:
-    """The checkpoints of ``agents``, and why nodes of the run are missing among them. Raises as ``agents`` and ``load_checkpoints``."""
+    """Loads the checkpoints that ``agents`` selects.
+
+    It raises the errors of ``agents`` and ``load_checkpoints``.
+
+    Returns:
+        The checkpoints, and messages that explain why nodes of the run are missing among them.
+    """
     directories = agents(runs, node, checkpoint)
     checkpoints, missing = load_checkpoints(directories)
     whole_runs = [run for run in map(named_folder, runs) if (run / "nodes").is_dir()]
     if node is not None or checkpoint == BEST or not whole_runs:
         return checkpoints, missing
-    present = {name for directory in directories for name, _ in _agents_in(directory)}
+    available = {name for directory in directories for name, _ in _agents_in(directory)}
     listed = dict.fromkeys(
         name for run in whole_runs for name in _node_names(node_directories(run)[0])
     )
-    if absent := ", ".join(name for name in listed if name not in present):
+    if absent := ", ".join(name for name in listed if name not in available):
         files = "no files" if checkpoint is None else f"no checkpoint {checkpoint!r}"
         run = whole_runs[0]
         missing.append(
-            f"{run} has {files} of {absent}. Copy the nodes of other machines into {run / 'nodes'}, if they have trained."
+            f"{run} has {files} of {absent}. "
+            f"Copy the nodes of other machines into {run / 'nodes'}, if they have trained."
         )
     return checkpoints, missing
 
@@ -210,7 +234,7 @@ def load_agents(
 def load_with_warnings(
     run: Path, node: str | None = None, checkpoint: str | None = None
 ) -> list[Checkpoint]:
-    """The checkpoints of ``load_agents``. Logs a warning for the nodes that are missing."""
+    """Returns the checkpoints of ``load_agents``, and logs a warning for missing nodes."""
     checkpoints, missing = load_agents([run], node, checkpoint)
     for reason in missing:
         _log.warning("the model lacks a part of the run: %s", reason)
@@ -218,17 +242,24 @@ def load_with_warnings(
 
 
 def load_checkpoints(directories: Sequence[Path]) -> tuple[list[Checkpoint], list[str]]:
-    """The newest checkpoint of every node, and why nodes are missing: killed before their first one or before the others ended, or left
-    out when the run was resumed.
+    """Loads the newest checkpoint of every node, and leaves out those that are out of date.
+
+    A node is left out if it was killed before its first checkpoint or long before the others ended,
+    or if the run was resumed without it.
+
+    Returns:
+        The checkpoints, and a message for each node that is left out.
 
     Raises:
-        RunDirectoryError: none has one.
+        RunDirectoryError: No node has a checkpoint.
     """
-    checkpoints, missing = [], []
+    checkpoints = []
+    missing = []
     for directory in directories:
         if len(directories) > 1 and _left_out(directory):
             missing.append(
-                f"{directory}: the run's hosts.txt no longer has this node. --node {directory.name} evaluates it."
+                f"{directory}: the run's hosts.txt no longer has this node. "
+                f"--node {directory.name} evaluates it."
             )
             continue
         try:
@@ -244,10 +275,8 @@ def load_checkpoints(directories: Sequence[Path]) -> tuple[list[Checkpoint], lis
     )
     newest = max(checkpoints, key=_cluster_env_steps)
     settings = record_of(newest).settings
-    recent_s = (
-        float(str(settings.get("run.checkpoint_interval_s", RunConfig().checkpoint_interval_s)))
-        + LATE_S
-    )
+    interval_s = settings.get("run.checkpoint_interval_s", RunConfig().checkpoint_interval_s)
+    recent_s = float(str(interval_s)) + LATE_S
     trained_s = max(
         float(checkpoint.state.get("report", {}).get("time_s", 0.0)) for checkpoint in checkpoints
     )
@@ -256,25 +285,27 @@ def load_checkpoints(directories: Sequence[Path]) -> tuple[list[Checkpoint], lis
         behind = _cluster_env_steps(newest) - _cluster_env_steps(checkpoint)
         if _run_id(checkpoint) != _run_id(newest):
             missing.append(
-                f"{checkpoint.path}: it belongs to another run than {newest.path}. --node {checkpoint.node} evaluates it."
+                f"{checkpoint.path}: it belongs to another run than {newest.path}. "
+                f"--node {checkpoint.node} evaluates it."
             )
         elif not _finished(checkpoint) and _cluster_env_steps(checkpoint) <= finished_at:
             missing.append(
-                f"{checkpoint.path}: saved before the run was finished. --node {checkpoint.node} evaluates it."
+                f"{checkpoint.path}: saved before the run was finished. "
+                f"--node {checkpoint.node} evaluates it."
             )
         elif behind * trained_s <= recent_s * _cluster_env_steps(newest):
-            # at the cluster's mean speed
+            # At the cluster's mean speed, the checkpoint is at most ``recent_s`` seconds behind.
             recent.append(checkpoint)
         else:
             missing.append(
-                f"{checkpoint.path}: {behind:,} env_steps of the cluster older than the newest checkpoint. "
-                f"--node {checkpoint.node} evaluates it."
+                f"{checkpoint.path}: {behind:,} env_steps of the cluster older than the newest "
+                f"checkpoint. --node {checkpoint.node} evaluates it."
             )
     return recent, missing
 
 
 def _cluster_env_steps(checkpoint: Checkpoint) -> int:
-    """How far the run was. The clocks of two machines may differ, so times can't tell this."""
+    """Returns the run's progress at a checkpoint. Times won't do: the machines' clocks differ."""
     return int(checkpoint.state.get("cluster_env_steps", 0))
 
 
@@ -287,13 +318,16 @@ def _finished(checkpoint: Checkpoint) -> bool:
 
 
 def _left_out(directory: Path) -> bool:
-    """Whether the hosts.txt of the run no longer has the node of ``directory``."""
+    """Returns whether the hosts.txt of the run no longer has the node of ``directory``."""
     names = _node_names(directory)
     return bool(names) and directory.name not in names
 
 
 def _node_names(directory: Path) -> list[str]:
-    """The directory names of all nodes in the run of the node's ``directory``; empty if the run's hosts.txt can't be read."""
+    """Returns the directory names of all nodes in the run that contains the node ``directory``.
+
+    The list is empty if the run's hosts.txt can't be read.
+    """
     try:
         _, hosts = read_hosts(directory.parent.parent / "hosts.txt")
     except ConfigError:
@@ -302,13 +336,17 @@ def _node_names(directory: Path) -> list[str]:
 
 
 def record_of(*checkpoints: Checkpoint) -> Record:
-    """The record in the newest of ``checkpoints``. Raises RunDirectoryError."""
+    """Returns the record in the newest of ``checkpoints``. May raise RunDirectoryError."""
     newest = max(checkpoints, key=_cluster_env_steps)
     return parse_record(newest.record, newest.path)
 
 
 def mean_parameters(checkpoints: Sequence[Checkpoint]) -> dict[str, NDArray[np.float32]]:
-    """The mean of every parameter over the nodes, name by name. Raises RunDirectoryError when names or shapes differ."""
+    """Returns the mean of every parameter over the checkpoints.
+
+    Raises:
+        RunDirectoryError: The names or shapes of the parameters differ.
+    """
     shapes = [
         {name: array.shape for name, array in checkpoint.model.items()}
         for checkpoint in checkpoints
@@ -316,17 +354,16 @@ def mean_parameters(checkpoints: Sequence[Checkpoint]) -> dict[str, NDArray[np.f
     for checkpoint, shape in zip(checkpoints, shapes, strict=True):
         if shape != shapes[0]:
             raise RunDirectoryError(
-                f"{checkpoint.path}: its network differs from that of {checkpoints[0].path}. Evaluate one with --node."
+                f"{checkpoint.path}: its network differs from that of {checkpoints[0].path}. "
+                "Evaluate one with --node."
             )
-    names = checkpoints[0].model
-    return {
-        name: np.stack([c.model[name] for c in checkpoints])
-        .mean(axis=0, dtype=np.float64)
-        .astype(np.float32)
-        for name in names
-    }
+    means = {}
+    for name in checkpoints[0].model:
+        stacked = np.stack([checkpoint.model[name] for checkpoint in checkpoints])
+        means[name] = stacked.mean(axis=0, dtype=np.float64).astype(np.float32)
+    return means
 
 
 def learned_of(checkpoints: Sequence[Checkpoint]) -> list[Learned]:
-    """What the wrappers have learned in the environments of all nodes."""
+    """Returns the states of the wrappers in the environments of all nodes."""
     return [state for checkpoint in checkpoints for state in checkpoint.learned]

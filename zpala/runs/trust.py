@@ -1,7 +1,8 @@
 """Loads the settings that a run directory has stored, and decides first whether they may run code.
 
-Settings can name any function and its arguments, so loading those of a stranger's run could execute anything. Such a setting is loaded only
-if the present command gives it itself, if the user gives ``--trust``, or if this user has trained with it here. For that, training notes
+Settings can name any function and its arguments, so loading those of a stranger's run could execute
+anything. Such a setting is loaded only if the current command gives it itself, if the user gives
+``--trust``, or if this user has trained with it on this machine. To remember that, training notes
 checksums outside the run directory, as empty files in ``$XDG_STATE_HOME/zpala/trusted``.
 """
 
@@ -35,15 +36,19 @@ from zpala.system.user_code.objects import add_pickles
 from zpala.system.user_code.sources import source_files
 
 _ADVICE = "If you trust the run and its files, add --trust, or trust=True in Python."
-# a trained agent needs no others
+# A trained agent needs only the settings whose names begin like these.
 _PLAYING_SETTINGS = ("environment.", "network.", "algorithm.", "run.seed")
 
-_noted: set[str] = set()  # by this process, which may have no folder for its notes
+# The checksums that this process has noted, in case it can't write them to files.
+_noted: set[str] = set()
 _log = logging.getLogger(__name__)
 
 
 def note_as_trusted(record: Record) -> None:
-    """Notes that this user trains with ``record``, so that reading it later needs no ``--trust``. Never raises."""
+    """Notes that this user trains with ``record``, so that loading it needs no ``--trust``.
+
+    Never raises.
+    """
     if not _needing_trust(record.settings):
         return
     checksums = {
@@ -60,7 +65,8 @@ def note_as_trusted(record: Record) -> None:
             (folder / checksum).touch()
     except OSError as error:
         _log.info(
-            "can't note this run as your own (%s), so zpala eval will need --trust. XDG_STATE_HOME chooses another folder",
+            "can't note this run as your own (%s), so zpala eval will need --trust. "
+            "XDG_STATE_HOME chooses another folder",
             error,
         )
 
@@ -68,15 +74,21 @@ def note_as_trusted(record: Record) -> None:
 def settings_for_playing(
     record: Record, place: Path, overrides: Mapping[str, object], *, trust: bool
 ) -> Config:
-    """The environment, network and algorithm of ``record``, which is from ``place``, with ``overrides``.
+    """Returns the recorded settings that a trained agent needs: environment, network, algorithm.
 
     With ``workers = "auto"``, each environment gets a worker if training had workers.
 
+    Args:
+        record: The record of the run.
+        place: The path that the record comes from, for messages.
+        overrides: Values that replace the recorded settings, by dotted name.
+        trust: Whether the user has given ``--trust``.
+
     Raises:
         RunDirectoryError: The settings need trust.
-        ConfigError: They are invalid.
+        ConfigError: The settings are invalid.
     """
-    trusted = trust or _is_own(record.settings, record)
+    trusted = trust or _was_trained_here(record.settings, record)
     settings = {
         name: value for name, value in record.settings.items() if name.startswith(_PLAYING_SETTINGS)
     }
@@ -95,19 +107,22 @@ def settings_for_playing(
 def settings_for_resuming(
     run: Path, overrides: Mapping[str, object], environ: Mapping[str, str], *, trust: bool
 ) -> Config:
-    """The settings in the config.toml of ``run``, with the command's options and variables. The code comes from its record.
+    """Returns the settings in the config.toml of ``run``, with the command's options and variables.
+
+    Stored objects and copies of missing source files come from the run's record.
 
     Raises:
         RunDirectoryError: The settings need trust.
-        ConfigError: They are invalid.
+        ConfigError: The settings are invalid.
     """
     source = file_source(run / "config.toml")
     settings = dict(source.values)
-    # zpala launch --peers keeps a record of its own; all nodes have the same code
+    # zpala launch --peers keeps a record in the run directory itself. Otherwise any node's record
+    # will do, because all nodes have the same code.
     directories = [run, *sorted(run.glob("nodes/*"))]
     record = next(filter(None, map(newest_record, directories)), None)
     given = {**variables_source(environ).values, **overrides}
-    if not trust and not _is_own(settings, record):
+    if not trust and not _was_trained_here(settings, record):
         settings = _without_code(settings, given, run)
     elif record is not None:
         settings = _with_recorded_code(settings, record, run, trust=trust)
@@ -119,13 +134,18 @@ def settings_for_resuming(
 def _without_code(
     settings: Mapping[str, Any], given: Mapping[str, object], place: Path
 ) -> dict[str, Any]:
-    """Returns ``settings`` without those that need trust. Raises RunDirectoryError unless the command has ``given`` all of them anew."""
-    replaced = _entries(given)
+    """Returns ``settings`` without those that need trust.
+
+    Raises:
+        RunDirectoryError: One of them is not replaced by the settings ``given`` to the command.
+    """
+    replaced = _flattened(given)
     untrusted = _needing_trust(settings)
     listed = [f"{name} = {value!r}" for name, value in untrusted.items() if name not in replaced]
     if listed:
         raise RunDirectoryError(
-            f"{place}: these settings can run any code, and you have not trained with them on this machine: {'; '.join(listed)}. {_ADVICE}"
+            f"{place}: these settings can run any code, "
+            f"and you have not trained with them on this machine: {'; '.join(listed)}. {_ADVICE}"
         )
     return {name: value for name, value in settings.items() if name not in untrusted}
 
@@ -133,10 +153,10 @@ def _without_code(
 def _refuse_unknown_files(
     settings: Mapping[str, Any], given: Mapping[str, object], place: Path
 ) -> None:
-    """Raises RunDirectoryError if the ``settings`` of a run would import a file that this user has not trained with here.
+    """Raises RunDirectoryError if ``settings`` import a file that this user hasn't trained with.
 
-    A name such as ``env:make`` is easy to guess, and means another file in the folder that a stranger has sent. Files may have been edited
-    or added in a folder that the user has trained from.
+    A name such as ``env:make`` is easy to guess, and means another file in the folder that a
+    stranger has sent. Edited and new files are accepted in a folder that the user has trained from.
     """
     names: list[str] = []
     for setting, value in _needing_trust(settings).items():
@@ -144,20 +164,23 @@ def _refuse_unknown_files(
             names += value if isinstance(value, list) else [str(value)]
     calls = [absolute_file(name.partition("(")[0]) for name in names]
     for name, path in source_files(calls).items():
-        if not _is_noted(_folder_checksum(path)) and not _is_noted(
-            _source_checksum(name, decode_source(path.read_bytes()))
-        ):
+        if _is_noted(_folder_checksum(path)):
+            continue
+        if not _is_noted(_source_checksum(name, decode_source(path.read_bytes()))):
             raise RunDirectoryError(
-                f"{place}: this run would import {path}, which you have not trained with on this machine. {_ADVICE}"
+                f"{place}: this run would import {path}, "
+                f"which you have not trained with on this machine. {_ADVICE}"
             )
 
 
 def _needing_trust(settings: Mapping[str, Any]) -> dict[str, object]:
-    return {name: value for name, value in _entries(settings).items() if _needs_trust(name, value)}
+    return {
+        name: value for name, value in _flattened(settings).items() if _needs_trust(name, value)
+    }
 
 
-def _entries(settings: Mapping[str, object]) -> dict[str, object]:
-    """``settings`` with each entry of a table under a name of its own, such as ``environment.args.size``."""
+def _flattened(settings: Mapping[str, object]) -> dict[str, object]:
+    """Returns ``settings`` with tables flattened into names such as ``environment.args.size``."""
     entries: dict[str, object] = {}
     for name, value in settings.items():
         if name in TABLES and isinstance(value, Mapping):
@@ -168,7 +191,10 @@ def _entries(settings: Mapping[str, object]) -> dict[str, object]:
 
 
 def _needs_trust(name: str, value: object) -> bool:
-    """Whether the setting makes zpala import something, pass something to an environment, or use the network. It may have any type."""
+    """Returns whether a setting imports code, passes a value to an environment or uses the network.
+
+    ``value`` is not validated yet, so it may have any type.
+    """
     if table_of(name) is not None:
         return table_of(name) != "run.target"
     if name == "environment.id" or name.startswith("algorithm."):
@@ -183,7 +209,10 @@ def _needs_trust(name: str, value: object) -> bool:
 
 
 def _is_harmless_wrapper(text: object) -> bool:
-    """Whether ``text`` names a wrapper of Gymnasium without a string among its arguments, which could be a path."""
+    """Returns whether ``text`` names a Gymnasium wrapper whose arguments are only numbers.
+
+    A string among the arguments could be a path.
+    """
     try:
         name, args, kwargs = parse_call(str(text))
     except ValueError:
@@ -197,8 +226,8 @@ def _has_only_numbers(value: object) -> bool:
     return value is None or isinstance(value, int | float)
 
 
-def _is_own(settings: Mapping[str, Any], record: Record | None) -> bool:
-    """Whether this user has trained here with ``settings`` and with the pickles of ``record``."""
+def _was_trained_here(settings: Mapping[str, Any], record: Record | None) -> bool:
+    """Returns whether this user has trained here with ``settings`` and the record's pickles."""
     pickles = [] if record is None else _object_checksums(record)
     return all(map(_is_noted, [_settings_checksum(settings), *pickles]))
 
@@ -211,7 +240,7 @@ def _is_noted(checksum: str) -> bool:
 
 
 def _notes_folder() -> Path:
-    """Raises OSError if there is no home folder."""
+    """Returns the folder of the trusted checksums. Raises OSError without a home directory."""
     return state_folder() / "trusted"
 
 
@@ -238,20 +267,29 @@ def _folder_checksum(file: Path) -> str:
 def _with_recorded_code(
     settings: Mapping[str, Any], record: Record, place: Path, *, trust: bool
 ) -> dict[str, Any]:
-    """Makes the objects of a trusted record available, and copies of its missing files. Returns ``settings`` with the paths of those."""
+    """Makes the stored objects of a trusted record loadable, and restores its missing files.
+
+    Returns:
+        ``settings`` with the paths of missing files replaced by those of their copies.
+    """
     add_pickles({name: b64decode(pickle) for name, pickle in record.objects.items()})
     if all(os.path.exists(file.path) for file in record.sources.values()):
         return dict(settings)
     if not trust and not all(map(_is_noted, _source_checksums(record))):
         raise RunDirectoryError(
-            f"{place}: files of this run are missing, and you have not trained with their recorded copies on this machine. {_ADVICE}"
+            f"{place}: files of this run are missing, "
+            f"and you have not trained with their recorded copies on this machine. {_ADVICE}"
         )
     copies = _write_copies(record, place)
     return {name: _with_copies(value, copies) for name, value in settings.items()}
 
 
 def _write_copies(record: Record, place: Path) -> dict[str, Path]:
-    """Writes the recorded files into a temporary folder, where imports search last. Returns the copies by the paths of their originals."""
+    """Writes the recorded files into a temporary folder, which imports search last.
+
+    Returns:
+        The paths of the copies, keyed by the paths of their originals.
+    """
     copies = {}
     try:
         folder = Path(tempfile.mkdtemp(prefix="zpala-sources-")).resolve()
@@ -260,19 +298,22 @@ def _write_copies(record: Record, place: Path) -> dict[str, Path]:
             copy = (folder / name).resolve()
             if not copy.is_relative_to(folder):
                 raise RunDirectoryError(
-                    f"{place}: the record is damaged: {name!r} is not the name of a source file. Copy the run again."
+                    f"{place}: the record is damaged: {name!r} is not the name of a source file. "
+                    "Copy the run again."
                 )
             copy.parent.mkdir(parents=True, exist_ok=True)
             copy.write_text(file.text, encoding="utf-8")
             copies[file.path] = copy
     except OSError as error:
         raise RunDirectoryError(
-            f"{place}: can't write the recorded copies of missing files ({error}). Set TMPDIR to a folder."
+            f"{place}: can't write the recorded copies of missing files ({error}). "
+            "Set TMPDIR to a folder."
         ) from None
     sys.path.append(str(folder))
     missing = ", ".join(path for path in copies if not os.path.exists(path))
     _log.warning(
-        "this machine doesn't have %s: unless the working directory has them, the copies in the record of %s run",
+        "this machine doesn't have %s: "
+        "unless the working directory has them, the copies in the record of %s run",
         missing,
         place,
     )
@@ -280,7 +321,10 @@ def _write_copies(record: Record, place: Path) -> dict[str, Path]:
 
 
 def _with_copies(value: object, copies: Mapping[str, Path]) -> object:
-    """``value``, such as ``/path/to/file.py:Class(1)`` or a list of those, with the path of the copy if the file can't be found."""
+    """Returns a setting's value with the path of the copy for a file that can't be found.
+
+    ``value`` is a name such as ``/path/to/file.py:Class(1)``, or a list of such names.
+    """
     if isinstance(value, list):
         return [_with_copies(entry, copies) for entry in value]
     for original, copy in copies.items():

@@ -1,7 +1,8 @@
-"""Uploads the metrics of a node to Weights & Biases while it trains, for ``run.wandb``.
+"""Uploads the metrics of a node to Weights & Biases (W&B) while it trains, for ``run.wandb``.
 
-``wandb.init`` and ``run.finish`` wait for the network, so a thread calls them. The thread follows metrics.jsonl: a run that starts late, or
-is resumed, also gets the rows that could not be uploaded before.
+``wandb.init`` and ``run.finish`` wait for the network, so a thread calls them. The thread follows
+metrics.jsonl: a W&B run that starts late, or is resumed, also gets the rows that could not be
+uploaded before.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from typing import Any
 
 from zpala.runs.metrics_log import EVAL, EVAL_ENV_STEPS, EVAL_RETURN, Row, parse_rows, scalars
 
-NETWORK_TIMEOUT_S = 10.0  # for the start of the W&B run, and for its last rows
+NETWORK_TIMEOUT_S = 10.0  # timeout for starting the W&B run and for sending its last rows
 FIRST_RETRY_S = 15.0  # doubles with every attempt, because each one leaves a folder
 LONGEST_RETRY_S = 900.0
 
@@ -25,13 +26,14 @@ _log = logging.getLogger(__name__)
 
 
 class WandbUpload:
-    """Uploads the rows of ``node_directory`` to its W&B run in ``project``, until ``close``. Only logs the first failure, and never raises.
+    """Uploads the rows of ``node_directory`` to its W&B run in ``project``, until ``close``.
 
-    Create it before the node connects to its peers: importing wandb takes a second.
+    It logs only the first failure, and never raises. Create it before the node connects to its
+    peers, because importing wandb takes a second.
     """
 
     def __init__(self, node_directory: Path, project: str) -> None:
-        # an environment may change the working directory
+        # Resolve the path now, because an environment may change the working directory.
         self._directory = node_directory.resolve()
         self._project = project
         self._closing = Event()
@@ -67,7 +69,10 @@ class WandbUpload:
             self._warn(error)
 
     def _connect(self) -> Any:
-        """Starts or continues the node's W&B run, and returns it. Tries again while the network is down; returns None after ``close``."""
+        """Starts or continues the node's W&B run, and returns it.
+
+        Tries again while the network is down. Returns None if ``close`` is called meanwhile.
+        """
         import wandb
         from wandb.errors import CommError
 
@@ -76,23 +81,22 @@ class WandbUpload:
             # wandb's exit function waits for the network, too, and only these two timeouts end it.
             init_timeout=NETWORK_TIMEOUT_S,
             finish_timeout=NETWORK_TIMEOUT_S,
-            # by default, the stop button of the web page sends SIGINT to the node
+            # By default, the stop button of the web page sends SIGINT to the node.
             stop_fn=lambda: None,
         )
         retry_s = FIRST_RETRY_S
         while True:
             try:
+                config_toml = (self._directory / "config.toml").read_text(encoding="utf-8")
                 return wandb.init(
                     project=self._project,
                     dir=self._directory,
                     id=self._run_id(),
                     resume="allow",
-                    reinit="create_new",  # never a run of the user's own code
+                    reinit="create_new",  # never reuse a run of the user's own code
                     group=self._directory.parent.parent.name,
                     name=self._directory.name,
-                    config=tomllib.loads(
-                        (self._directory / "config.toml").read_text(encoding="utf-8")
-                    ),
+                    config=tomllib.loads(config_toml),
                     settings=settings,
                 )
             except CommError as error:
@@ -100,12 +104,12 @@ class WandbUpload:
             if self._closing.wait(retry_s):
                 return None
             retry_s = min(2 * retry_s, LONGEST_RETRY_S)
-            # its service process still reserves the run's id for the failed attempt
+            # wandb's service process still reserves the run's id for the failed attempt.
             wandb.teardown()
             _set_up_wandb()
 
     def _run_id(self) -> str:
-        """The id of the node's W&B run. A file keeps it for a resumed node."""
+        """Returns the id of the node's W&B run. A file keeps it for a resumed node."""
         path = self._directory / "wandb" / "id"
         if not path.exists():
             path.parent.mkdir(exist_ok=True)
@@ -113,7 +117,7 @@ class WandbUpload:
         return path.read_text(encoding="utf-8")
 
     def _rows(self) -> Iterator[dict[str, Any]]:
-        """All rows of metrics.jsonl, and new ones until ``close``."""
+        """Yields all rows of metrics.jsonl, and then new ones until ``close``."""
         path = self._directory / "metrics.jsonl"
         path.touch()
         with path.open(encoding="utf-8", errors="replace") as file:
@@ -131,9 +135,10 @@ class WandbUpload:
 
 
 def with_growing_steps(rows: Iterable[Row]) -> Iterator[tuple[int, dict[str, float]]]:
-    """Yields the step and the numbers of each row whose env_steps have grown, because W&B ignores other steps.
+    """Yields the step and the numbers of each row whose env_steps have grown.
 
-    A node repeats env_steps after a crash, and in the rows of its last evaluations. Such an evaluation gets the next free step.
+    W&B ignores steps that don't grow. A node repeats env_steps after a crash, and in the rows of
+    its last evaluations. Such an evaluation gets the next free step.
     """
     step = -1
     for row in rows:
@@ -142,17 +147,14 @@ def with_growing_steps(rows: Iterable[Row]) -> Iterator[tuple[int, dict[str, flo
             yield step, scalars(row)
         elif EVAL_RETURN in row:
             step += 1
-            yield (
-                step,
-                {name: value for name, value in scalars(row).items() if name.startswith(EVAL)},
-            )
+            yield step, {tag: value for tag, value in scalars(row).items() if tag.startswith(EVAL)}
 
 
 def _set_up_wandb() -> None:
     """Imports wandb and starts its service process. Needs no network."""
-    # wandb sends its own telemetry at the exit, and waits for the network
+    # Otherwise wandb sends its own telemetry at exit, and waits for the network.
     os.environ.setdefault("WANDB_ERROR_REPORTING", "false")
     import wandb
 
-    # prints nothing, and doesn't ask for a key on the terminal
+    # A silent wandb prints nothing, and doesn't ask for an API key on the terminal.
     wandb.setup(wandb.Settings(silent=True))

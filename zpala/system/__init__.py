@@ -1,1 +1,1 @@
-"""The operating system: threads, child processes, signals, limits, output, and importing the user's code."""
+"""The operating system: threads, child processes, signals, limits, output and the user's code."""

@@ -1,15 +1,18 @@
-"""Starts and ends all child processes of zpala: nodes, workers, evaluations and checks of environments.
+"""Starts and ends all child processes: nodes, workers, evaluations and checks of environments.
 
 ``multiprocessing`` creates the process with one of two start methods:
 
 * ``"spawn"`` starts a new interpreter, which needs some seconds to import PyTorch.
-* ``"forkserver"`` copies a server that has imported PyTorch already, so many children start at once. See ``start_fork_server``.
+* ``"forkserver"`` forks a server that has imported PyTorch already, so many children start at once.
+  See ``start_fork_server``.
 
-A child inherits the pickles of stored objects, so the names in its settings mean what they mean in its parent.
+A child inherits the pickles of stored objects (see ``user_code/objects.py``), so the names in its
+settings mean what they mean in its parent.
 
-Every child runs in a process group of its own, together with everything that it starts. The leader of the group is ``watchdog.py``, which
-ends the group when this process is killed. So the terminal's Ctrl-C doesn't reach a child: its parent decides when it ends.
-Programs that leave the group are found by a mark in their environment variables, and end with it.
+Every child runs in a process group of its own, together with everything that it starts. So the
+terminal's Ctrl-C doesn't reach a child: its parent decides when it ends. The leader of the group is
+``watchdog.py``, which ends the group when the parent is killed. Programs that leave the group are
+recognised by a mark in their environment variables, and end with the group.
 """
 
 from __future__ import annotations
@@ -45,37 +48,47 @@ from zpala.system.watchdog import MARK, kill_marked
 
 StartMethod = Literal["spawn", "forkserver"]
 
-# elsewhere, a copy of a process that has imported PyTorch can crash
+# On other systems, a fork of a process that has imported PyTorch can crash.
 CAN_FORK = sys.platform == "linux"
 START_LIMIT_S = 300.0  # importing PyTorch from a network drive takes minutes
 _KILL_LIMIT_S = 15.0  # a process that waits for a disk doesn't end even after SIGKILL
 _POLL_S = 0.02
-# characters; the server's socket lies below it, and the path of a Unix socket has at most 107
+# The longest usable path of the temporary folder, in characters. The fork server's socket lies
+# below it, and the path of a Unix socket has at most 107 characters.
 _TEMPORARY_FOLDER_MAX = 60
 _WATCHDOG = Path(__file__).with_name("watchdog.py")
 
 _lock = ForkSafeLock()  # multiprocessing keeps global state, and doesn't protect it from threads
-_children: set[ChildProcess] = set()  # not closed yet
+_children: set[ChildProcess] = set()  # the children that are not closed yet
 
 
 class ChildProcess:
-    """A process that runs ``function(connection, *arguments)``. The constructor starts it, and ``close`` or the end of ``with`` ends it.
+    """A process that runs ``function(connection, *arguments)``.
+
+    The constructor starts the process. ``close``, or the end of a ``with`` block, ends it.
 
     Args:
-        function: A function of a module. It is pickled with ``arguments``. Its first argument is the other end of ``connection``.
-        start_method: See the top of this file.
-        stdout, stderr: A file descriptor, ``subprocess.PIPE`` or ``subprocess.DEVNULL``, as for ``subprocess.Popen``.
-        variables: Additional environment variables. The child doesn't inherit ``ZPALA_*``, because its arguments have all settings.
+        function: A module-level function, which is pickled with ``arguments``. Its first argument
+            is the other end of ``connection``.
+        start_method: "spawn" or "forkserver", see the top of this file.
+        stdout: A file descriptor, ``subprocess.PIPE`` or ``subprocess.DEVNULL``, as for
+            ``subprocess.Popen``.
+        stderr: The target of the child's stderr, with the same choices as ``stdout``.
+        variables: Additional environment variables. The child doesn't inherit ``ZPALA_*``, because
+            its arguments have all settings.
         cwd: The child's working directory. The default is the current one.
-        grace_s: If this process is killed, the child gets SIGTERM and this many seconds to end. Then its whole group is killed.
+        grace_s: If this process is killed, the child gets SIGTERM and this many seconds to end.
+            Then its whole group is killed.
 
     Attributes:
         pid: The child's process id.
         connection: A connection to the child, for messages in both directions.
-        stdout, stderr: The unbuffered reading ends of the pipes, if ``subprocess.PIPE`` was given.
+        stdout: The unbuffered reading end of the child's stdout, if ``subprocess.PIPE`` was given.
+        stderr: The unbuffered reading end of the child's stderr, if ``subprocess.PIPE`` was given.
 
     Raises:
-        OSError: The system refuses another process, or the child doesn't start within ``START_LIMIT_S`` seconds.
+        OSError: The system refuses another process, or the child doesn't start within
+            ``START_LIMIT_S`` seconds.
     """
 
     def __init__(
@@ -91,7 +104,7 @@ class ChildProcess:
     ) -> None:
         self.stdout: BinaryIO | None = None
         self.stderr: BinaryIO | None = None
-        self._parent_ends = ExitStack()  # of the pipes to the child and to its watchdog
+        self._parent_ends = ExitStack()  # closes our ends of the pipes to child and watchdog
         self._process: Any = None
         self._mark = secrets.token_hex(8)
         with _lock, _program_hidden():
@@ -129,7 +142,7 @@ class ChildProcess:
         self.close()
 
     def poll(self) -> int | None:
-        """Returns the exit status as a shell reports it, 128 + N after signal N, or None while the child runs."""
+        """Returns the exit status (128 + N after signal N), or None while the child runs."""
         with _lock:
             code: int | None = self._process.exitcode
         if code is not None and code < 0:
@@ -137,10 +150,10 @@ class ChildProcess:
         return code
 
     def wait(self, limit_s: float) -> int | None:
-        """Waits at most ``limit_s`` seconds for the end of the child, and returns the result of ``poll``."""
+        """Waits at most ``limit_s`` seconds for the child to end. Returns what ``poll`` does."""
         deadline = time.monotonic() + limit_s
         while self.poll() is None and time.monotonic() < deadline:
-            # ``Process.join`` would also wait for the processes that the child has started
+            # ``Process.join`` would also wait for the processes that the child has started.
             time.sleep(_POLL_S)
         return self.poll()
 
@@ -152,17 +165,17 @@ class ChildProcess:
 
     def kill(self) -> None:
         """Kills the child and all processes that it has started. Any thread may call this."""
-        # until ``close`` has waited for the watchdog, no other group gets its number
+        # Until ``close`` has waited for the watchdog, no other process group can get its id.
         if self._watchdog.returncode is None:
             with suppress(ProcessLookupError):
                 os.killpg(self._watchdog.pid, signal.SIGKILL)
             kill_marked(self._mark)
 
     def close(self) -> None:
-        """Kills what is left of the process group, and closes the pipes. ``poll`` still works afterwards."""
+        """Kills the rest of the process group and closes the pipes. ``poll`` keeps working."""
         self.kill()
         if self._process is not None:
-            # it may have left its group, or not have joined it yet
+            # The child may have left its group, or not have joined it yet.
             self.send_signal(signal.SIGKILL)
             self.wait(_KILL_LIMIT_S)
         self._watchdog.wait(_KILL_LIMIT_S)
@@ -172,7 +185,12 @@ class ChildProcess:
     def _open_stream(
         self, target: int, child_ends: ExitStack
     ) -> tuple[BinaryIO | None, Connection]:
-        """Returns the reading end if ``target`` asks for a pipe, and the descriptor for the child in a form that can be sent to it."""
+        """Opens an output stream of the child.
+
+        Returns:
+            The reading end if ``target`` asks for a pipe, else None; and the writing end, wrapped
+                in a ``Connection`` so that it can be sent to the child.
+        """
         reader = None
         if target == subprocess.PIPE:
             reading, writing = os.pipe()
@@ -184,7 +202,10 @@ class ChildProcess:
         return reader, child_ends.enter_context(Connection(writing))
 
     def _send_function(self, function: Callable[..., object], arguments: Sequence[object]) -> None:
-        """Waits until the child is in its group and handles signals. Only then does it import the module of ``function``, which is slow."""
+        """Sends the function to the child once the child is in its group and handles signals.
+
+        So the slow import of the function's module happens only after that.
+        """
         if not self.connection.poll(START_LIMIT_S):
             raise TimeoutError(f"a child process did not start within {START_LIMIT_S:g} s")
         with suppress(EOFError, ConnectionError):  # the child was killed, and ``poll`` tells so
@@ -193,17 +214,20 @@ class ChildProcess:
 
 
 def end_programs_with_this_process() -> None:
-    """Kills the programs that this process starts from now on when it ends, even after ``kill -9``. A ``ChildProcess`` has this already."""
+    """Makes all programs that this process starts from now on end with it, even after ``kill -9``.
+
+    A ``ChildProcess`` doesn't need to call this.
+    """
     if MARK not in os.environ:
         mark = secrets.token_hex(8)
         watchdog: Any = _start_watchdog(0.0, mark)
-        # see ``_close_parent_ends``; this also keeps the pipe open here
+        # See ``_close_parent_ends``. The hook also keeps a reference, so the pipe stays open here.
         os.register_at_fork(after_in_child=lambda: watchdog.stdin.close())
         os.environ[MARK] = mark
 
 
 def run_command(connection: Connection, arguments: Sequence[str]) -> None:
-    """A function for ``ChildProcess`` that runs the command ``zpala`` with ``arguments``."""
+    """Runs the command ``zpala`` with ``arguments``. Pass this function to ``ChildProcess``."""
     connection.close()
     sys.argv = ["zpala", *arguments]
     sys.orig_argv = [sys.executable, "-m", "zpala", *arguments]  # run.json records it
@@ -211,9 +235,13 @@ def run_command(connection: Connection, arguments: Sequence[str]) -> None:
 
 
 def start_fork_server(*modules: str) -> StartMethod:
-    """Starts Python's fork server, unless it runs already. It imports ``modules`` in the background, and ends with this process.
+    """Starts Python's fork server, unless it runs already.
 
-    Returns: ``"forkserver"``, or ``"spawn"`` where there can't be a server, for example without a folder for temporary files.
+    The server imports ``modules`` in the background, and ends with this process.
+
+    Returns:
+        The start method to use: ``"forkserver"``, or ``"spawn"`` if there can't be a server, for
+            example without a folder for temporary files.
     """
     if not CAN_FORK:
         return "spawn"
@@ -231,9 +259,10 @@ def start_fork_server(*modules: str) -> StartMethod:
 
 
 def stop_fork_server() -> None:
-    """Ends the fork server and the resource tracker of this process, unless a child needs them. Both start again on demand.
+    """Ends the fork server and the resource tracker of this process, unless a child needs them.
 
-    The server holds a copy of PyTorch in memory. ``multiprocessing`` has no public way to end them, and its own waits without a limit.
+    This frees the server's copy of PyTorch. Both start again on demand. ``multiprocessing`` has no
+    public way to end them, and its private way waits without a timeout.
     """
     server: Any = vars(forkserver)["_forkserver"]
     tracker: Any = vars(resource_tracker)["_resource_tracker"]
@@ -247,7 +276,7 @@ def stop_fork_server() -> None:
 
 
 def has_children() -> bool:
-    """Whether this process has started other processes, and has not waited for their end."""
+    """Returns whether this process has started other processes and not waited for their end."""
     if sys.platform != "linux":  # macOS has no waitid before Python 3.13
         return False
     try:
@@ -257,12 +286,15 @@ def has_children() -> bool:
     return True
 
 
-# ---- in the parent --------------------------------------------------------------------------------------------------------------------
+# ---- in the parent -------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class _Setup:
-    """The state that a child gives its process before it runs its function. ``streams`` has stdout and stderr by their descriptors."""
+    """The state that a child gives its process before it runs its function.
+
+    ``streams`` maps the descriptors of stdout and stderr to their new targets.
+    """
 
     process_group: int
     streams: Mapping[int, Connection]
@@ -296,7 +328,8 @@ def _start(
     parent = multiprocessing.current_process()
     with _lock, _program_hidden(), ExitStack() as stack:
         stack.callback(setattr, parent, "daemon", parent.daemon)
-        # a worker of a ``multiprocessing.Pool`` may train, too; the watchdog ends its children
+        # A daemon may not have children, but a worker of a ``multiprocessing.Pool`` may train, too.
+        # The watchdog ends its children.
         parent.daemon = False
         _in_new_thread(process.start)
     return process
@@ -305,14 +338,15 @@ def _start(
 def _in_new_thread(start: Callable[[], Any]) -> Any:
     """Calls ``start``, which starts a process, in a new thread, and returns its result.
 
-    The process inherits the thread's blocked signals, so Ctrl-C doesn't end it before it has handlers.
+    The process inherits the thread's blocked signals, so Ctrl-C doesn't end it before it has
+    installed its handlers.
     """
     result: Future[Any] = Future()
 
     def run() -> None:
         try:
             signal.pthread_sigmask(signal.SIG_BLOCK, ending_signals())
-            # multiprocessing would start it later, which unblocks signals
+            # Otherwise multiprocessing starts the tracker later, which unblocks the signals.
             resource_tracker.ensure_running()
             signal.pthread_sigmask(signal.SIG_BLOCK, ending_signals())
             result.set_result(start())
@@ -325,24 +359,27 @@ def _in_new_thread(start: Callable[[], Any]) -> Any:
 
 @contextmanager
 def _program_hidden() -> Iterator[None]:
-    """Keeps the calling program out of the interpreters that ``multiprocessing`` starts within the block, and leaves it unchanged.
+    """Hides the calling program from interpreters that ``multiprocessing`` starts in the block.
 
-    They would run its script again, which may train. They would look for its start method, which joblib may have replaced. And they would
-    import from the working directory first, which may have a random.py. They don't get this process's mark, because each has its own end.
+    Otherwise they would:
+
+    * run the program's script again, which may train;
+    * look for the program's start method, which joblib may have replaced;
+    * import from the working directory first, which may have a random.py;
+    * inherit this process's ``MARK``, although their lifetimes are managed separately.
+
+    Everything is restored after the block.
     """
     script = sys.modules["__main__"]
     without_file = ModuleType("__main__")
-    vars(without_file).update(
-        {name: value for name, value in vars(script).copy().items() if not name.startswith("__")}
-    )
+    for name, value in vars(script).copy().items():
+        if not name.startswith("__"):
+            vars(without_file)[name] = value
     with ExitStack() as stack:
         stack.callback(sys.modules.update, __main__=script)
         sys.modules["__main__"] = without_file
-        stack.callback(
-            multiprocessing.set_start_method,
-            multiprocessing.get_start_method(allow_none=True),
-            force=True,
-        )
+        start_method = multiprocessing.get_start_method(allow_none=True)
+        stack.callback(multiprocessing.set_start_method, start_method, force=True)
         multiprocessing.set_start_method(None, force=True)
         if MARK in os.environ:
             stack.callback(os.environ.__setitem__, MARK, os.environ.pop(MARK))
@@ -354,7 +391,10 @@ def _program_hidden() -> Iterator[None]:
 
 @functools.cache
 def _short_path(folder: str) -> str:
-    """Returns a path to ``folder`` that leaves room for a Unix socket. Batch systems give every job a temporary folder with a long path."""
+    """Returns a path to ``folder`` that is short enough to have a Unix socket below it.
+
+    Batch systems give every job a temporary folder with a long path.
+    """
     if len(folder) <= _TEMPORARY_FOLDER_MAX:
         return folder
     descriptor = os.open(folder, os.O_RDONLY)
@@ -363,18 +403,21 @@ def _short_path(folder: str) -> str:
 
 @atexit.register
 def _close_children() -> None:
-    """Runs before the exit function of ``multiprocessing``, which would wait for them without a limit."""
+    """Closes all children at exit, before ``multiprocessing`` waits for them without a timeout."""
     for child in list(_children):
         child.close()
 
 
-# ---- in the child ---------------------------------------------------------------------------------------------------------------------
+# ---- in the child --------------------------------------------------------------------------------
 
 
 def _close_parent_ends() -> None:
-    """Runs in every copy of this process. While a copy has these pipes open, no child or watchdog notices the end of their parent."""
+    """Closes the pipes to children and watchdogs in every fork of this process.
+
+    While a fork keeps these pipes open, no child or watchdog notices that its parent has ended.
+    """
     while _children:
-        _children.pop()._parent_ends.close()  # noqa: SLF001  # of this module's own class
+        _children.pop()._parent_ends.close()  # noqa: SLF001  # the class belongs to this module
 
 
 os.register_at_fork(after_in_child=_close_parent_ends)
@@ -391,7 +434,7 @@ def _run(setup: _Setup, connection: Connection) -> None:
     os.environ.clear()
     os.environ.update(setup.environment)
     os.chdir(setup.cwd)
-    # the user's code chooses its own, as in a new program
+    # The user's code may choose its own start method, as in a new program.
     multiprocessing.set_start_method(None, force=True)
     os.set_inheritable(connection.fileno(), False)
     connection.send_bytes(b"ready")

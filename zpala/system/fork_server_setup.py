@@ -1,7 +1,8 @@
 """Prepares Python's fork server, which imports this module first. No other process imports it.
 
-The server inherits blocked signals, so it outlives a Ctrl-C or a SIGTERM to all processes of a job, and can still report how its children
-ended. The calling program may start processes of its own with the same server, so its children get the usual state back.
+The server inherits blocked signals, so it outlives a Ctrl-C or a SIGTERM to all processes of a job,
+and can still report how its children ended. The calling program may start processes of its own with
+the same server, so the server's children get the usual state back.
 """
 
 import atexit
@@ -15,13 +16,17 @@ _SERVER = os.getpid()
 
 
 def _exit_at_once() -> None:
-    """Skips the interpreter's shutdown, which takes 0.6 s with PyTorch. Until its end, the server holds the output of the program open."""
+    """Skips the interpreter's shutdown, which takes 0.6 s with PyTorch.
+
+    As long as the server runs, it keeps the program's stdout and stderr open.
+    """
     os._exit(0)
 
 
 def _before_fork() -> None:
     if os.getpid() == _SERVER:
-        # otherwise the first collection of each child would copy most pages that it shares with the server
+        # Otherwise a child's first garbage collection would copy most of the memory pages that it
+        # shares with the server.
         gc.freeze()
 
 

@@ -1,6 +1,9 @@
-"""Protects the global state of the process: from changes by environments, and from changes by zpala when it runs in a user's program.
+"""Protects the global state of the process.
 
-It doesn't restore torch's default dtype, which a model inside a simulator needs in every step. So all of zpala's code names its dtypes.
+Environments must not change it for zpala, and zpala must not change it for the user's program.
+
+PyTorch's default dtype is not restored, because a model inside a simulator needs it in every step.
+So all of zpala's code names its dtypes.
 """
 
 from __future__ import annotations
@@ -19,66 +22,77 @@ import torch
 from zpala.system.logging_guard import restore_loggers
 
 _lock = threading.Lock()
-_directory_of_environments: str | None = None  # working directory that their modules have set
+# The working directory that the user's code has changed to, if any.
+_directory_of_environments: str | None = None
 
 
 @contextmanager
 def own_settings_kept(*, importing: bool = False) -> Iterator[None]:
-    """Around the import of the user's module and its constructors: restores NumPy's error handling, warnings that became errors, the
-    working directory, the locale, the handlers of signals, a node's loggers, and torch's threads, default device and gradients.
+    """Restores the global state after a block that imports or constructs the user's code.
+
+    It restores NumPy's error handling, warnings that became errors, the working directory, the
+    locale, signal handlers, the node's loggers, and PyTorch's number of threads, default device and
+    gradient mode.
 
     Args:
-        importing: start in zpala's working directory. Constructors start in the one that their module has set, so that they find their
-            files.
+        importing: Whether the block imports a module. An import starts in zpala's working
+            directory. A constructor starts in the directory that its module has changed to, so that
+            it finds its files.
     """
     global _directory_of_environments
-    errors, filters, folder, place = (
-        np.geterr(),
-        list(warnings.filters),
-        os.getcwd(),
-        locale.setlocale(locale.LC_ALL),
-    )
-    # a thread's first call fixes its number, and must not see the one that ``torch_threads`` sets for a moment
+    numpy_errors = np.geterr()
+    filters = list(warnings.filters)
+    folder = os.getcwd()
+    locale_name = locale.setlocale(locale.LC_ALL)
+    # The first call in a thread fixes how many threads PyTorch uses there. So it must not see the
+    # number that ``torch_threads`` sets for a moment.
     with _lock:
         threads = torch.get_num_threads()
-    device, gradients = torch.get_default_device(), torch.is_grad_enabled()
+    device = torch.get_default_device()
+    grad_enabled = torch.is_grad_enabled()
     handlers = {
         number: signal.getsignal(number)
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP)
     }
-    begun_in = folder if importing else _directory_of_environments or folder
-    os.chdir(begun_in)
+    start_folder = folder
+    if not importing and _directory_of_environments:
+        start_folder = _directory_of_environments
+    os.chdir(start_folder)
     try:
         yield
     finally:
-        if os.getcwd() != begun_in:
+        if os.getcwd() != start_folder:
             _directory_of_environments = os.getcwd()
         os.chdir(folder)
         for number, handler in handlers.items():
             if signal.getsignal(number) != handler:
-                # not the main thread, so the caller's program has changed it meanwhile
+                # This fails outside the main thread. In that case it was the calling program that
+                # changed the handler.
                 with suppress(ValueError):
                     signal.signal(number, handler)
-        if np.geterr() != errors:
-            np.seterr(**errors)
-        new = [entry for entry in warnings.filters if entry[0] != "error" and entry not in filters]
-        warnings.filters = new + filters  # simplefilter also moves entries
-        locale.setlocale(locale.LC_ALL, place)
+        if np.geterr() != numpy_errors:
+            np.seterr(**numpy_errors)
+        added = [
+            entry for entry in warnings.filters if entry[0] != "error" and entry not in filters
+        ]
+        warnings.filters = added + filters  # also restores the order, which simplefilter changes
+        locale.setlocale(locale.LC_ALL, locale_name)
         if torch.get_num_threads() != threads:
             torch.set_num_threads(threads)
         if torch.get_default_device() != device:
             torch.set_default_device(None if device.type == "cpu" else device)
-        torch.set_grad_enabled(gradients)
+        torch.set_grad_enabled(grad_enabled)
         restore_loggers()
 
 
 @contextmanager
 def torch_threads(count: int) -> Iterator[None]:
-    """In this thread, PyTorch uses ``count`` threads until the block ends."""
+    """Makes PyTorch use ``count`` threads for the calling thread until the block ends."""
     with _lock:
         before = torch.get_num_threads()
         torch.set_num_threads(count)
-        # A new thread starts with the number that any thread has set last.
+        # A new thread starts with the number that any thread has set last. So another thread sets
+        # the old number again.
         other = threading.Thread(target=torch.set_num_threads, args=(before,))
         other.start()
         other.join()

@@ -1,4 +1,4 @@
-"""A lock that stays usable in a copy of the process."""
+"""A lock that stays usable in a forked process."""
 
 from __future__ import annotations
 
@@ -7,7 +7,10 @@ import threading
 
 
 class ForkSafeLock:
-    """A reentrant lock for ``with``, to be kept in a module. It is free in a forked child, where the thread that held it doesn't exist."""
+    """A reentrant lock for module-level state, to be used in a ``with`` statement.
+
+    It is unlocked in a forked child, where the thread that held it doesn't exist.
+    """
 
     def __init__(self) -> None:
         self._renew()

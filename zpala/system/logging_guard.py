@@ -1,7 +1,7 @@
-"""Sends the messages of zpala's loggers to a node's handlers, even if the user's code configures ``logging`` in another way.
+"""Sends zpala's log messages to a node's handlers, however the user's code configures ``logging``.
 
-``logging.config.dictConfig`` disables all existing loggers by default, and ``logging.disable`` silences the whole process. Outside of a
-node, zpala is a library and obeys such settings.
+``logging.config.dictConfig`` disables all existing loggers by default, and ``logging.disable``
+silences the whole process. Outside of a node, zpala is a library and obeys such settings.
 """
 
 from __future__ import annotations
@@ -9,11 +9,14 @@ from __future__ import annotations
 import logging
 
 _LOGGER = logging.getLogger("zpala")
-_handlers: tuple[logging.Handler, ...] = ()  # of the running node
+_handlers: tuple[logging.Handler, ...] = ()  # the handlers of the running node
 
 
 def set_handlers(*handlers: logging.Handler) -> None:
-    """From now on, zpala's messages from INFO upwards go to ``handlers`` instead of the root logger. No handlers undo this."""
+    """Sends zpala's messages from INFO upwards to ``handlers`` instead of the root logger.
+
+    A call without handlers undoes this.
+    """
     global _handlers
     before = _handlers
     _handlers = handlers
@@ -27,19 +30,19 @@ def set_handlers(*handlers: logging.Handler) -> None:
 
 
 def restore_loggers() -> None:
-    """Undoes all changes that would keep messages from the handlers of ``set_handlers``. Does nothing if there are none."""
+    """Undoes all changes that would keep messages from the handlers of ``set_handlers``, if any."""
     if not _handlers:
         return
     if silenced_level := logging.root.manager.disable:
         logging.disable(logging.NOTSET)
-        # so that the user's libraries stay quiet
+        # The user's libraries must stay as quiet as the user wanted.
         logging.root.setLevel(max(logging.root.level, silenced_level + 1))
     for name, logger in logging.root.manager.loggerDict.copy().items():
         if name.startswith("zpala.") and isinstance(logger, logging.Logger):
             _enable(logger, logging.NOTSET, propagate=True)
     _enable(_LOGGER, logging.INFO, propagate=False)
     for handler in _handlers:
-        # ``dictConfig`` also closes handlers, but a ``FileHandler`` opens its file again
+        # ``dictConfig`` also closes handlers, but a ``FileHandler`` opens its file again.
         _LOGGER.addHandler(handler)
 
 

@@ -1,4 +1,4 @@
-"""Notices when memory becomes short, so that a node stops with a checkpoint before the system kills it without one."""
+"""Notices when memory runs low, so that a node saves a checkpoint before the system kills it."""
 
 from __future__ import annotations
 
@@ -14,11 +14,12 @@ from typing import Final
 from zpala.system.cgroups import group_folders
 
 LOOK_S: Final = 1.0
-STOP_SHARE: Final = 0.9  # of the available memory, unless there is a limit in MB
-# bytes; on a large machine, less than 10 % is enough for the last checkpoints
+STOP_SHARE: Final = 0.9  # fraction of the available memory that may be used without a limit in MB
+# The most bytes to keep free. On a large machine, the last checkpoints need less than 10 %.
 RESERVE_MAX: Final = 2 * 10**9
-WARN_SHARE: Final = 0.8  # of the limit
-# of cgroup v2 and v1: the limit, the usage, and the lines of memory.stat with pages of files, subgroups included
+WARN_SHARE: Final = 0.8  # fraction of the limit above which the node warns
+# For cgroup v2 and v1: the file with the limit, the file with the usage, and the entries of
+# memory.stat that count the page cache, subgroups included.
 GROUP_FILES: Final = (
     ("memory.max", "memory.current", ("inactive_file", "active_file")),
     (
@@ -32,17 +33,14 @@ _log = logging.getLogger(__name__)
 
 
 def available_bytes(root: Path = Path("/")) -> int:
-    """Bytes of memory of this machine, or the smallest limit of this process's control groups (cgroup v2 and v1). ``root``: for tests."""
-    return min(
-        [
-            os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"),
-            *(limit for limit, _ in _control_groups(root)),
-        ]
-    )
+    """Returns the machine's memory in bytes, or the smallest limit of this process's cgroups."""
+    physical = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    limits = [limit for limit, _ in _control_groups(root)]
+    return min([physical, *limits])
 
 
 def free_bytes(root: Path = Path("/")) -> int:
-    """Bytes that this process can still get: what all processes leave of the machine's memory and of the limits of its control groups."""
+    """Returns how many bytes this process can still get from the machine and its control groups."""
     free = [limit - used for limit, used in _control_groups(root)]
     with suppress(OSError, ValueError, KeyError):
         free.append(1024 * int(_numbers(root / "proc/meminfo")["MemAvailable:"]))
@@ -50,20 +48,25 @@ def free_bytes(root: Path = Path("/")) -> int:
 
 
 def _control_groups(root: Path) -> Iterator[tuple[int, int]]:
-    """(limit, used), in bytes, of every control group of this process that has a limit. Pages of files are not counted as used."""
+    """Yields the limit and the usage in bytes of each of this process's cgroups that has a limit.
+
+    The page cache doesn't count as used.
+    """
     for folder in group_folders("memory", root):
-        for limit, usage, file_pages in GROUP_FILES:
+        for limit_file, usage_file, cache_entries in GROUP_FILES:
             with suppress(OSError, ValueError):  # no such file, or no limit: "max"
-                most, used, files = int((folder / limit).read_text()), 0, 0
+                limit = int((folder / limit_file).read_text())
+                used = 0
+                cached = 0
                 with suppress(OSError, ValueError):
-                    used = int((folder / usage).read_text())
+                    used = int((folder / usage_file).read_text())
                     numbers = _numbers(folder / "memory.stat")
-                    files = sum(int(numbers.get(name, 0)) for name in file_pages)
-                yield most, max(0, used - files)
+                    cached = sum(int(numbers.get(name, 0)) for name in cache_entries)
+                yield limit, max(0, used - cached)
 
 
 def _numbers(file: Path) -> dict[str, str]:
-    """The second word of every line, by the first."""
+    """Reads a file with a name and a number on each line, and returns the numbers by name."""
     return {
         words[0]: words[1]
         for words in map(str.split, file.read_text().splitlines())
@@ -72,7 +75,11 @@ def _numbers(file: Path) -> dict[str, str]:
 
 
 def used_bytes() -> int:
-    """Resident memory in bytes without pages of files, which the system can free. Without /proc, it is the peak of resident memory."""
+    """Returns this process's resident memory in bytes.
+
+    Pages that are backed by files don't count, because the system can free them. Without /proc, the
+    result is the peak of resident memory.
+    """
     try:
         _, resident, shared, *_ = Path("/proc/self/statm").read_text().split()
     except OSError:
@@ -82,43 +89,54 @@ def used_bytes() -> int:
 
 
 class MemoryLimit:
-    """``limit_mb``: most memory of this process, in megabytes of 10^6 bytes.
+    """Decides when a node has to stop for lack of memory.
 
-    "auto": memory is short when less than 10 % of the ``available`` bytes are free, whoever uses the others. The largest nodes stop first:
-    a small one continues as long as it could double.
+    Args:
+        limit_mb: The most memory that this process may use, in megabytes of 10^6 bytes, or "auto".
+            With "auto", memory is low when less than 10 % of ``available`` is free, no matter which
+            processes use the rest. The largest nodes stop first: a small node continues as long as
+            it could double its size.
+        available: The result of ``available_bytes``.
     """
 
     def __init__(self, limit_mb: int | str, available: int) -> None:
-        self.passed = False  # memory has been short
+        self.passed = False  # whether the limit has ever been exceeded
         self._limit = int(1e6 * limit_mb) if isinstance(limit_mb, int) else None
         self._reserve = min(round((1 - STOP_SHARE) * available), RESERVE_MAX)
         self._warned = False
-        self._look_at = 0.0
+        self._next_check_at = 0.0
 
     def exceeded(self, now: float) -> bool:
-        """Whether memory has ever been short; checks every ``LOOK_S`` seconds. ``now``: monotonic seconds."""
-        if now >= self._look_at and not self.passed:
-            self._look_at = now + LOOK_S
-            used = used_bytes()
-            text = f"this node's memory is {used / 1e6:.0f} MB; "
-            if self._limit is not None:
-                text += f"its limit is {self._limit / 1e6:.0f} MB (node.max_memory_mb)"
-                self.passed, near, then = (
-                    used > self._limit,
-                    used > WARN_SHARE * self._limit,
-                    "above the limit",
-                )
-            else:
-                free, least = free_bytes(), min(self._reserve, used)
-                text += f"all processes leave {free / 1e6:.0f} MB free on this machine or in its control group"
-                self.passed, near, then = (
-                    free < least,
-                    free < 2 * least,
-                    f"below {least / 1e6:.0f} MB",
-                )
-            if self.passed or (near and not self._warned):
-                self._warned = True
-                _log.warning(
-                    "%s%s", text, "" if self.passed else f": {then} it saves a checkpoint and stops"
-                )
+        """Returns whether the limit has ever been exceeded. Measures every ``LOOK_S`` seconds.
+
+        Args:
+            now: The time in seconds of a monotonic clock.
+        """
+        if now >= self._next_check_at and not self.passed:
+            self._next_check_at = now + LOOK_S
+            self._measure()
         return self.passed
+
+    def _measure(self) -> None:
+        """Updates ``passed``. Warns when the limit is exceeded, and once when it is near."""
+        used = used_bytes()
+        text = f"this node's memory is {used / 1e6:.0f} MB; "
+        if self._limit is not None:
+            text += f"its limit is {self._limit / 1e6:.0f} MB (node.max_memory_mb)"
+            self.passed = used > self._limit
+            is_near = used > WARN_SHARE * self._limit
+            stop_condition = "above the limit"
+        else:
+            free = free_bytes()
+            required = min(self._reserve, used)
+            text += (
+                f"all processes leave {free / 1e6:.0f} MB free on this machine or in its control "
+                "group"
+            )
+            self.passed = free < required
+            is_near = free < 2 * required
+            stop_condition = f"below {required / 1e6:.0f} MB"
+        if self.passed or (is_near and not self._warned):
+            self._warned = True
+            outlook = "" if self.passed else f": {stop_condition} it saves a checkpoint and stops"
+            _log.warning("%s%s", text, outlook)

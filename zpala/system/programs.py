@@ -1,6 +1,7 @@
-"""Finds the programs that each of several simulators in one thread has started, so that those of a crashed one can be killed.
+"""Tracks which simulator has started which programs, to kill the programs of a crashed one.
 
-Linux lists the children of every thread. Elsewhere no program is found, and the simulator's ``close`` must end it.
+Several simulators can share a thread, and Linux lists the children of every thread. On other
+systems no program is found, and the simulator's ``close`` must end its programs.
 """
 
 from __future__ import annotations
@@ -13,7 +14,9 @@ from pathlib import Path
 
 
 class Programs:
-    """The child processes of ``count`` simulators. Only the thread that calls the simulators may use it.
+    """The child processes of ``count`` simulators.
+
+    Only the thread that calls the simulators may use this object.
 
     Attributes:
         any_started: Whether any simulator has ever started a program.
@@ -30,28 +33,30 @@ class Programs:
         try:
             yield
         finally:
-            now = _children_of_this_thread()
-            self._started[simulator] = (self._started[simulator] & now) | (now - before)
-            if now - before:
+            after = _children_of_this_thread()
+            started = after - before
+            self._started[simulator] = (self._started[simulator] & after) | started
+            if started:
                 self.any_started = True
 
     @contextmanager
     def killed_after(self, simulator: int) -> Iterator[None]:
-        """Kills the programs of ``simulator``, and all that they have started, at the end of the block.
+        """Kills the programs of ``simulator`` and their descendants at the end of the block.
 
-        If it has started more programs than any other simulator, one of them may serve all, such as a display. Then none is killed.
+        If it has started more programs than any other simulator, one of them may serve all
+        simulators, such as a display server. Then none is killed.
         """
-        own = self._started[simulator] & _children_of_this_thread()
-        others = [
+        programs = self._started[simulator] & _children_of_this_thread()
+        other_counts = [
             len(started) for number, started in enumerate(self._started) if number != simulator
         ]
-        is_shared = bool(others) and len(own) > max(others)
-        # before the block, which may end a parent and orphan its children
-        doomed = [] if is_shared else _with_descendants(own)
+        is_shared = bool(other_counts) and len(programs) > max(other_counts)
+        # List the descendants now, because the block may end a parent and orphan its children.
+        to_kill = [] if is_shared else _with_descendants(programs)
         try:
             yield
         finally:
-            for pid in doomed:
+            for pid in to_kill:
                 with suppress(OSError):
                     os.kill(pid, signal.SIGKILL)
 
@@ -62,7 +67,7 @@ def _children_of_this_thread() -> set[int]:
 
 def _with_descendants(pids: Iterable[int]) -> list[int]:
     family = list(pids)
-    for pid in family:  # it grows
+    for pid in family:  # the list grows during the loop
         with suppress(OSError):
             for thread in Path(f"/proc/{pid}/task").iterdir():
                 family.extend(_listed_in(thread / "children"))

@@ -8,27 +8,36 @@ from collections.abc import Sequence
 
 from zpala.errors import ExitCode
 
-# tools signal a process and its group, so Ctrl-C may come twice within this time
+# Some tools signal both a process and its group, so one Ctrl-C may arrive twice within this time.
 SAME_SIGNAL_S = 0.5
 
 
 def ending_signals() -> tuple[signal.Signals, ...]:
-    """Signals that stop a process cleanly: SIGINT, SIGTERM, SIGUSR1, and SIGHUP unless it is ignored (nohup)."""
-    hangup = (signal.SIGHUP,) if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN else ()
-    return (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, *hangup)
+    """Returns the signals that stop a process cleanly. SIGHUP is left out under ``nohup``."""
+    signals = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1)
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+        return signals
+    return (*signals, signal.SIGHUP)
 
 
 def signal_name(number: int) -> str:
-    """What a person calls signal ``number``."""
+    """Returns the name of signal ``number`` for messages, such as "Ctrl-C" or "SIGTERM"."""
     return "Ctrl-C" if number == signal.SIGINT else signal.Signals(number).name
 
 
 def status_after(number: int) -> int:
-    """The exit status after signal ``number``. Batch schedulers restart a job that ends with 75."""
+    """Returns the exit status after signal ``number``.
+
+    It is 75 after SIGTERM and SIGUSR1, because batch schedulers restart a job that ends with 75.
+    """
     return int(ExitCode.STOPPED) if number in (signal.SIGTERM, signal.SIGUSR1) else 128 + number
 
 
 def end_on_signals(numbers: Sequence[int] = ()) -> None:
-    """Makes signals (``numbers``, or all that end a node) end the process at once, with their exit status, until others handle them."""
+    """Makes signals end the process at once with their exit status, until other handlers are set.
+
+    Args:
+        numbers: The signals. The default is all ``ending_signals``.
+    """
     for number in numbers or ending_signals():
         signal.signal(number, lambda number, frame: os._exit(status_after(number)))

@@ -1,8 +1,9 @@
 """Keeps the output of zpala apart from other output of the same process.
 
-Environments print, too: with Python's ``print``, with C's ``printf``, from processes that they start, and even at the process's exit.
-They also close and replace ``sys.stdout`` and ``sys.stderr``. ``separate_output`` keeps copies of both streams for zpala, and sends all
-other output to stderr. Any thread may print.
+Environments print, too: with Python's ``print``, with C's ``printf``, from processes that they
+start, and even at the process's exit. They also close and replace ``sys.stdout`` and
+``sys.stderr``. ``separate_output`` keeps copies of both streams for zpala, and sends all other
+output to stderr. Any thread may print.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from typing import IO, NoReturn
 
 from zpala.system.locks import ForkSafeLock
 
-STDOUT, STDERR = 1, 2  # descriptors
+STDOUT, STDERR = 1, 2  # file descriptors
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,10 +34,11 @@ _lock = ForkSafeLock()  # reentrant, because a signal handler may print while it
 
 
 def separate_output() -> None:
-    """From now on, only ``own_stdout`` writes to this process's stdout. Call it before any code of an environment.
+    """Reserves this process's stdout for ``own_stdout``, and sends all other output to stderr.
 
-    Also reports crashes in compiled code on stderr. Does nothing the second time, or if the caller has replaced ``sys.stdout`` (a test, a
-    notebook).
+    Call it before any code of an environment runs. It also makes crashes in compiled code print a
+    traceback on stderr. It does nothing the second time, or if the caller has replaced
+    ``sys.stdout``, as tests and notebooks do.
     """
     global _own
     if _own is not None or sys.stdout is not sys.__stdout__:
@@ -45,10 +47,10 @@ def separate_output() -> None:
         _open_if_closed(descriptor)
     if sys.stdout is not None:
         sys.stdout.flush()
-    # child processes don't inherit these
+    # Child processes don't inherit these copies.
     _own = _Streams(_open(os.dup(STDOUT), sys.stdout), _open(os.dup(STDERR), sys.stderr))
-    if isinstance(sys.stdout, io.TextIOWrapper):  # buffering and encoding errors as for stderr
-        # seeks in a file, which is not possible after dup2
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        # Buffer and encode as stderr does. This call seeks in a file, so it must precede dup2.
         sys.stdout.reconfigure(line_buffering=True, errors="backslashreplace")
     os.dup2(STDERR, STDOUT)
     if not faulthandler.is_enabled():
@@ -56,19 +58,23 @@ def separate_output() -> None:
 
 
 def own_stdout() -> IO[str]:
-    """The stream for results. It encodes any text."""
+    """Returns zpala's stream for results. It can encode any text."""
     return sys.stdout if _own is None else _own.stdout
 
 
 def own_stderr() -> IO[str]:
-    """The stream for errors and log lines. It encodes any text."""
+    """Returns zpala's stream for errors and log lines. It can encode any text."""
     return sys.stderr if _own is None else _own.stderr
 
 
 def print_result(text: str) -> bool:
-    """Prints ``text`` and a newline on stdout. Returns False if the reader has closed the pipe (``zpala ... | head``).
+    """Prints ``text`` and a newline on stdout.
 
-    Raises OSError for any other problem.
+    Returns:
+        False if the reader has closed the pipe (``zpala ... | head``), else True.
+
+    Raises:
+        OSError: Writing failed for any other reason.
     """
     return _print(own_stdout(), text)
 
@@ -80,7 +86,10 @@ def print_error(text: str) -> None:
 
 
 def discard_output(stream: IO[str]) -> None:
-    """Drops buffered and all later output of ``stream``. An error at the interpreter's exit would change the exit status to 120."""
+    """Drops the buffered and all later output of ``stream``.
+
+    Otherwise a write error at the interpreter's exit would change the exit status to 120.
+    """
     with suppress(OSError, ValueError, AttributeError):
         descriptor = os.open(os.devnull, os.O_WRONLY)
         try:
@@ -90,9 +99,10 @@ def discard_output(stream: IO[str]) -> None:
 
 
 def end_process(status: int) -> NoReturn:
-    """Ends the process after its exit functions, with all output.
+    """Runs the exit functions, flushes all output and ends the process.
 
-    Skips the interpreter's shutdown, which takes 0.6 s with PyTorch, and waits forever for threads that an environment has left.
+    Skips the interpreter's shutdown, which takes 0.6 s with PyTorch and would wait forever for
+    threads that an environment has left running.
     """
     atexit._run_exitfuncs()  # noqa: SLF001  # the only public way to run them is that shutdown
     flush_all()
@@ -108,7 +118,10 @@ def flush_all() -> None:
 
 
 def reopen_standard_streams() -> None:
-    """Gives a child process new objects for ``sys.stdout`` and ``sys.stderr``. The inherited ones were set up for other files."""
+    """Gives a child process new objects for ``sys.stdout`` and ``sys.stderr``.
+
+    The inherited objects were set up for other files.
+    """
     sys.stdout = sys.__stdout__ = _open(STDOUT, sys.stdout)  # type: ignore[misc, assignment]
     sys.stderr = sys.__stderr__ = _open(STDERR, sys.stderr)  # type: ignore[misc, assignment]
 
@@ -125,7 +138,10 @@ def _print(stream: IO[str], text: str) -> bool:
 
 
 def _open_if_closed(descriptor: int) -> None:
-    """Opens ``descriptor`` if it is closed (``>&-``). Otherwise the next file or socket would get this number, and receive output."""
+    """Points ``descriptor`` to the null device if it is closed (``>&-``).
+
+    Otherwise the next file or socket would get this number, and receive the output.
+    """
     try:
         os.fstat(descriptor)
     except OSError:
@@ -136,7 +152,10 @@ def _open_if_closed(descriptor: int) -> None:
 
 
 def _open(descriptor: int, like: IO[str] | None) -> IO[str]:
-    """Returns a stream to ``descriptor`` with the encoding of ``like``. It encodes any text, and stays open until the process ends."""
+    """Returns a stream to ``descriptor`` with the encoding of the stream ``like``.
+
+    It can encode any text, and stays open until the process ends.
+    """
     _open_if_closed(descriptor)
     encoding = getattr(like, "encoding", "utf-8")
     return open(

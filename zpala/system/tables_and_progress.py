@@ -1,4 +1,4 @@
-"""Output of commands: tables of results, and the progress of what takes more than a few seconds."""
+"""Displays the output of commands: tables of results, and progress bars for slow work."""
 
 from __future__ import annotations
 
@@ -14,17 +14,23 @@ from rich.table import Table
 
 from zpala.system.stdio import own_stderr, own_stdout
 
-WIDTH = 160  # without a terminal
-METRICS_SHOWN = 4  # metrics of the environment that a table has columns for
+WIDTH = 160  # columns of text if there is no terminal
+METRICS_SHOWN = 4  # the most metrics of the environment that get a column in a table
 
 
 def in_notebook() -> bool:
-    """Whether the program is a notebook. It can't move the cursor, although its streams call themselves terminals."""
+    """Returns whether the program runs in a notebook.
+
+    A notebook can't move the cursor, although its streams claim to be terminals.
+    """
     return Console().is_jupyter
 
 
 def console_for(stream: IO[str], **options: Any) -> Console:
-    """A console that writes to ``stream``, without colours and live views in a notebook. It prints strings as they are."""
+    """Returns a console that writes to ``stream`` and interprets no markup in strings.
+
+    In a notebook, it has no colours and no live views.
+    """
     force_terminal = False if in_notebook() else None
     return Console(
         file=stream,
@@ -37,16 +43,15 @@ def console_for(stream: IO[str], **options: Any) -> Console:
 
 
 def text_of(table: Table) -> str:
-    """``table`` as wide as the terminal, but so wide that no word or number is cut."""
+    """Renders ``table`` as wide as the terminal, or wider if a word or number would be cut."""
     terminal = console_for(own_stdout())
     file = StringIO()
     console = Console(
         file=file, width=WIDTH, force_terminal=False, force_jupyter=False, markup=False, emoji=False
     )
-    least = console.measure(table).minimum + len(table.columns)
-    console.print(
-        table, width=max(least, terminal.width if terminal.is_terminal else WIDTH), crop=False
-    )
+    min_width = console.measure(table).minimum + len(table.columns)
+    width = terminal.width if terminal.is_terminal else WIDTH
+    console.print(table, width=max(min_width, width), crop=False)
     return "\n".join(line.rstrip() for line in file.getvalue().splitlines() if line.strip())
 
 
@@ -54,10 +59,11 @@ def text_of(table: Table) -> str:
 def progress(text: str) -> Iterator[Callable[[float], None]]:
     """Shows ``text`` and a bar on stderr until the block ends, if stderr is a terminal.
 
-    Yields: a function to call with the share of the work that is done, 0 to 1.
+    Yields:
+        A function to call with the fraction of the work that is done, from 0 to 1.
     """
     console = console_for(own_stderr())
-    # bars of several threads would overwrite each other
+    # The bars of several threads would overwrite each other.
     in_main = threading.current_thread() is threading.main_thread()
     hidden = not console.is_terminal or console.is_dumb_terminal or not in_main
     columns = (
@@ -66,6 +72,6 @@ def progress(text: str) -> Iterator[Callable[[float], None]]:
         TaskProgressColumn(),
         TimeElapsedColumn(),
     )
-    with Progress(*columns, console=console, transient=True, disable=hidden) as shown:
-        task = shown.add_task(text, total=None)
-        yield lambda share: shown.update(task, total=1.0, completed=share)
+    with Progress(*columns, console=console, transient=True, disable=hidden) as bar:
+        task = bar.add_task(text, total=None)
+        yield lambda fraction: bar.update(task, total=1.0, completed=fraction)

@@ -25,7 +25,7 @@ class Supervisor:
         self.failures: list[Error] = []
 
     def report(self, failure: Error) -> None:
-        """Keeps the error that ended a thread."""
+        """Records the error that ended a thread."""
         self.failures.append(failure)
 
     def raise_if_failed(self) -> None:
@@ -35,12 +35,17 @@ class Supervisor:
 
 
 class Worker:
-    """A thread that runs ``body(worker)``, which calls ``ready()`` once and returns soon after ``stopping`` is set.
+    """A thread that runs ``body(worker)``.
 
-    It is a daemon: a thread that hangs doesn't keep the process alive.
+    It is a daemon, so a thread that hangs doesn't keep the process alive.
 
     Args:
-        failure: Class of the error for a thread that raised an exception, which is then its ``__cause__``, or that timed out.
+        name: The thread's name, with which its error messages begin.
+        body: A function that calls ``worker.ready()`` once, and returns soon after
+            ``worker.stopping`` is set.
+        supervisor: The object that receives the error if the body fails after it was ready.
+        failure: The class of the error for a timeout or for an exception of the body, which becomes
+            the error's ``__cause__``.
     """
 
     def __init__(
@@ -55,7 +60,7 @@ class Worker:
         self._body = body
         self._supervisor = supervisor
         self._failure = failure
-        self._started = threading.Event()  # or failed before that
+        self._started = threading.Event()  # set when the body is ready or has failed before that
         self._start_error: Error | None = None
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
 
@@ -65,11 +70,16 @@ class Worker:
             self._thread.start()
 
     def start(self, limit_s: float = 10.0, progress: Callable[[], bool] = lambda: False) -> None:
-        """Starts the thread; returns when its body has called ``ready()``.
+        """Starts the thread, and waits until its body has called ``ready()``.
 
         Args:
-            progress: polled while waiting; may raise; true restarts the timeout of ``limit_s`` seconds.
-        Raises: ``failure`` if the body fails before it is ready, with its exception as the cause, or after the timeout.
+            limit_s: The timeout in seconds.
+            progress: A function that is polled while waiting. If it returns True, the timeout
+                starts again. Its exceptions are passed on.
+
+        Raises:
+            Error: The body failed before it was ready, or the timeout has passed. The error has the
+                class ``failure``.
         """
         self.launch()
         deadline = time.monotonic() + limit_s
@@ -83,7 +93,7 @@ class Worker:
             raise self._start_error
 
     def ready(self) -> None:
-        """Called by the body when its setup is complete."""
+        """Reports that the setup is complete. The body calls this."""
         self._started.set()
 
     def join(self, limit_s: float = 10.0) -> None:
@@ -109,7 +119,7 @@ class Worker:
                 self._started.set()
 
     def _failure_from(self, error: BaseException) -> Error:
-        """Adds the thread's name to ``error``. An ``Error`` keeps its exit status."""
+        """Wraps ``error`` in a failure that names the thread. An ``Error`` keeps its exit code."""
         exit_code = error.exit_code if isinstance(error, Error) else None
         failure = self._failure(f"{self.name}: {type(error).__name__}: {error}", exit_code)
         failure.__cause__ = error
@@ -119,20 +129,26 @@ class Worker:
 def call_in_thread(
     function: Callable[[], T], limit_s: float, progress: Callable[[], bool] = lambda: False
 ) -> T:
-    """Calls ``function``, which uses an environment, in a new thread, as a run does. Returns its result or raises its exception.
+    """Calls ``function``, which uses an environment, in a new thread, as a training run does.
 
-    Raises TimeoutError after ``limit_s`` seconds without ``progress``, see ``Worker.start``.
+    Returns the function's result, or raises its exception.
+
+    Raises:
+        TimeoutError: ``limit_s`` seconds have passed without ``progress``, see ``Worker.start``.
     """
-    found: list[T] = []
+    results: list[T] = []
 
     def body(worker: Worker) -> None:
-        found.append(function())
+        results.append(function())
         worker.stopping.set()  # this thread may end
         worker.ready()
 
     try:
         Worker("environment", body, Supervisor()).start(limit_s, progress)
     except Error as failed:
-        text = f"the environment has not returned from a call for {limit_s:g} s. If it is just slow, increase environment.timeout_s"
+        text = (
+            f"the environment has not returned from a call for {limit_s:g} s. "
+            "If it is just slow, increase environment.timeout_s"
+        )
         raise failed.__cause__ or TimeoutError(text) from None
-    return found[0]
+    return results[0]

@@ -9,12 +9,12 @@ from zpala.system.cgroups import available_cores, cpu_quota
 
 
 def torch_variables() -> dict[str, str]:
-    """Returns zpala's defaults for the variables that PyTorch, OpenMP and BLAS read when they are imported.
+    """Returns zpala's defaults for the variables that PyTorch, OpenMP and BLAS read on import.
 
-    * Waiting OpenMP threads sleep instead of spinning. Otherwise nodes on one machine block each other's cores (two nodes with two threads
-      each on two cores learned 20 to 140 times slower).
+    * Waiting OpenMP threads sleep instead of spinning. Otherwise nodes on one machine block each
+      other's cores (two nodes with two threads each on two cores learned 20 to 140 times slower).
     * Large tensors use pages of 2 MB. This saves 2 to 9 % of an update of PPO with images.
-    * A container's quota limits the number of threads, because OpenMP and BLAS ignore it.
+    * A container's quota limits the number of threads, because OpenMP and BLAS ignore the quota.
     """
     variables = {"OMP_WAIT_POLICY": "PASSIVE", "GOMP_SPINCOUNT": "0", "THP_MEM_ALLOC_ENABLE": "1"}
     if cpu_quota() is not None:
@@ -23,7 +23,7 @@ def torch_variables() -> dict[str, str]:
 
 
 def prepare_import() -> None:
-    """Sets the ``torch_variables`` that the user hasn't set. Does nothing once PyTorch is imported, because they would have no effect."""
+    """Sets the ``torch_variables`` that the user hasn't set, unless PyTorch is imported already."""
     if "torch" not in sys.modules:
         for name, value in torch_variables().items():
             os.environ.setdefault(name, value)

@@ -1,4 +1,4 @@
-"""Settings of a node's process, made before its threads start: cores, file descriptors, allocator and arithmetic."""
+"""Tunes a node's process before its threads start: cores, open files, allocator and arithmetic."""
 
 from __future__ import annotations
 
@@ -13,11 +13,12 @@ import torch
 
 from zpala.system.cgroups import available_cores
 
-# longest time that a thread keeps the GIL, so that the proxy answers within milliseconds
+# The longest time that a thread keeps the GIL. It is short, so that the proxy thread answers within
+# milliseconds.
 SWITCH_INTERVAL_S = 0.0002
-_TRIM_THRESHOLD = -1  # glibc, malloc.h: M_TRIM_THRESHOLD and M_MMAP_THRESHOLD
+_TRIM_THRESHOLD = -1  # M_TRIM_THRESHOLD and M_MMAP_THRESHOLD of glibc's malloc.h
 _MMAP_THRESHOLD = -3
-_LARGEST_KEPT_BYTES = (2**30, 2**25)  # older versions refuse more than half of a heap of 64 MiB
+_LARGEST_KEPT_BYTES = (2**30, 2**25)  # older glibc refuses more than half of a 64 MiB heap
 _TUNED_BY_USER = (
     "GLIBC_TUNABLES",
     "MALLOC_TRIM_THRESHOLD_",
@@ -27,42 +28,46 @@ _TUNED_BY_USER = (
 
 
 def prepare_process(threads: int, *, deterministic: bool = False) -> None:
-    """Call this before the first parallel operation.
+    """Tunes this process for training. Call it before the first parallel operation.
 
     Args:
-        threads: of PyTorch.
-        deterministic: use only operations that give the same bits every time; PyTorch raises where a CUDA device has none.
+        threads: The number of threads that PyTorch uses.
+        deterministic: Whether to use only operations that give the same bits every time. PyTorch
+            then raises an error if a CUDA device has no such version of an operation.
     """
     if deterministic:
         os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # read by cuBLAS when it starts
         torch.use_deterministic_algorithms(True)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    with suppress(OSError, ValueError):  # a kernel that allows less than the hard limit
+    with suppress(OSError, ValueError):  # the kernel may allow less than the hard limit
         hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))  # every peer needs some
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))  # every peer needs descriptors
     if not any(name in os.environ for name in _TUNED_BY_USER):
         keep_freed_memory()
-    # arithmetic on denormal numbers is tens of times slower; also in PyTorch's own threads
+    # Arithmetic on denormal numbers is tens of times slower. PyTorch's own threads, too, get this
+    # setting.
     torch.set_flush_denormal(True)
     torch.set_num_threads(threads)
 
 
 def keep_freed_memory(mallopt: Callable[[int, int], int] | None = None) -> None:
-    """Makes glibc keep freed blocks of up to a gigabyte for the next update, or of up to 32 MiB where it is older than 2.35.
+    """Makes glibc keep freed blocks of up to 1 GiB (32 MiB before glibc 2.35) for the next update.
 
-    Otherwise the system zeroes them page by page, which takes a tenth of the time of a minibatch of 256 images. The process then never
-    returns memory to the system.
+    Otherwise the system zeroes them page by page, which takes a tenth of the time of a minibatch of
+    256 images. The price is that the process never returns memory to the system.
 
     Args:
-        mallopt: glibc's function, which returns 0 if it refuses a value.
+        mallopt: A replacement for glibc's function of this name, which returns 0 if it refuses a
+            value.
     """
     with suppress(OSError, AttributeError):  # another C library
         mallopt = mallopt or ctypes.CDLL(None).mallopt
-        # The second setting switches off glibc's own threshold, which grows: alone it would make everything slower.
+        # Setting the trim threshold switches off glibc's adaptive mmap threshold. Without a larger
+        # mmap threshold, that would make everything slower.
         if any(mallopt(_MMAP_THRESHOLD, size) for size in _LARGEST_KEPT_BYTES):
             mallopt(_TRIM_THRESHOLD, 2**31 - 1)
 
 
 def share_of_cores(nodes: int) -> int:
-    """Cores that this process may use, divided among ``nodes`` nodes of this machine; at least 1."""
+    """Returns the cores per node, at least 1, if ``nodes`` nodes share this process's cores."""
     return max(1, available_cores() // max(1, nodes))

@@ -1,11 +1,13 @@
-"""The program that leads the process group of a ``ChildProcess``, and ends the group when the parent is gone, even after ``kill -9``.
+"""A program that ends the process group of a ``ChildProcess`` when the parent is gone.
 
-Only the parent holds the pipe on stdin. It writes the child's process id, and the kernel closes the pipe when the parent ends. A thread in
-the child couldn't do this job, because a hanging simulator may hold the interpreter's lock. The program imports nothing of zpala, so it
-starts within milliseconds. It inherits blocked signals, so it outlives a SIGTERM that a scheduler sends to all processes.
+The watchdog leads that group. Only the parent holds the pipe on the watchdog's stdin. The parent
+writes the child's process id to it, and the kernel closes it when the parent ends, even after
+``kill -9``. A thread in the child couldn't do this job, because a hanging simulator may hold the
+GIL. The watchdog imports nothing of zpala, so it starts within milliseconds. It inherits blocked
+signals, so it outlives a SIGTERM that a scheduler sends to all processes.
 
-Programs may leave the group, as simulators do that are started with ``setsid``. They still inherit the environment variable ``MARK``, by
-which ``kill_marked`` finds them on Linux.
+Programs may leave the group, for example simulators that are started with ``setsid``. They still
+inherit the environment variable ``MARK``, by which ``kill_marked`` finds them on Linux.
 """
 
 import os
@@ -36,12 +38,15 @@ def _variables_of(pid: str) -> list[bytes]:
     try:
         with open(f"/proc/{pid}/environ", "rb") as file:
             return file.read().split(b"\0")
-    except OSError:  # it has ended, or belongs to another user
+    except OSError:  # the process has ended, or belongs to another user
         return []
 
 
 def watch(grace_s: float, mark: str) -> None:
-    """Waits for the end of the parent. Then it gives the child ``grace_s`` seconds to end after SIGTERM, and kills all its programs."""
+    """Waits until the parent has ended, then kills the child and all its programs.
+
+    The child first gets SIGTERM and ``grace_s`` seconds to end.
+    """
     try:
         with suppress(OSError, ValueError):  # the child has ended, or there is none
             child = int(sys.stdin.buffer.read())

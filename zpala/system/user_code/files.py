@@ -1,8 +1,9 @@
 """Imports the user's Python files as modules.
 
-``/home/me/envs/mine.py`` becomes ``<digest of its folder>.mine`` below this module. So it never replaces an installed module, and
-files with the same name in two folders are different modules. Spawned processes find the file when they unpickle its objects, because they
-inherit ``sys.path``, which has the folder. A folder with an ``__init__.py`` is a package, so relative imports work.
+``/home/me/envs/mine.py`` becomes ``<digest of its folder>.mine`` below this module. So it never
+replaces an installed module, and files with the same name in two folders are different modules.
+Spawned processes find the file when they unpickle its objects, because they inherit ``sys.path``,
+which has the folder. A folder with an ``__init__.py`` is a package, so relative imports work.
 """
 
 from __future__ import annotations
@@ -28,20 +29,20 @@ from zpala.system.locks import ForkSafeLock
 from zpala.system.paths import user_path
 
 STORED_NAME = re.compile(r"object:(\w+)_[0-9a-f]{16}")  # see ``objects``
-SCRIPT = sys.modules["__main__"]  # of the program that imports zpala
+SCRIPT = sys.modules["__main__"]  # the main module of the program that imports zpala
 PACKAGE = Path(__file__).resolve().parents[2]
 
-# in a checkout, the shipped ones lie beside the package
+# In a checkout, zpala's topologies lie beside the package.
 _TOPOLOGIES = PACKAGE.parent / "topologies"
 _NOT_THE_USERS = [
     PACKAGE,
     _TOPOLOGIES,
-    *(Path(sysconfig.get_path(kind)).resolve() for kind in ("stdlib", "purelib", "platlib")),
+    *(Path(sysconfig.get_path(name)).resolve() for name in ("stdlib", "purelib", "platlib")),
 ]
-# by module: its file, and the file's content at the import
+# Maps each imported module to its file and to the file's content at the time of the import.
 _imported_texts: dict[str, tuple[Path, bytes]] = {}
 _importing = threading.local()
-# ``invalidate_caches`` can raise KeyError if two threads call it at once
+# ``invalidate_caches`` can raise KeyError if two threads call it at once.
 _caches_lock = ForkSafeLock()
 _log = logging.getLogger(__name__)
 
@@ -53,32 +54,39 @@ class ImportStopped(BaseException):
 
 
 def file_label(name: str) -> str:
-    """``path/to/file.py:attribute`` without the folders; the name of a stored object without prefix and digest; other names unchanged."""
+    """Returns the short form of a name of user code, for messages.
+
+    ``path/to/file.py:attribute`` loses its folders, and the name of a stored object loses its
+    prefix and digest. Other names stay unchanged.
+    """
     if stored := STORED_NAME.match(name):
         return stored[1] + name[stored.end() :]
     return os.path.basename(name) if _names_file(name) else name
 
 
 def absolute_file(name: str) -> str:
-    """``path/to/file.py:attribute`` with an absolute path; other names unchanged.
+    """Makes the path in ``path/to/file.py:attribute`` absolute. Returns other names unchanged.
 
-    A run may come from another machine. So a missing /a/b/file.py is searched as b/file.py and file.py in the working directory.
+    A run may come from another machine. So if /a/b/file.py is missing, b/file.py and file.py are
+    tried in the working directory.
     """
     if not _names_file(name):
         return name
     file, _, attribute = os.fspath(user_path(name)).rpartition(":")
     if os.path.isabs(file) and not os.path.exists(file):
         parts = Path(file).parts
-        if found := next(
-            filter(os.path.isfile, (os.path.join(*parts[i:]) for i in range(1, len(parts)))), None
-        ):
-            _log.warning("%s doesn't exist on this machine: using %s", file, os.path.abspath(found))
-            file = found
+        suffixes = (os.path.join(*parts[start:]) for start in range(1, len(parts)))
+        local_file = next(filter(os.path.isfile, suffixes), None)
+        if local_file:
+            _log.warning(
+                "%s doesn't exist on this machine: using %s", file, os.path.abspath(local_file)
+            )
+            file = local_file
     return f"{os.path.abspath(file)}:{attribute}"
 
 
 def is_users(path: Path) -> bool:
-    """Returns whether the file or folder ``path`` belongs to the user, and not to Python, an installed package or zpala."""
+    """Returns whether ``path`` belongs to the user, not to Python, a package or zpala."""
     if {"site-packages", "dist-packages"} & set(path.parts):
         return False
     resolved = path.resolve()
@@ -90,7 +98,7 @@ def _names_file(name: str) -> bool:
 
 
 def script_attribute(name: str) -> Any:
-    """Returns the object that ``path/to/file.py:attribute`` names if the file is the calling script, else None."""
+    """Returns the object ``path/to/file.py:attribute`` if the file is the main script, or None."""
     file, _, attribute = name.rpartition(":")
     if file == "__main__" or (_names_file(name) and _is_script(user_path(file))):
         return getattr(sys.modules["__main__"], attribute, None)
@@ -103,18 +111,24 @@ def _is_script(path: Path) -> bool:
 
 
 def stop_import() -> None:
-    """Call this where a program begins to train. If this thread is only importing the program for one of its functions, the import ends
-    here, with all that was defined so far. So a script needs no ``if __name__ == "__main__"``."""
+    """Ends the import of the user's script. Call this where a program begins to train.
+
+    If this thread is only importing the script for one of its functions, the import ends here, with
+    all that was defined so far. So a script needs no ``if __name__ == "__main__"``. Outside such an
+    import, the call does nothing.
+    """
     if getattr(_importing, "depth", 0):
         raise ImportStopped
 
 
 def import_file(path: Path) -> ModuleType:
-    """Imports the Python file ``path``, once; the program's own script is not run again. Doesn't catch its exceptions.
+    """Imports the Python file ``path`` once, and passes on the exceptions of its code.
+
+    The program's own script is not run again.
 
     Raises:
-        FileNotFoundError: the file doesn't exist.
-        ConfigError: the file's name can't be a module name.
+        FileNotFoundError: The file doesn't exist.
+        ConfigError: The file's name can't be a module name.
     """
     path = path.resolve(strict=True)
     if _is_script(path):
@@ -128,13 +142,12 @@ def import_file(path: Path) -> ModuleType:
         sys.path.append(str(root))
     with _caches_lock:
         importlib.invalidate_caches()  # the file may be newer than the cached listing of its folder
-    return importlib.import_module(
-        ".".join([__name__, _digest(str(root)), *path.relative_to(root).with_suffix("").parts])
-    )
+    parts = path.relative_to(root).with_suffix("").parts
+    return importlib.import_module(".".join([__name__, _digest(str(root)), *parts]))
 
 
 def import_root(path: Path) -> Path:
-    """Returns the folder that holds the Python file ``path``, or the outermost package around it."""
+    """Returns the folder that holds the Python file ``path`` or its outermost package."""
     root = path.parent
     while (root / "__init__.py").is_file() and "." not in root.name:
         root = root.parent
@@ -142,7 +155,10 @@ def import_root(path: Path) -> Path:
 
 
 def forget_edited_files() -> None:
-    """Lets ``import_file`` import files again that have changed. A notebook outlives many edits, and can't reload these modules itself."""
+    """Makes ``import_file`` import files again that have changed.
+
+    A notebook outlives many edits, and can't reload these modules itself.
+    """
     for module, (path, text) in list(_imported_texts.items()):
         with suppress(OSError):
             if path.read_bytes() != text:
@@ -151,7 +167,10 @@ def forget_edited_files() -> None:
 
 @contextmanager
 def searched_first(*folders: str) -> Iterator[None]:
-    """Within the block, ``folders`` and the working directory come first in ``sys.path``; afterwards last, so installed modules win."""
+    """Puts ``folders`` and the working directory first in ``sys.path`` within the block.
+
+    Those that were new stay at the end of ``sys.path`` afterwards, so installed modules win.
+    """
     wanted = list(dict.fromkeys([*folders, os.getcwd()]))
     sys.path.extend([folder for folder in wanted if folder not in sys.path])
     sys.path[:0] = wanted
@@ -167,14 +186,19 @@ class _Loader(SourceFileLoader):
     """Runs a file that can import modules from its folder."""
 
     def get_code(self, fullname: str) -> CodeType:
-        """Compiles the file itself. Python's cache of bytecode misses an edit that keeps the size and the second of the last one."""
+        """Compiles the file without Python's bytecode cache.
+
+        The cache misses an edit that keeps the file's size and is made in the same second as the
+        previous one.
+        """
         text = self.get_data(self.path)
         _imported_texts[fullname] = Path(self.path), text
         return self.source_to_code(text, self.path)
 
     def exec_module(self, module: ModuleType) -> None:
         _importing.depth = getattr(_importing, "depth", 0) + 1
-        arguments, sys.argv = sys.argv, [self.path]  # a script would not understand zpala's
+        arguments = sys.argv
+        sys.argv = [self.path]  # a script would not understand zpala's arguments
         try:
             with searched_first(os.path.dirname(self.path)), suppress(ImportStopped):
                 super().exec_module(module)
@@ -184,7 +208,7 @@ class _Loader(SourceFileLoader):
 
 
 class _Finder(MetaPathFinder):
-    """Finds modules named by ``import_file``, in this process and in those that inherit its ``sys.path``."""
+    """Finds the modules of ``import_file``, also in processes that inherit ``sys.path``."""
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
@@ -199,10 +223,10 @@ class _Finder(MetaPathFinder):
             spec = ModuleSpec(fullname, None, is_package=True)
             spec.submodule_search_locations = [root]
             return spec
-        found = PathFinder.find_spec(fullname, path, target)
-        if found is not None and isinstance(found.loader, SourceFileLoader):
-            found.loader = _Loader(fullname, found.loader.path)
-        return found
+        file_spec = PathFinder.find_spec(fullname, path, target)
+        if file_spec is not None and isinstance(file_spec.loader, SourceFileLoader):
+            file_spec.loader = _Loader(fullname, file_spec.loader.path)
+        return file_spec
 
 
 def _digest(folder: str) -> str:

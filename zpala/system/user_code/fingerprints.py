@@ -1,6 +1,7 @@
-"""Reduces objects to what they do, so that equal code gets an equal fingerprint in every program.
+"""Reduces objects to their behaviour, so that equal code has the same fingerprint in every program.
 
-The bytes of a pickle also depend on the names of files and cells, on line numbers, on the order of sets, and on addresses in memory.
+A plain pickle would not do: its bytes also depend on the names of files and notebook cells, on line
+numbers, on the order of sets, and on addresses in memory.
 """
 
 from __future__ import annotations
@@ -9,7 +10,8 @@ import sys
 from types import CodeType
 from typing import Any
 
-# These attributes of modules and classes hold places or addresses. Pydantic derives its own from the fields, which remain.
+# These attributes of modules and classes hold source locations or memory addresses. Pydantic
+# derives its attributes from the fields, which remain in the fingerprint.
 _INCIDENTAL = {
     "__file__",
     "__firstlineno__",
@@ -25,7 +27,10 @@ _INCIDENTAL = {
 
 
 def essence(value: Any) -> Any:
-    """Returns what a fingerprint contains in place of ``value``, or None for ``value`` itself, as ``Pickler.persistent_id`` does."""
+    """Returns what a fingerprint contains in place of ``value``, or None to keep ``value``.
+
+    This is the convention of ``Pickler.persistent_id``.
+    """
     if isinstance(value, str):  # a pickle shows whether two equal strings are one object
         return value.encode(errors="surrogatepass")
     if isinstance(value, CodeType):

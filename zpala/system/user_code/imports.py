@@ -1,6 +1,7 @@
-"""Loads the user's code by name: ``package.module:attribute``, ``path/to/file.py:attribute``, or the name of a stored object.
+"""Loads the user's code by name, and describes its exceptions with their file and line.
 
-``raised_at`` gives the file and line of the code's exceptions.
+A name is ``package.module:attribute``, ``path/to/file.py:attribute``, or the name of a stored
+object (see ``objects.py``).
 """
 
 from __future__ import annotations
@@ -20,26 +21,36 @@ from zpala.system.user_code.objects import is_stored_object, stored_object
 
 
 class NotDefined(ConfigError):
-    """A file or module has been imported, and lacks the attribute. ``module`` lets the caller suggest another one."""
+    """A file or module has been imported, but lacks the attribute.
+
+    Attributes:
+        module: The imported module, from which the caller can suggest another attribute.
+    """
 
     module: ModuleType
 
 
 @own_settings_kept(importing=True)
 def load(name: str) -> Any:
-    """Returns the function, class or object called ``name``. A file, a module or a pickle is loaded only once.
+    """Returns the function, class or object called ``name``.
+
+    A file, a module or a pickle is loaded only once.
 
     Raises:
         NotDefined: The file or module has no such attribute.
-        ConfigError: There is no such file, module or stored object, or its code raised an exception.
+        ConfigError: There is no such file, module or stored object, or its code raised an
+            exception.
     """
     place, _, attribute = name.rpartition(":")
     try:
         if is_stored_object(name):
             return stored_object(name)
-        module = _import_file(place) if place.endswith(".py") else _import_module(place, attribute)
-    except (Exception, SystemExit) as error:  # of the user's code
-        # nothing was found, so no code of the user ran
+        if place.endswith(".py"):
+            module = _import_file(place)
+        else:
+            module = _import_module(place, attribute)
+    except (Exception, SystemExit) as error:  # the user's code may raise anything
+        # In this case nothing was found, so no code of the user ran.
         if isinstance(error, ConfigError) and not raised_at(error):
             raise
         action = f"load {file_label(name)}" if is_stored_object(name) else f"import {place}"
@@ -55,7 +66,7 @@ def load(name: str) -> Any:
 
 
 def install_advice(error: BaseException) -> str:
-    """Returns what to install if ``error`` comes from an import that failed, else an empty string."""
+    """Returns what to install if ``error`` comes from a failed import, else an empty string."""
     if not isinstance(error, ImportError) or not error.name:
         return ""
     package, dot, _ = error.name.partition(".")
@@ -67,10 +78,10 @@ def install_advice(error: BaseException) -> str:
 
 
 def parse_call(text: str) -> tuple[str, list[Any], dict[str, Any]]:
-    """Name, positional and keyword arguments of ``Name(1, key=[2, 3])``.
+    """Parses ``Name(1, key=[2, 3])`` into the name, positional arguments and keyword arguments.
 
     Raises:
-        ValueError: an argument is not a Python literal.
+        ValueError: The text is not one call, or an argument is not a Python literal.
     """
     name, bracket, rest = text.partition("(")
     try:
@@ -78,20 +89,25 @@ def parse_call(text: str) -> tuple[str, list[Any], dict[str, Any]]:
         if (
             not isinstance(call, ast.Call)
             or not isinstance(call.func, ast.Name)
-            or None in [each.arg for each in call.keywords]
+            or any(keyword.arg is None for keyword in call.keywords)
         ):
             raise ValueError("it is not one call")
         args = [ast.literal_eval(value) for value in call.args]
         kwargs = {str(keyword.arg): ast.literal_eval(keyword.value) for keyword in call.keywords}
     except (SyntaxError, ValueError):
         raise ValueError(
-            f"can't read {text!r}: write Name or Name(key=value), with numbers, quoted strings, lists, True or None"
+            f"can't read {text!r}: "
+            "write Name or Name(key=value), with numbers, quoted strings, lists, True or None"
         ) from None
     return name.strip(), args, kwargs
 
 
 def raised_at(error: BaseException) -> str:
-    """Where ``error`` was raised, as `` (file:line)``: in the user's code, else in a package; empty if it was in zpala."""
+    """Returns " (file:line)" for the place where ``error`` was raised.
+
+    The last place in the user's code is preferred to a place in a package. The result is empty if
+    zpala raised the error and no code of the user was involved.
+    """
     if isinstance(error, SyntaxError) and error.filename:
         return f" ({error.filename}:{error.lineno})"
     frames = [
@@ -99,10 +115,10 @@ def raised_at(error: BaseException) -> str:
         for frame in traceback.extract_tb(error.__traceback__)
         if not frame.filename.startswith("<")
     ]
-    own = [frame for frame in frames if is_users(Path(frame.filename))]
-    if not own and (not frames or PACKAGE in Path(frames[-1].filename).parents):
+    user_frames = [frame for frame in frames if is_users(Path(frame.filename))]
+    if not user_frames and (not frames or PACKAGE in Path(frames[-1].filename).parents):
         return ""
-    frame = (own or frames)[-1]
+    frame = (user_frames or frames)[-1]
     return f" ({frame.filename}:{frame.lineno})"
 
 
@@ -114,23 +130,21 @@ def _import_module(name: str, attribute: str) -> ModuleType:
         if error.name is None or not (name == error.name or name.startswith(f"{error.name}.")):
             raise
         raise ConfigError(
-            f"module {name!r} not found. Install it, add its folder to PYTHONPATH, or name the file: path/to/{name}.py:{attribute}"
+            f"module {name!r} not found. Install it, add its folder to PYTHONPATH, "
+            f"or name the file: path/to/{name}.py:{attribute}"
         ) from None
 
 
 def _import_file(name: str) -> ModuleType:
     path = user_path(name)
     if not path.is_file():
-        raise ConfigError(
-            f"file {str(path)!r} not found" + ("" if path.is_absolute() else f" in {Path.cwd()}")
-        )
+        searched_in = "" if path.is_absolute() else f" in {Path.cwd()}"
+        raise ConfigError(f"file {str(path)!r} not found{searched_in}")
     return import_file(path)
 
 
 def describe(error: BaseException) -> str:
-    """Type, text, and the line that raised it, if the text has no place already."""
-    return (
-        str(error)
-        if isinstance(error, Error)
-        else f"{type(error).__name__}: {error}{raised_at(error)}"
-    )
+    """Returns the type, message and place of ``error``, or only the message of a zpala error."""
+    if isinstance(error, Error):
+        return str(error)
+    return f"{type(error).__name__}: {error}{raised_at(error)}"

@@ -1,12 +1,17 @@
-"""Names for the functions, classes and objects that a Python program passes as settings, because settings hold only names.
+"""Gives names to the functions, classes and objects that a Python program passes as settings.
 
-A function or class of an importable file becomes ``path/to/file.py:attribute`` or ``module:attribute``. All other objects are stored by
-value with cloudpickle: lambdas, closures, instances, and everything of the calling script or notebook, whose variables can be rebound and
-which must not run again. A name such as ``object:schedule_1f0c2b3a9d2e77c1`` has a label, eight digits of the object's fingerprint, which
-is equal for equal code and values, and eight digits of a digest of the pickle. So a name has only one meaning.
+Settings can hold only names. A function or class of an importable file becomes
+``path/to/file.py:attribute`` or ``module:attribute``. Everything else becomes a *stored object*,
+which cloudpickle stores by value: lambdas, closures, instances, and all that the calling script or
+notebook defines, because its variables can be rebound and it must not run again.
 
-The objects of one call share one pickle, so that they still share their classes and global variables when another process loads them.
-A pickle begins with a line of JSON, the ``Header``, which can be read without running any code.
+A name such as ``object:schedule_1f0c2b3a9d2e77c1`` has three parts: a label, eight digits of the
+object's fingerprint, which is equal for equal code and values, and eight digits of a digest of the
+pickle. So a name has only one meaning.
+
+The objects of one call share one pickle, so that they still share their classes and global
+variables when another process loads them. A pickle begins with a line of JSON, the ``Header``,
+which can be read without running any code.
 """
 
 from __future__ import annotations
@@ -44,14 +49,15 @@ from zpala.system.user_code.fingerprints import essence
 if TYPE_CHECKING:
     from gymnasium.envs.registration import EnvSpec
 
-# on another machine: the folder below which the user's files have their usual paths
+# On a remote machine, this environment variable names the folder that the user's files were copied
+# to. Below that folder, they have their original paths.
 SHIPPED_VARIABLE = "SHIPPED_BY_ZPALA"
 
-# these determine the bytecode
+# The implementation and its version determine the bytecode.
 _PYTHON = f"{sys.implementation.name} {sys.version_info.major}.{sys.version_info.minor}"
 _CLASS_ID = re.compile("[0-9a-f]{32}")  # cloudpickle's random id of a class
 
-_pickles: dict[str, bytes] = {}  # by name
+_pickles: dict[str, bytes] = {}  # maps the name of each stored object to its pickle
 _lock = threading.Lock()  # held while cloudpickle's settings are changed
 
 
@@ -73,13 +79,21 @@ class Header:
 
 
 def name_of(value: Any) -> str:
-    """Returns the name that settings store for ``value``. Raises ConfigError if it has to be pickled, and can't be."""
+    """Returns the name that settings store for ``value``.
+
+    Raises:
+        ConfigError: The value has to be pickled, and can't be.
+    """
     label = _label(value)
     return names_of({label: value})[label]
 
 
 def names_of(values: Mapping[str, Any]) -> dict[str, str]:
-    """Returns the name for each of ``values``, whose keys are settings. Raises ConfigError with the key of one that can't be pickled."""
+    """Returns the name that settings store for each of ``values``, which are keyed by setting.
+
+    Raises:
+        ConfigError: A value has to be pickled, and can't be. The message names its setting.
+    """
     names = {
         setting: name for setting, value in values.items() if (name := _importable_name(value))
     }
@@ -98,15 +112,23 @@ def is_stored_object(name: str) -> bool:
 
 
 def comparable_name(name: str) -> str:
-    """Returns the name of a stored object without the digest of its pickle, which can differ for equal code; other names unchanged."""
+    """Returns a stored object's name without the digest of its pickle, and other names unchanged.
+
+    The digest can differ for equal code.
+    """
     return name[:-8] if is_stored_object(name) else name
 
 
 def pickle_of(name: str) -> bytes:
-    """Returns the pickle of the stored object ``name``. Raises ConfigError unless this process has named it or was given it."""
+    """Returns the pickle of the stored object ``name``.
+
+    Raises:
+        ConfigError: This process has neither created nor received the pickle.
+    """
     if name not in _pickles:
         raise ConfigError(
-            f"{name} is an object that a Python program stored in its run directory. Use that run, or pass the object itself"
+            f"{name} is an object that a Python program stored in its run directory. "
+            "Use that run, or pass the object itself"
         )
     return _pickles[name]
 
@@ -117,13 +139,20 @@ def known_pickles() -> dict[str, bytes]:
 
 
 def add_pickles(pickles: Mapping[str, bytes]) -> None:
-    """Makes the names in ``pickles`` loadable. Nothing is unpickled until a name is used, and a known name keeps its meaning."""
+    """Makes the names in ``pickles`` loadable.
+
+    Nothing is unpickled until a name is used, and a known name keeps its meaning.
+    """
     for name, pickled in pickles.items():
         _pickles.setdefault(name, pickled)
 
 
 def header_of(name: str) -> Header:
-    """Returns the header of the stored object ``name``. Raises ConfigError if its pickle is missing or damaged."""
+    """Returns the header of the stored object ``name``.
+
+    Raises:
+        ConfigError: The pickle is missing or damaged.
+    """
     pickled = pickle_of(name)
     try:
         intact = name in _names_in(pickled)
@@ -131,13 +160,16 @@ def header_of(name: str) -> Header:
         intact = False
     if not intact:
         raise ConfigError(
-            f"the pickle of {name} is damaged. Copy the run directory again, or pass the object itself"
+            f"the pickle of {name} is damaged. "
+            "Copy the run directory again, or pass the object itself"
         )
     return _header(pickled)
 
 
 def stored_object(name: str) -> Any:
-    """Returns this process's copy of the stored object ``name``. Doesn't catch the exceptions of the modules that it imports.
+    """Returns this process's copy of the stored object ``name``.
+
+    The exceptions of the modules that it imports are passed on.
 
     Raises:
         ConfigError: The pickle is missing or damaged, or another version of Python wrote it.
@@ -145,7 +177,8 @@ def stored_object(name: str) -> Any:
     python = header_of(name).python
     if python != _PYTHON:  # the bytecode of another version can crash the interpreter
         raise ConfigError(
-            f"{file_label(name)} was stored by {python}, and {_PYTHON} can't load it. Use {python}, or pass the object itself"
+            f"{file_label(name)} was stored by {python}, and {_PYTHON} can't load it. "
+            f"Use {python}, or pass the object itself"
         )
     objects, _ = _unpickle(_pickles[name])
     return objects[name]
@@ -153,9 +186,12 @@ def stored_object(name: str) -> Any:
 
 @contextmanager
 def registrations_of(name: str) -> Iterator[None]:
-    """Within the block, Gymnasium's registry has the entries that were stored with ``name``, if that is a stored object. Load it before.
+    """Puts the entries that were stored with ``name`` into Gymnasium's registry for the block.
 
-    This matters in the program that stored it: its own entries may have changed since, and their classes are not the stored copies.
+    Load the object first. If ``name`` is not a stored object, nothing happens.
+
+    This matters in the program that stored the object: its own entries may have changed since, and
+    their classes are not the stored copies.
     """
     import gymnasium
 
@@ -172,7 +208,7 @@ def registrations_of(name: str) -> Iterator[None]:
         gymnasium.registry.update(replaced)
 
 
-# ---- names ----------------------------------------------------------------------------------------------------------------------------
+# ---- names ---------------------------------------------------------------------------------------
 
 
 def _importable_name(value: Any) -> str | None:
@@ -194,9 +230,10 @@ def _importable_name(value: Any) -> str | None:
 
 
 def _scripts() -> set[str]:
-    """Returns the names of the modules that must not run again: the main program, and modules that have called zpala during their import.
+    """Returns the names of the modules that must not run again.
 
-    In a worker of ``multiprocessing``, the main program is called ``__mp_main__``.
+    These are the main program, and modules that are calling zpala during their import. In a worker
+    of ``multiprocessing``, the main program is called ``__mp_main__``.
     """
     running = [
         frame.f_globals.get("__name__", "")
@@ -230,21 +267,23 @@ def _header(pickled: bytes) -> Header:
     return dataclasses.replace(header, folders=[root + folder for folder in header.folders])
 
 
-# ---- pickles --------------------------------------------------------------------------------------------------------------------------
+# ---- pickles -------------------------------------------------------------------------------------
 
 
 def _pickle(values: Mapping[str, Any]) -> bytes:
-    """Returns the header and the pickle of ``values``, with the registered environments that they mention."""
+    """Returns the header and the pickle of ``values`` and of the environments that they mention."""
     registrations: dict[str, EnvSpec] = {}
     stems = []
     for setting, value in values.items():
         try:
             mentioned = _registrations(_dump(value)[0])
             stems.append(f"{_label(value)}_{_fingerprint((value, mentioned))}")
-        except Exception as error:  # of any type: an object can define how it is pickled
+        except Exception as error:  # any type is possible: an object defines its own pickling
             raise ConfigError(
-                f"{setting}: {_label(value)} can't be pickled for the nodes: {type(error).__name__}: {error}. It includes its attributes "
-                "and the global variables that it uses. Create files, locks and connections when it runs, or import it from a file."
+                f"{setting}: {_label(value)} can't be pickled for the nodes: "
+                f"{type(error).__name__}: {error}. It includes its attributes and the global "
+                "variables that it uses. Create files, locks and connections when it runs, "
+                "or import it from a file."
             ) from error
         registrations.update(mentioned)
     body, modules = _dump((list(values.values()), registrations))
@@ -262,7 +301,10 @@ def _pickle(values: Mapping[str, Any]) -> bytes:
 
 @functools.cache
 def _unpickle(pickled: bytes) -> tuple[dict[str, Any], dict[str, EnvSpec]]:
-    """Returns the objects in ``pickled`` by name, and the registrations that they need. Adds those that Gymnasium doesn't have."""
+    """Returns the objects in ``pickled`` by name, and the Gymnasium registrations that they need.
+
+    Also adds the registrations that are missing from Gymnasium's registry.
+    """
     import gymnasium
 
     with searched_first(*_header(pickled).folders):
@@ -273,11 +315,14 @@ def _unpickle(pickled: bytes) -> tuple[dict[str, Any], dict[str, EnvSpec]]:
 
 
 def _registrations(body: bytes) -> dict[str, EnvSpec]:
-    """Returns the entries of Gymnasium's registry that the pickle ``body`` may use, because another process hasn't registered them.
+    """Returns the entries of Gymnasium's registry that the pickle ``body`` may use.
 
-    Only the first word of an id has to occur in it, because code often composes the rest: ``f"MiniGrid-Empty-{size}-v0"``.
+    They are stored with it, because another process hasn't registered them. Only the first word of
+    an id has to occur in the pickle, because code often composes the rest:
+    ``f"MiniGrid-Empty-{size}-v0"``.
     """
-    # child processes import this module before they set the variables that NumPy reads
+    # Child processes import this module before they set the variables that NumPy reads, so
+    # Gymnasium is imported late.
     import gymnasium
 
     registrations = {}
@@ -309,11 +354,11 @@ def _fingerprint(value: Any) -> str:
 
 @contextmanager
 def _scripts_by_value() -> Iterator[None]:
-    """Within the block, cloudpickle treats all ``_scripts`` as it always treats ``__main__``."""
+    """Makes cloudpickle treat all ``_scripts`` like ``__main__`` within the block."""
     with _lock, ExitStack() as registered:
         for name in _scripts() - {"__main__"} - cloudpickle.list_registry_pickle_by_value():
             module = sys.modules.get(name)
-            # in a main process, ``__mp_main__`` is an alias
+            # In a main process, ``__mp_main__`` is only an alias of ``__main__``.
             if module is not None and module.__name__ == name:
                 cloudpickle.register_pickle_by_value(module)
                 registered.callback(cloudpickle.unregister_pickle_by_value, module)
@@ -323,8 +368,8 @@ def _scripts_by_value() -> Iterator[None]:
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     """Collects the ``modules`` that a pickle imports, and leaves out the ids of classes.
 
-    With its id, loading a class in the program that defined it would overwrite the original's methods with copies, which no longer see
-    the program's variables.
+    With its id, loading a class in the program that defined it would overwrite the original's
+    methods with copies, which no longer see the program's variables.
     """
 
     def __init__(self, file: io.BytesIO) -> None:
@@ -347,7 +392,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
 
 class _EssencePickler(_Pickler):
-    """Writes bytes for a fingerprint, which can't be loaded."""
+    """Writes the bytes from which a fingerprint is computed. They can't be unpickled."""
 
     def persistent_id(self, value: Any) -> Any:
         return essence(value)
@@ -361,7 +406,10 @@ def _without_id(arguments: Sequence[Any]) -> tuple[Any, ...]:
 
 
 def _late_imports(code: CodeType) -> Iterator[str]:
-    """Yields the modules that the import statements of a function name. In ``from a import b``, ``a.b`` may be a module, too."""
+    """Yields the modules that the import statements of a function name.
+
+    For ``from a import b`` it also yields ``a.b``, which may be a module.
+    """
     module = ""
     for instruction in dis.get_instructions(code):
         if instruction.opname == "IMPORT_NAME":

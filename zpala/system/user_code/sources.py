@@ -1,7 +1,8 @@
-"""Finds the user's own source files behind names of code, and computes their checksums.
+"""Finds the user's source files that settings refer to, and computes their checksums.
 
-The files are found by reading import statements, not by watching imports. So the result includes imports within functions that haven't
-run yet, and doesn't depend on what else the process has imported. Modules whose names are computed at run time are not found.
+The files are found by reading import statements, not by watching imports. So the result includes
+imports within functions that haven't run yet, and doesn't depend on what else the process has
+imported. Modules whose names are computed at run time are not found.
 """
 
 from __future__ import annotations
@@ -22,13 +23,19 @@ from zpala.system.paths import user_path
 from zpala.system.user_code.files import import_root, is_users
 from zpala.system.user_code.objects import header_of, is_stored_object
 
-# as in gymnasium.register(entry_point="package.module:Class")
+# Matches the string in gymnasium.register(entry_point="package.module:Class").
 _ENTRY_POINT = re.compile(r"[\w.]+:[\w./-]+")
 _NEVER_TRUE_IN_A_RUN = ("__name__ == '__main__'", "TYPE_CHECKING", "typing.TYPE_CHECKING")
 
 
 class _Source(NamedTuple):
-    """A file with its portable name. Its imports are searched in ``folders`` first."""
+    """A source file of the user.
+
+    Attributes:
+        name: A relative path that is equal on all machines, such as "pkg/sim.py".
+        path: The file's path on this machine.
+        folders: The folders in which its imports are searched first.
+    """
 
     name: PurePosixPath
     path: Path
@@ -36,14 +43,19 @@ class _Source(NamedTuple):
 
 
 def source_files(names: Iterable[str]) -> dict[str, Path]:
-    """Returns the user's files that ``names`` import, directly or not, by names that are equal on all machines, such as "pkg/sim.py".
+    """Returns the user's files that ``names`` import, directly or indirectly.
 
-    The standard library, installed packages and zpala are left out; a package that is installed as editable is the user's. Named files
-    come before the files that they import. The second of two files with one name is called "2/name.py". No code of the user runs.
+    The standard library, installed packages and zpala are left out, but a package that is installed
+    as editable is the user's. No code of the user runs.
 
     Args:
-        names: Values of settings, such as ``path/to/file.py:Class(1)``, ``module:attribute`` or the name of a stored object. Load them
-            before, because their code may extend ``sys.path``.
+        names: Values of settings, such as ``path/to/file.py:Class(1)``, ``module:attribute`` or the
+            name of a stored object. Load them first, because their code may extend ``sys.path``.
+
+    Returns:
+        The paths, keyed by names that are equal on all machines, such as "pkg/sim.py". The second
+            of two files with one name is called "2/name.py". Files that ``names`` refer to come
+            before the files that they import.
     """
     files: dict[str, Path] = {}
     waiting = deque(source for name in names for source in _named(name.partition("(")[0].strip()))
@@ -68,7 +80,7 @@ def source_files(names: Iterable[str]) -> dict[str, Path]:
 
 
 def checksum(path: Path) -> str:
-    """Returns the SHA-256 of a source file in hex digits. The line endings of Windows don't change it."""
+    """Returns the SHA-256 of a source file in hex digits. Windows line endings don't change it."""
     return hashlib.sha256(path.read_bytes().replace(b"\r\n", b"\n")).hexdigest()
 
 
@@ -87,9 +99,8 @@ def _named(name: str) -> Iterator[_Source]:
         path = user_path(place).resolve()
         root = import_root(path)
         folders = [str(path.parent), *folders, str(root)]
-        yield from _files_along(
-            path.relative_to(root).with_suffix("").parts, [str(root)], PurePosixPath(), folders
-        )
+        parts = path.relative_to(root).with_suffix("").parts
+        yield from _files_along(parts, [str(root)], PurePosixPath(), folders)
     elif place:
         yield from _module_files(place, folders)
     registration = gymnasium.registry.get(attribute)
@@ -110,9 +121,8 @@ def _imported_by(source: _Source) -> Iterator[_Source]:
             yield from _module_files(module, source.folders)
         elif level <= len(source.name.parents):
             folder = str(source.path.parents[level - 1])
-            yield from _files_along(
-                relative.split("."), [folder], source.name.parents[level - 1], source.folders
-            )
+            package = source.name.parents[level - 1]
+            yield from _files_along(relative.split("."), [folder], package, source.folders)
 
 
 def _imports(tree: ast.AST) -> Iterator[str]:
@@ -146,20 +156,19 @@ def _module_files(module: str, folders: Sequence[str]) -> Iterator[_Source]:
     if spec is None:
         return
     yield from _file_of(spec, PurePosixPath(top), folders)
-    yield from _files_along(
-        parts, list(spec.submodule_search_locations or ()), PurePosixPath(top), folders
-    )
+    locations = list(spec.submodule_search_locations or ())
+    yield from _files_along(parts, locations, PurePosixPath(top), folders)
 
 
 def _top_level_spec(name: str, folders: Sequence[str]) -> ModuleSpec | None:
     if not name or name == "__main__":
         return None
     imported = getattr(sys.modules.get(name), "__file__", None)
-    # a random.py in ``folders`` would not run
+    # The module comes from Python or a package, so a random.py in ``folders`` would not run.
     if imported is not None and not is_users(Path(imported)):
         return None
     local = PathFinder.find_spec(name, list(folders))
-    # a folder without __init__.py hides no installed package
+    # A folder without __init__.py doesn't hide an installed package.
     if local is not None and local.has_location:
         return local
     try:
@@ -171,7 +180,10 @@ def _top_level_spec(name: str, folders: Sequence[str]) -> ModuleSpec | None:
 def _files_along(
     parts: Sequence[str], locations: list[str], package: PurePosixPath, folders: Sequence[str]
 ) -> Iterator[_Source]:
-    """Yields the file of each of the nested modules ``parts`` of ``package``, whose folders are ``locations``, as far as they exist."""
+    """Yields the files of ``package.a``, ``package.a.b`` and so on, as far as they exist.
+
+    ``parts`` is ``["a", "b", ...]``, and ``locations`` are the folders of ``package``.
+    """
     for part in parts:
         spec = PathFinder.find_spec(part, locations)
         if spec is None:
