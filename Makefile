@@ -4,13 +4,14 @@ VENV ?= .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 CHECKS := $(VENV)/.checks
+DOCS := $(VENV)/.docs
 NODES ?= 4
 RUN_OPTIONS ?=
 # Three workers on two cores, since some tests wait for real processes. A file stays whole in one of them.
 # Containers often forbid compiled files: each of the many processes would compile zpala again.
 PYTEST := PYTHONDONTWRITEBYTECODE= $(BIN)/pytest -n 3 --dist loadfile --no-loadscope-reorder
 
-.PHONY: demo test test-all lint format bench clean
+.PHONY: demo test test-all lint format docs bench clean
 
 demo: $(STAMP)
 	$(BIN)/zpala launch examples/cartpole.toml -n $(NODES) --target-return 475 $(RUN_OPTIONS)
@@ -34,6 +35,11 @@ format: $(CHECKS)
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 
+# The manual as a web site. A warning, such as a broken link, is an error.
+docs: $(DOCS)
+	PATH="$(abspath $(BIN)):$$PATH" mkdocs build --config-file examples/mkdocs.yml
+	@echo "To read it at http://localhost:8000, run: $(PYTHON) -m http.server --bind localhost --directory build/docs"
+
 # Speed of a node on this machine with Pong, in env_steps/s, and what limits it.
 bench: $(STAMP)
 	$(BIN)/zpala bench examples/pong.toml $(RUN_OPTIONS)
@@ -51,4 +57,8 @@ $(STAMP): pyproject.toml constraints.txt
 # What only checks and tests need, so that "make demo" starts sooner.
 $(CHECKS): $(STAMP)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[dev,onnx,wandb]'
+	touch $@
+
+$(DOCS): $(STAMP)
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[docs]'
 	touch $@

@@ -1,4 +1,4 @@
-"""The schedulers of examples/README.md start, move and stop real nodes. Slurm and Ray are real; network namespaces replace pods."""
+"""The schedulers of the manual start, move and stop real nodes. Slurm and Ray are real; network namespaces replace pods."""
 
 from __future__ import annotations
 
@@ -128,7 +128,7 @@ class Pods:
 
 @pytest.mark.skipif(OBSTACLE is not None, reason=str(OBSTACLE))
 def test_a_kubernetes_set_grows_and_shrinks_while_it_trains(processes: Processes, tmp_path: Path) -> None:
-    section = (EXAMPLES / "README.md").read_text().partition("### Kubernetes")[2]
+    section = (EXAMPLES / "docs" / "guides" / "kubernetes.md").read_text()
     commands = section.split("```")[1].partition("kubectl")[0]
     subprocess.run(["sh", "-ec", commands], cwd=tmp_path, env={**os.environ, "PATH": PATH}, timeout=120, check=True)
     pods = Pods(processes)

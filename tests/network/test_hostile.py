@@ -67,7 +67,7 @@ def wait_for_the_end(pair: Pair, xid: m.ExchangeId) -> None:
 
 @pytest.mark.parametrize("initiates", [True, False])
 def test_an_exchange_with_a_raw_peer_adds_half_of_the_difference(pair: Pair, server: RawServer, initiates: bool) -> None:
-    """The messages as gossip/README.md has them. The tests below end before the last one."""
+    """The messages as examples/docs/concepts/exchange.md has them. The tests below end before the last one."""
     change = np.zeros(NUMEL)
 
     def talk() -> None:

@@ -1,7 +1,9 @@
-"""The Markdown pages are correct: links, commands, exit statuses, presets, run files and settings."""
+"""The Markdown pages are correct: links, commands, messages, metrics, presets, run files and generated tables."""
 
 from __future__ import annotations
 
+import ast
+import functools
 import importlib.util
 import re
 import shlex
@@ -12,41 +14,27 @@ from typing import Any
 import pytest
 from typer.main import get_command
 
-from tests.pages.settings_page import page
+import zpala
+from tests.pages.markdown import DOCS, MANUAL, PAGES, ROOT, blocks, commands
+from tests.pages.reference import GENERATORS, page
 from zpala.cli.commands import app
 from zpala.config.precedence import load_config
 from zpala.config.sections import NETWORK_NAMES
 from zpala.config.toml_files import preset_names
-from zpala.errors import ExitCode
 from zpala.gossip.hosts import parse_hosts
 from zpala.network.topology_files import shipped_topologies
 from zpala.rl.environments.make import environment_spec
 from zpala.rl.models.networks import build_network
 
-ROOT = Path(__file__).resolve().parents[2]
-PAGES = {
-    str(path.relative_to(ROOT)): path.read_text(encoding="utf-8")
-    for path in sorted(
-        [*ROOT.glob("*.md"), *(path for folder in ("examples", "tests", "topologies", "zpala") for path in (ROOT / folder).rglob("*.md"))]
-    )
-}
-RUNNING = PAGES["examples/README.md"]
 COMMAND = get_command(app)
 
 
-def block(text: str, after: str) -> str:
-    """The first fenced block after ``after``."""
-    found = re.search(r"```\w*\n(.*?)```", text[text.index(after) :], re.DOTALL)
-    assert found is not None
-    return found[1]
-
-
-def commands(page: str) -> list[str]:
-    """The command lines in a page's blocks and in its running text, without comments."""
-    blocks = [text for language, text in re.findall(r"^```(\w*)\n(.*?)^```", page, re.DOTALL | re.MULTILINE) if not language]
-    lines = [line.removeprefix("$ ") for block in blocks for line in block.splitlines()]
-    spans = [" ".join(span.split()) for span in re.findall(r"`([^`]+)`", re.sub(r"^```.*?^```", "", page, flags=re.DOTALL | re.MULTILINE))]
-    return [line.partition("  #")[0].strip() for line in (*lines, *spans) if re.match(r"(zpala|make|python -m) ", line)]
+@functools.cache
+def source_strings() -> str:
+    """Returns all string constants of zpala, one per line. The parser joins strings that are split over lines."""
+    trees = [ast.parse(path.read_text(encoding="utf-8")) for path in (ROOT / "zpala").rglob("*.py")]
+    constants = [node.value for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Constant)]
+    return "\n".join(constant for constant in constants if isinstance(constant, str))
 
 
 def anchors(page: str) -> set[str]:
@@ -90,49 +78,72 @@ def parse(words: list[str], line: str) -> None:
         command.make_context(line, words)
 
 
-def test_the_exit_statuses_are_those_of_the_code() -> None:
-    rows = re.findall(r"^\| (\d+) \| ([^|]+) \|$", RUNNING, re.MULTILINE)
-    assert {int(status): meaning for status, meaning in rows} == {int(code): code.meaning for code in ExitCode}
+@pytest.mark.parametrize("name", GENERATORS)
+def test_generated_tables_are_up_to_date(name: str) -> None:
+    assert MANUAL[name] == page(name), "run: python -m tests.pages.reference"
 
 
-def test_the_metrics_exist() -> None:
-    source = (ROOT / "zpala" / "node" / "metrics.py").read_text(encoding="utf-8")
-    names = re.findall(r"`((?:charts|gossip)/\w+)`", "".join(PAGES.values()))
-    assert not [name for name in names if f'"{name}"' not in source]
+def test_the_home_page_lists_every_page() -> None:
+    assert not [name for name in MANUAL if name != "README.md" and f"]({name})" not in MANUAL["README.md"]]
+
+
+def test_the_reference_has_every_public_name() -> None:
+    names = re.findall(r"^::: zpala\.(\w+)$", "".join(MANUAL.values()), re.MULTILINE)
+    assert sorted([*names, "__version__"]) == sorted(zpala.__all__)
+
+
+def test_the_messages_of_troubleshooting_are_those_of_the_code() -> None:
+    messages = re.findall(r"^> `(.+)`$", MANUAL["troubleshooting.md"], re.MULTILINE)
+    parts = [part.strip() for message in messages for part in message.split("…")]
+    assert parts
+    assert not [part for part in parts if part not in source_strings()]
+
+
+def test_the_pages_that_the_code_names_exist() -> None:
+    files = [*(ROOT / "zpala").rglob("*.py"), *(ROOT / "zpala").rglob("*.toml"), *DOCS.parent.glob("*.*")]
+    names = {name for file in files for name in re.findall(r"\bexamples/[\w/-]+\.md", file.read_text(encoding="utf-8"))}
+    assert not names - PAGES.keys()
+
+
+def test_the_metrics_are_those_of_the_code() -> None:
+    pattern = r"(?:charts|gossip|system|eval)/\w+"
+    in_code = set(re.findall(rf"^{pattern}$", source_strings(), re.MULTILINE))
+    assert set(re.findall(rf"`({pattern})`", MANUAL["reference/metrics.md"])) == in_code
+    assert set(re.findall(rf"`({pattern})`", "".join(MANUAL.values()))) == in_code
+    statistics = re.findall(r"`losses/(\w+)`", "".join(MANUAL.values()))
+    assert not set(statistics) - set(source_strings().splitlines())
 
 
 def test_all_presets_and_topologies_are_described() -> None:
-    assert not [name for name in preset_names() if f"`{name}`" not in RUNNING]
-    assert not [name for name in shipped_topologies() if f"`{name}`" not in PAGES["topologies/README.md"]]
-
-
-def test_the_reference_of_settings_is_up_to_date() -> None:
-    assert PAGES["examples/settings.md"] == page(), "run: python -m tests.pages.settings_page > examples/settings.md"
+    assert not [name for name in preset_names() if f"`{name}`" not in MANUAL["reference/presets.md"]]
+    assert not [name for name in shipped_topologies() if f"`{name}`" not in MANUAL["guides/topologies.md"]]
 
 
 def test_the_run_file_loads(tmp_path: Path) -> None:
     path = tmp_path / "run.toml"
-    path.write_text(block(RUNNING, "## Run files"))
+    path.write_text(blocks(MANUAL["guides/run-files.md"], "toml")[0])
     config = load_config(path, {}, {})
     assert (config.preset, config.environment.id, config.run.total_env_steps) == ("pala", "ALE/Pong-v5", 4_000_000)
 
 
+def test_the_settings_of_the_zoo_are_those_of_the_preset(tmp_path: Path) -> None:
+    path = tmp_path / "zoo.toml"
+    path.write_text(blocks(MANUAL["start/stable-baselines3.md"], "toml")[0])
+    preset = load_config(None, {"preset": "ppo-cartpole"}, {})
+    assert load_config(path, {}, {}).algorithm.model_dump() == preset.algorithm.model_dump()
+
+
 def test_the_hosts_files_parse() -> None:
-    hosts = parse_hosts(block(RUNNING, "### hosts.txt"), "README.md")
+    hosts = parse_hosts(blocks(MANUAL["reference/hosts-file.md"])[0], "hosts-file.md")
     assert [(host.name, host.port) for host in hosts] == [("10.0.0.11:5670", 5670), ("gpu1", 5670), ("v6", 5670)]
-    keyed = parse_hosts(block(RUNNING, "Add each node's public key"), "README.md")
+    assert len(parse_hosts(blocks(MANUAL["start/several-machines.md"], "text")[0], "several-machines.md")) == 3
+    keyed = parse_hosts(blocks(MANUAL["guides/keys.md"])[1], "keys.md")
     assert len(keyed) == 2
     assert keyed.keyed
 
 
-def test_the_environment_of_the_page_can_be_used(tmp_path: Path) -> None:
-    file = tmp_path / "corridor_of_the_page.py"
-    file.write_text(block(PAGES["zpala/rl/README.md"], "### Your own environment"))
-    assert environment_spec(f"{file}:make").actions.describe() == "discrete 2"
-
-
 def test_the_networks_have_the_sizes_that_are_given() -> None:
-    rows = dict(re.findall(r"^\| `(\w+_\w+)` \| .* \| (\d[\d,]{4,}) \|$", PAGES["zpala/rl/README.md"], re.MULTILINE))
+    rows = dict(re.findall(r"^\| `(\w+_\w+)` \| .* \| (\d[\d,]{4,}) \|$", MANUAL["reference/networks.md"], re.MULTILINE))
     spec = environment_spec("pong")
     assert set(rows) == set(NETWORK_NAMES) - {"auto", "mlp"}
     for name, parameters in rows.items():

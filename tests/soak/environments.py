@@ -2,7 +2,8 @@
 
     xvfb-run -a python tests/soak/environments.py [WORD...]
 
-prints the table of zpala/rl/README.md, or its rows that contain one of the words. Missing packages are named and skipped. ``python -m``
+prints the table of examples/docs/reference/environments.md, or its rows that contain one of the words.
+Missing packages are named and skipped. ``python -m``
 fails here, because jssenv installs a package ``tests`` of its own.
 """
 

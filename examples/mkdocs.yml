@@ -1,0 +1,123 @@
+# The manual as a web site: "make docs" builds it from docs/ into build/docs.
+site_name: zpala
+site_description: Reinforcement learning on several machines, without a central server
+site_dir: ../build/docs
+strict: true
+exclude_docs: |
+  *.py
+  __pycache__/
+not_in_nav: source/
+hooks: [docs/source_links.py]
+extra_css: [style.css]
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+theme:
+  name: material
+  font: false  # the site loads nothing from other servers
+  features: [content.code.copy, navigation.footer, navigation.sections, navigation.tabs, search.highlight]
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+
+markdown_extensions:
+  - admonition
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+      toc_depth: 3
+      # Headings get the same anchors as on a code host.
+      slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [..]
+          options:
+            docstring_section_style: list
+            filters: ["!^_", "^__call__$"]
+            heading_level: 3
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+
+nav:
+  - Home: README.md
+  - Start:
+      - start/first-run.md
+      - start/own-environment.md
+      - start/several-machines.md
+      - start/stable-baselines3.md
+  - Guides:
+      - Environments:
+          - guides/slow-simulator.md
+          - guides/crashes.md
+          - guides/ports-and-folders.md
+          - guides/many-agents.md
+          - guides/traffic-lights.md
+          - guides/action-masks.md
+          - guides/wrappers.md
+          - guides/own-metrics.md
+      - Training:
+          - guides/run-files.md
+          - guides/python.md
+          - guides/resume.md
+          - guides/best-model.md
+          - guides/fine-tune.md
+          - guides/sweep.md
+          - guides/fewer-env-steps.md
+          - guides/speed.md
+      - Your own code:
+          - guides/callbacks.md
+          - guides/curriculum.md
+          - guides/own-network.md
+          - guides/own-algorithm.md
+          - guides/own-training-loop.md
+      - Machines:
+          - guides/ssh.md
+          - guides/start-nodes.md
+          - guides/status-and-stop.md
+          - guides/keys.md
+          - guides/slurm.md
+          - guides/kubernetes.md
+          - guides/ray.md
+          - guides/topologies.md
+      - Using a run:
+          - guides/watch.md
+          - guides/plot.md
+          - guides/video.md
+          - guides/export.md
+          - guides/trust.md
+  - Concepts:
+      - concepts/architecture.md
+      - concepts/exchange.md
+      - concepts/waiting.md
+      - concepts/life-of-a-run.md
+      - concepts/more-machines.md
+      - concepts/algorithms.md
+  - Reference:
+      - reference/api.md
+      - reference/api-algorithms.md
+      - reference/commands.md
+      - reference/settings.md
+      - reference/presets.md
+      - reference/metrics.md
+      - reference/exit-statuses.md
+      - reference/environments.md
+      - reference/networks.md
+      - reference/hosts-file.md
+      - reference/run-directory.md
+  - Troubleshooting: troubleshooting.md
+  - Results: results/README.md

@@ -1,0 +1,99 @@
+"""Runs the manual's Python blocks and the commands of its Start pages, with tiny budgets.
+
+A block whose first line is a comment with a file name is saved as that file. All other Python blocks run in one script.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.end_to_end.processes import Processes
+from tests.pages.markdown import MANUAL, block_commands, blocks
+
+FILE_NAME = re.compile(r"# (\w+\.(?:py|toml))\n")
+CODE = [block for page in MANUAL.values() for language in ("python", "toml") for block in blocks(page, language)]
+FILES = {match[1]: block for block in CODE if (match := FILE_NAME.match(block))}
+SMALLER = {"launch": "--total-env-steps 1000", "eval": "--episodes 2", "video": "--seconds 0.2", "env": "--steps 100"}
+
+# The pages leave these names to the reader.
+SIMULATOR = """
+import gymnasium
+
+def MySimulator(port, output, gui):
+    return gymnasium.make("CartPole-v1")
+"""
+PRELUDE = """
+import functools
+import numpy as np
+import zpala
+from gymnasium.wrappers import RecordEpisodeStatistics as MyWrapper
+from network import Net as MyNetwork
+
+zpala.train = functools.partial(zpala.train, total_env_steps=200, num_envs=2)
+observations = np.zeros((3, 1), np.float32)
+"""
+SCRIPT_PAGES = ("guides/export.md", "guides/own-training-loop.md", "guides/python.md")
+
+
+def run(processes: Processes, line: str) -> None:
+    """Runs a command of a page. The options of ``SMALLER`` come last, so they replace those of the page."""
+    words = shlex.split(re.sub(r"--eval-every \d+", "--eval-every 400", line))[1:]
+    process = processes(*words, *SMALLER.get(words[0], "").split())
+    assert process.end() == 0, f"{line}\n{process.text}"
+
+
+def run_page(processes: Processes, name: str) -> None:
+    for line in block_commands(MANUAL[name]):
+        run(processes, line)
+
+
+@pytest.fixture(autouse=True)
+def _files(tmp_path: Path) -> None:
+    for name, text in FILES.items():
+        (tmp_path / name).write_text(text)
+
+
+def test_no_code_is_left_out() -> None:
+    pages = [name for name, page in MANUAL.items() if not all(map(FILE_NAME.match, blocks(page, "python")))]
+    assert sorted(pages) == sorted(SCRIPT_PAGES)
+    guides = {"simulator.py", "network.py", "mine.py", "plateau.py", "curriculum.py", "my_ring.py", "walkers.py"}
+    assert FILES.keys() == {"corridor.py", "zoo.toml", *guides}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["first-run", "own-environment", "stable-baselines3"])
+def test_a_start_page(processes: Processes, name: str) -> None:
+    run_page(processes, f"start/{name}.md")
+
+
+@pytest.mark.slow
+def test_several_machines_and_the_scripts(processes: Processes, tmp_path: Path) -> None:
+    """The launcher starts lines of this machine without ssh. The script of the page on ONNX reads the policy that is exported here."""
+    processes.hosts(2)
+    launch, *others = block_commands(MANUAL["start/several-machines.md"])
+    options = ["--total-env-steps", "2000", "--eval-every", "500"]
+    launcher = processes(*shlex.split(launch)[1:], *options, HOME=str(tmp_path))
+    assert launcher.end() == 0, launcher.text
+    for line in others:
+        run(processes, line)
+
+    processes.hosts(1)
+    code = [block for name in SCRIPT_PAGES for block in blocks(MANUAL[name], "python")]
+    (tmp_path / "script.py").write_text("\n".join([PRELUDE, *code]))
+    script = processes("script.py", command=[sys.executable])
+    assert script.end() == 0, script.text
+
+
+@pytest.mark.slow
+def test_the_files_of_the_guides(processes: Processes, tmp_path: Path) -> None:
+    """One run uses all of these files, because starting a run takes most of the time."""
+    (tmp_path / "simulator.py").write_text(SIMULATOR + FILES["simulator.py"])
+    code = "--env simulator.py:make --network network.py:Net --algorithm mine.py:Mine --topology my_ring.py"
+    callbacks = "--callback plateau.py:Plateau --callback curriculum.py:Curriculum"
+    run(processes, f"zpala launch -n 2 --num-envs 2 --workers 0 {code} {callbacks}")
+    run(processes, "zpala env check walkers.py:Walkers")
