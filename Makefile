@@ -36,8 +36,9 @@ format: $(CHECKS)
 	$(BIN)/ruff format .
 
 # The manual as a web site. A warning, such as a broken link, is an error.
+# mkdocstrings formats signatures with the ruff that it finds in PATH. The variable hides a notice about the theme's successor, Zensical.
 docs: $(DOCS)
-	PATH="$(abspath $(BIN)):$$PATH" mkdocs build --config-file examples/mkdocs.yml
+	PATH="$(abspath $(BIN)):$$PATH" NO_MKDOCS_2_WARNING=1 mkdocs build --config-file examples/mkdocs.yml
 	@echo "To read it at http://localhost:8000, run: $(PYTHON) -m http.server --bind localhost --directory build/docs"
 
 # Speed of a node on this machine with Pong, in env_steps/s, and what limits it.

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator
+from enum import Enum
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin
 
@@ -50,7 +51,7 @@ def commands() -> list[str]:
     for name, command in by_name.items():
         has_settings = shared.keys() <= {parameter.name for parameter in command.params}
         parameters = [parameter for parameter in command.params if not (has_settings and parameter.name in shared)]
-        rows = [_parameter_row(parameter) for parameter in parameters if has_settings or not parameter.hidden]
+        rows = [_parameter_row(parameter) for parameter in parameters if not parameter.hidden]
         lines += ["", f"## {name}", "", _text(command.help)]
         if rows:
             lines += header + rows
@@ -102,10 +103,13 @@ def _parameter_row(parameter: Any) -> str:
     usage = ", ".join([*parameter.opts, *parameter.secondary_opts])
     if parameter.metavar and not parameter.is_flag:
         usage += f" {parameter.metavar}"
-    if choices := getattr(parameter.type, "choices", None):
-        meaning += f" One of {', '.join(f'`{choice}`' for choice in choices)}."
-    if parameter.show_default and parameter.default is not None and not parameter.is_flag:
-        meaning += f" Default: `{getattr(parameter.default, 'value', parameter.default)}`."
+    default = parameter.default
+    if isinstance(default, Enum):
+        meaning += f" One of {', '.join(f'`{choice.value}`' for choice in type(default))}."
+        default = default.value
+    if parameter.show_default and default is not None and not parameter.is_flag:
+        meaning += f" Default: `{default}`."
+    usage = usage.replace("|", " or ")
     return f"| `{usage}` | {meaning} |"
 
 
