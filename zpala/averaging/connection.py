@@ -1,7 +1,15 @@
 """Averages a model with peers: the learner's side of gossip.
 
-Used by the thread that owns the model: a node's learner, or your own training loop (``zpala.Gossip``). The proxy thread lends buffers to
-this one by number and gets them back: a buffer belongs to one thread at a time, so there are no locks.
+The thread that owns the model uses this module: a node's learner, or your own training loop
+(``zpala.Gossip``). The proxy thread lends it buffers by number, and gets them back. A buffer
+belongs to one thread at a time, so there are no locks.
+
+Terms:
+
+* A *snapshot* is a copy of the parameters. *Publishing* hands one to the proxy.
+* A *delta* is the result of an exchange with a peer: the change to add to the parameters.
+* To *adopt* is to replace the model and the optimiser's state by those of another node.
+* In a *round*, nodes learn at the same time, and average between their optimiser steps.
 """
 
 from __future__ import annotations
@@ -36,13 +44,13 @@ from zpala.network.proxy import Proxy
 from zpala.network.sockets import DEAD_LINK_S
 from zpala.system.threads import Supervisor, Worker
 
-# upper bound on the fraction of the learner's time that copying snapshots takes
-PUBLISH_SHARE = 0.05
-ALONE_S = 0.1  # between two snapshots of a node without live peers
-WAIT_SLICE_S = 0.1
-# optimiser steps between two exchanges of a round, above which nodes need clearly more env_steps
+PUBLISH_SHARE = 0.05  # largest fraction of the learner's time that copying snapshots may take
+ALONE_S = 0.1  # shortest time between two snapshots of a node without live peers
+WAIT_SLICE_S = 0.1  # longest wait between two checks for signals and failed threads
+# With more optimiser steps between two exchanges of a round, nodes need clearly more env_steps.
 SLOW_STALENESS = 16
-# added to gossip.start_timeout_s: a running node sends its state after its update, which may take minutes
+# A joining node waits this much longer than gossip.start_timeout_s, because a running node sends
+# its state only after its update, which may take minutes.
 JOIN_MARGIN_S = 600.0
 
 _log = logging.getLogger(__name__)
@@ -50,11 +58,17 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """Progress of this learner, sent with every snapshot.
+    """The progress of this learner, which is sent with every snapshot.
 
-    ``return_mean``: of this node's last ``return_count`` episodes, its share of the cluster's last 100. ``metrics``: over the same ones,
-    in the order of ``targets``. ``crashes``: the number of these episodes that have crashed. ``prefers_whole``: This node finds a
-    whole batch on every node sooner than a divided one.
+    Attributes:
+        updates: The number of updates that this process has made.
+        env_steps: The number of environment steps that this process has made.
+        return_mean: The mean return of this node's last ``return_count`` episodes.
+        return_count: The number of episodes that this node contributes to the cluster's last 100.
+        metrics: The mean of each target's measure over these episodes, in the order of the targets.
+        crashes: The number of these episodes that have crashed.
+        prefers_whole: Whether this node expects faster training if every node collects a whole
+            batch instead of a part.
     """
 
     updates: int = 0
@@ -68,11 +82,12 @@ class Progress:
 
 @dataclass(frozen=True, slots=True)
 class LiveModel:
-    """The model that learns. A ``Connection`` changes it in place.
+    """The model that is being trained. A ``Connection`` changes it in place.
 
     Attributes:
         schema: The layout of the parameters.
-        vectors: Flat float32 vectors by name: "parameters" first, then the optimiser's vectors, which only new nodes copy.
+        vectors: Flat float32 vectors by name: "parameters" first, then the optimiser's vectors,
+            which only new nodes copy.
         averaged: Returns the parts of the parameters that peers may change.
     """
 
@@ -88,7 +103,8 @@ class ProcessControl:
     Attributes:
         supervisor: Collects the failures of threads.
         interrupted: Is polled in every wait. True ends the wait with ``Interrupted``.
-        terminate: Ends this process as SIGTERM does. If it is None, ``zpala stop`` can't end the process.
+        terminate: Ends this process as SIGTERM does. If it is None, ``zpala stop`` can't end the
+            process.
     """
 
     supervisor: Supervisor
@@ -97,11 +113,18 @@ class ProcessControl:
 
 
 class Connection:
-    """One node's part in gossip, open from ``__enter__`` to ``__exit__``.
+    """One node's link to its peers, open from ``__enter__`` to ``__exit__``.
 
     Args:
-        claim: The node's line, its listening socket, and its key if the lines of hosts.txt have keys.
-        hosts_file: The file of ``cluster.hosts``. Nodes that are appended to it join the run. If it is None, the list doesn't change.
+        claim: The node's rank, its listening socket, and its key if hosts.txt has keys.
+        cluster: The nodes of the run, their topology, and the settings that they must share.
+        goal: The budget and the targets that end the run.
+        history: The state from which this node starts.
+        model: The model to average.
+        control: The ways in which this process may end early.
+        hosts_file: The file of ``cluster.hosts``. Nodes that are appended to it join the run. If it
+            is None, the list doesn't change.
+        clock: Returns monotonic seconds.
     """
 
     def __init__(
@@ -116,32 +139,36 @@ class Connection:
         hosts_file: Path | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self.view = events.View()
-        # its return includes the episodes of a node that has just left
+        self.view = events.View()  # the proxy's newest summary of the cluster
+        # The last view before a peer left. Its mean return still includes that peer's episodes.
         self.view_before_leave: events.View | None = None
         self._updates_since_leave = 0
-        self.record: events.RunRecord | None = None  # the newest, for a checkpoint
-        self.decision = UNDECIDED  # the newest one of the run
+        self.record: events.RunRecord | None = None  # the newest run record, for a checkpoint
+        self.decision = UNDECIDED  # the newest environment arguments that callbacks have set
         self.gate = Gate(cluster.settings.max_staleness, cluster.settings.gate_limit_s)
         self.rounds = Rounds()
         self.version = history.version
         self.optimizer_steps = history.optimizer_steps
         self.adoptions = 0  # number of times that the state of another node was copied
-        self.applied: list[events.DeltaQueued] = []  # by the last ``boundary``, in order
+        # The deltas that the last ``boundary`` or ``poll`` has applied, in order.
+        self.applied: list[events.DeltaQueued] = []
         self.deltas_applied = 0
         self.drained: str | None = None  # why the node has left the run
         self._vectors = model.vectors
         self._parameters = model.vectors["parameters"]
         self._averaged = model.averaged
-        # a training loop may set defaults
-        kind: Any = {
+        # Dtype and device are explicit, because a training loop may change PyTorch's defaults.
+        tensor_options: Any = {
             "dtype": torch.float32,
             "device": "cpu",
             "pin_memory": self._parameters.is_cuda,
         }
-        self._buffers = [torch.empty(self._parameters.numel(), **kind) for _ in range(BUFFERS_MIN)]
+        self._buffers = [
+            torch.empty(self._parameters.numel(), **tensor_options) for _ in range(BUFFERS_MIN)
+        ]
         self._state = {
-            name: torch.empty(vector.numel(), **kind) for name, vector in model.vectors.items()
+            name: torch.empty(vector.numel(), **tensor_options)
+            for name, vector in model.vectors.items()
         }
         nonce = (time.time_ns() // 10**9).to_bytes(4) + secrets.token_bytes(4)
         buffers = [buffer.numpy() for buffer in self._buffers]
@@ -165,66 +192,69 @@ class Connection:
             dead_link_s,
             control.terminate or (lambda: None),
         )
-        self._hosts_file = (
-            None if hosts_file is None else HostsFile(hosts_file, cluster.hosts, cluster.topology)
-        )
-        self._watch = Worker("hosts file", self._watch_hosts, control.supervisor)
+        self._hosts_file: HostsFile | None = None
+        if hosts_file is not None:
+            self._hosts_file = HostsFile(hosts_file, cluster.hosts, cluster.topology)
+        self._hosts_watcher = Worker("hosts file", self._watch_hosts, control.supervisor)
         self._control = control
         self._clock = clock
-        self._lent: deque[int] = deque()  # buffers for the next snapshots
+        self._lent_buffers: deque[int] = deque()  # buffers for the next snapshots
         self._deltas: list[events.DeltaQueued] = []
         self._applied_through = 0  # number of the last delta that was applied
         self._started = False
-        self._informed = False  # a ``View`` has arrived: the cluster's env_steps are known
+        self._has_view = False  # a ``View`` has arrived: the cluster's env_steps are known
         self._state_wanted: int | None = None
         self._adoption: events.AdoptState | None = None
         self._finished = False  # the proxy knows that the run is over for this learner
-        self._gate_closed = False  # as last sent to the proxy
-        self._changed = True  # since the last snapshot
+        self._gate_closed = False  # whether the learner waits for a peer, as last told to the proxy
+        self._changed = True  # the parameters have changed since the last snapshot
         self._published_at = float("-inf")
-        self._published_through = 0
-        self._copy_s = 0.0
-        self._automatic = cluster.settings.max_staleness == "auto"
-        self._position = 0  # what the gate counts: optimiser steps or updates of this process
+        self._published_through = 0  # number of the last delta that a snapshot contains
+        self._copy_s = 0.0  # duration of copying the last snapshot
+        self._staleness_is_auto = cluster.settings.max_staleness == "auto"
+        # Staleness is measured on this counter of the process's optimiser steps or updates.
+        self._position = 0
         self._update_began = 0  # the position at the end of the last update
         self._slow_exchanges_logged = False
 
     def __enter__(self) -> Connection:
         self.proxy.start()
         if self._hosts_file is not None:
-            self._watch.start()
+            self._hosts_watcher.start()
         return self
 
     def __exit__(
         self,
-        kind: type[BaseException] | None,
+        error_type: type[BaseException] | None,
         error: BaseException | None,
-        trace: TracebackType | None,
+        traceback: TracebackType | None,
     ) -> None:
-        # callbacks still run, but there is nobody to tell
+        # Callbacks still run after this, but their decisions can't reach the peers any more.
         self.view = replace(self.view, decides=False)
-        self._watch.stopping.set()
+        self._hosts_watcher.stopping.set()
         self.proxy.stop()
-        with suppress(Error):  # it may hang in a file system
-            self._watch.join(1.0)  # while it runs, the memory of this connection stays in use
+        # While the watcher runs, it keeps this connection in memory. It may hang in a file system.
+        with suppress(Error):
+            self._hosts_watcher.join(1.0)
         while not self.proxy.events.empty():
             if isinstance(event := self.proxy.events.get_nowait(), events.Drained):
                 self.drained = event.reason
 
     def join(self, limit_s: float) -> None:
-        """Waits for the start of the run; on return the model has the run's parameters.
+        """Waits for the start of the run. Afterwards, the model has the run's parameters.
 
-        The timeout restarts while a peer's hosts.txt lacks this node's line.
+        The timeout restarts while a peer's hosts.txt doesn't list this node.
 
         Raises:
-            NetworkError: the run has not started within ``limit_s`` seconds.
-            Error: the peers have rejected this node.
+            NetworkError: The run has not started within ``limit_s`` seconds.
+            Error: The peers have rejected this node.
         """
         deadline = self._clock() + limit_s
-        while not (self._started and self._informed):
+        while not (self._started and self._has_view):
             if self._clock() > deadline:
                 raise NetworkError(
-                    f"the run did not start within {limit_s:g} s. The log lines above name the missing peers"
+                    f"the run did not start within {limit_s:g} s. The log lines above name the "
+                    "missing peers"
                 )
             self._receive(WAIT_SLICE_S)
             self._apply_deltas()
@@ -232,57 +262,73 @@ class Connection:
                 deadline = self._clock() + limit_s
 
     def boundary(self, progress: Progress) -> int:
-        """Call between two updates: applies deltas from peers, publishes the parameters, and waits until the next update may start.
+        """Averages between two updates, and waits until the staleness limit allows the next one.
 
-        Returns: the staleness, see ``gossip.gate``; 0 when there is no neighbour.
-        Raises: ``Interrupted``, ``Error``.
+        Averaging means that it applies the deltas from peers and publishes the parameters.
+
+        Returns:
+            The staleness: the number of updates since the last new parameters from a neighbour, or
+            0 if there is no neighbour.
+
+        Raises:
+            Interrupted: The process has to stop.
+            Error: The peers have rejected this node, or another thread has failed.
         """
         self.applied.clear()
         self._receive()
         self._apply_deltas()
         self._publish(progress, urgent=False)
-        while (until := self._ask()) is not None and not self._is_over():
+        while (until := self._check_staleness()) is not None and not self._is_over():
             self._wait(progress, until)
             self._apply_deltas()
         return self.gate.staleness(self._position) if self.view.eligible else 0
 
     def add(self, delta: torch.Tensor) -> None:
-        """Adds ``delta``, f32[numel], a difference from a peer, to the live parameters."""
+        """Adds a ``delta`` from a peer, f32[numel], to the model's parameters."""
         for part in self._averaged():
             self._parameters[part].add_(delta[part])
 
     def average(self, progress: Progress) -> None:
-        """Call after an optimiser step within an update: applies deltas from peers and publishes the parameters.
+        """Applies deltas and publishes the parameters. Call it after an optimiser step.
 
-        In a round, it also waits until the next step may start. Otherwise peers may not be learning now. Raises as ``boundary``.
+        In a round, it also waits until the staleness limit allows the next step. Outside of rounds
+        it doesn't, because the peers may not be learning now. Raises the errors of ``boundary``.
         """
         self._changed = True
-        if self.rounds.own.learning or not self._automatic:
-            self._count()
+        if self.rounds.own.learning or not self._staleness_is_auto:
+            self._count_step()
         self.poll(progress)
         if not self.rounds.own.learning:
             return
-        forced = self.gate.forced
-        while (until := self._ask()) is not None and self._adoption is None and not self._is_over():
+        timeouts_before = self.gate.forced
+        while (
+            (until := self._check_staleness()) is not None
+            and self._adoption is None
+            and not self._is_over()
+        ):
             self._wait(progress, until)
             self._add_deltas()
-        if self.gate.forced > forced:  # the partners hang, and would cost the same at every step
+        # If the wait has timed out, the partners hang, and every further step would wait as long.
+        if self.gate.forced > timeouts_before:
             self.rounds.end(self._clock())
             self._announce_round()
 
     def poll(self, progress: Progress) -> None:
-        """Call at any time between two ``boundary``: applies deltas from peers and publishes the parameters, without waiting."""
+        """Applies deltas and publishes the parameters, without waiting. Call it at any time."""
         self.applied.clear()
         while not self.proxy.events.empty():
-            self._take(self.proxy.events.get_nowait())
+            self._handle_event(self.proxy.events.get_nowait())
         if self.view.live and self._adoption is None:
             self._add_deltas()
             self._publish(progress, urgent=False)
 
     def collected(self, progress: Progress, shares: float) -> bool:
-        """Call between the steps of a rollout for a round, which has ``shares`` times this node's share of the batch so far.
+        """Averages as ``poll`` does, and returns whether the next round is due.
 
-        Averages as ``poll`` does, and returns whether the round is due.
+        Call it between the steps of a rollout for a round.
+
+        Args:
+            shares: The size of the rollout so far, as a multiple of this node's share of the batch.
         """
         self.poll(progress)
         before = self.rounds.own
@@ -292,12 +338,13 @@ class Connection:
         return self.rounds.is_due()
 
     def begin_round(self, progress: Progress, shares: float, limit_s: float) -> None:
-        """Begins or joins a round, and waits at most ``limit_s`` seconds for the neighbours to join it. Raises as ``boundary``.
+        """Begins or joins a round, and waits at most ``limit_s`` seconds for the neighbours.
 
-        A node whose rollout is full before the round is due first waits for the batch; see ``Rounds.patience_s``.
+        If the rollout is full before the round is due, the node first waits for the others to
+        complete the batch; see ``Rounds.patience_s``. Raises the errors of ``boundary``.
 
         Args:
-            shares: See ``collected``.
+            shares: The size of the rollout, as a multiple of this node's share of the batch.
         """
         self.collected(progress, shares)
         self._wait_until(self.rounds.is_due, progress, self.rounds.patience_s)
@@ -306,40 +353,48 @@ class Connection:
         self._wait_until(lambda: not self.rounds.late(), progress, lambda now: limit_s)
 
     def end_round(self, working_s: float) -> None:
-        """Call after the last optimiser step of a round, whose rollout and update took ``working_s`` seconds without waits."""
+        """Ends the round after its last optimiser step, and adapts an automatic staleness limit.
+
+        Args:
+            working_s: The duration of the round's rollout and update, without the waits for peers.
+        """
         self.rounds.end(self._clock())
         self._announce_round()
         steps = self._position - self._update_began
-        if not (self._automatic and steps and self.view.exchanges):
+        if not (self._staleness_is_auto and steps and self.view.exchanges):
             return
         exchange_s = self.view.exchange_min_s
-        self.gate.max_staleness = limit = affordable_staleness(steps, working_s, exchange_s)
+        limit = affordable_staleness(steps, working_s, exchange_s)
+        self.gate.max_staleness = limit
         if limit > SLOW_STALENESS and not self._slow_exchanges_logged:
             self._slow_exchanges_logged = True
-            text = "averaging takes at least %.1f ms, so this node averages only every %d optimiser steps, and more nodes gain less"
+            text = (
+                "averaging takes at least %.1f ms, so this node averages only every %d optimiser "
+                "steps, and more nodes gain less"
+            )
             _log.info(text, 1000 * exchange_s, limit)
 
     def leave_rounds(self) -> None:
-        """Call before a rollout that isn't part of a round."""
+        """Tells the peers not to wait for this node. Call it before a rollout outside of rounds."""
         if self.rounds.own == NO_ROUND:
             return
         self.rounds.leave()
         self._announce_round()
-        if self._automatic:
+        if self._staleness_is_auto:
             self.gate.max_staleness = AUTO_UPDATES
 
     def decide(self, args: str) -> None:
-        """Sends ``args`` of the environments, a JSON object, to all nodes."""
+        """Sends new arguments for the environments to all nodes. ``args`` is a JSON object."""
         self.decision = Decision(self.decision.number + 1, args)
         self.proxy.call(self.protocol.on_decided, self.decision)
 
     def adopt(self, state: Mapping[str, torch.Tensor]) -> None:
-        """Copies ``state`` of another node, as ``capture`` made it there, into the live model and its optimiser."""
+        """Copies another node's ``state``, from ``capture``, into the model and its optimiser."""
         for name, vector in self._vectors.items():
             vector.copy_(state[name])
 
     def capture(self, state: Mapping[str, torch.Tensor]) -> None:
-        """Copies the live model and its optimiser into ``state``, which has a tensor for each of ``LiveModel.vectors``."""
+        """Copies the model and its optimiser into ``state``, a tensor for each of their vectors."""
         for name, vector in self._vectors.items():
             state[name].copy_(vector)
 
@@ -348,12 +403,12 @@ class Connection:
         out.copy_(self._parameters)
 
     def updated(self, optimizer_steps: int = 0) -> None:
-        """Call after every update. ``optimizer_steps``: of the optimiser in all, if there is one."""
+        """Counts an update. ``optimizer_steps`` is the optimiser's total, if there is one."""
         if self._position == self._update_began:
-            self._count()
+            self._count_step()
         self._update_began = self._position
         self._updates_since_leave += 1
-        # this node continues, so the return is that of the remaining nodes from now on
+        # This node trains on, so from now on only the returns of the remaining nodes count.
         if self._updates_since_leave > 1:
             self.view_before_leave = None
         self.optimizer_steps = optimizer_steps
@@ -364,7 +419,10 @@ class Connection:
         self.proxy.call(self.protocol.end_run, reason)
 
     def drain(self, reason: str, progress: Progress, limit_s: float) -> None:
-        """Publishes the last parameters and averages until the neighbours are close, for at most ``limit_s`` seconds."""
+        """Publishes the last parameters, and averages until the neighbours' parameters are close.
+
+        It takes at most ``limit_s`` seconds.
+        """
         deadline = self._clock() + limit_s
         while self.drained is None and self._clock() < deadline:
             self._apply_deltas()
@@ -375,7 +433,7 @@ class Connection:
             self._receive(0.02)
         self._apply_deltas()
 
-    def _count(self) -> None:
+    def _count_step(self) -> None:
         self._position += 1
         self.version += 1
 
@@ -387,15 +445,22 @@ class Connection:
         self.proxy.call(self.protocol.on_round, self.rounds.own)
 
     def _update_eligible(self) -> None:
+        """Updates the set of neighbours that this node may wait for when it is too stale."""
         if self.rounds.own == NO_ROUND:
             self.gate.view(self.view.eligible)
+        elif self.rounds.own.learning:
+            self.gate.view(self.rounds.partners())
         else:
-            self.gate.view(self.rounds.partners() if self.rounds.own.learning else ())
+            self.gate.view(())
 
     def _wait_until(
         self, condition: Callable[[], bool], progress: Progress, limit_s: Callable[[float], float]
     ) -> None:
-        """Averages until ``condition`` holds. ``limit_s`` returns the longest duration of the wait, as it is known at a given time."""
+        """Averages until ``condition`` holds, the run is over, or the wait times out.
+
+        Args:
+            limit_s: Takes the current time, and returns the longest duration of the whole wait.
+        """
         began = self._clock()
         while not (condition() or self._is_over()):
             until = began + limit_s(self._clock())
@@ -405,51 +470,52 @@ class Connection:
             self._add_deltas()
 
     def _wait(self, progress: Progress, until: float) -> None:
-        """Publishes the parameters, and waits for an event of the proxy, at most until the monotonic time ``until``."""
+        """Publishes, then waits for an event of the proxy, at most until the time ``until``."""
         self._publish(progress, urgent=True)
         self._receive(min(max(until - self._clock(), 0.0), WAIT_SLICE_S))
 
-    def _ask(self) -> float | None:
-        """Asks the gate whether to wait (see ``Gate.ask``), and tells the proxy whether exchanges are urgent."""
+    def _check_staleness(self) -> float | None:
+        """Returns the time until which the learner has to wait for a peer, or None to continue.
+
+        Also tells the proxy whether the learner waits, because exchanges are urgent then.
+        """
         until = self.gate.ask(self._position, self._clock())
-        if (closed := until is not None) is not self._gate_closed:
-            self._gate_closed = closed
-            self.proxy.call(self.protocol.on_gate, closed)
+        must_wait = until is not None
+        if must_wait != self._gate_closed:
+            self._gate_closed = must_wait
+            self.proxy.call(self.protocol.on_gate, must_wait)
         return until
 
     def _receive(self, limit_s: float = 0.0) -> None:
-        """Takes all events of the proxy; waits at most ``limit_s`` seconds for the first."""
+        """Handles all events of the proxy. Waits at most ``limit_s`` seconds for the first one."""
         self._control.supervisor.raise_if_failed()
         if self._control.interrupted():
             raise Interrupted
         try:
-            self._take(self.proxy.events.get(timeout=limit_s))
+            self._handle_event(self.proxy.events.get(timeout=limit_s))
             while True:
-                self._take(self.proxy.events.get_nowait())
+                self._handle_event(self.proxy.events.get_nowait())
         except Empty:
             pass
 
-    def _take(self, event: events.ToLearnerEvent) -> None:
+    def _handle_event(self, event: events.ToLearnerEvent) -> None:
         match event:
             case events.DeltaQueued():
                 self._deltas.append(event)
             case events.SnapshotLent():
-                self._lent.append(event.buffer)
+                self._lent_buffers.append(event.buffer)
             case events.View():
-                if (
-                    event.live < self.view.live
-                    and self.view.return_count
-                    and self.view_before_leave is None
-                ):
+                peer_has_left = event.live < self.view.live
+                if peer_has_left and self.view.return_count and self.view_before_leave is None:
                     self.view_before_leave = self.view
                     self._updates_since_leave = 0
                 self.view = event
                 self.decision = max(event.decision, self.decision)
-                self._informed = self._started
+                self._has_view = self._started
                 self.rounds.view(dict(event.rounds), self._clock())
                 self._update_eligible()
             case events.RunRecord():
-                # the node has given up its run for an older one
+                # A new run id means that the node has given up its run for an older one.
                 if self.record is not None and event.nonce != self.record.nonce:
                     self.decision = event.decision
                 self.record = event
@@ -466,16 +532,22 @@ class Connection:
 
     @torch.no_grad()
     def _apply_deltas(self) -> None:
-        """Adopts the state of another node if requested, adds deltas from peers, and copies its own state for a new node."""
+        """Adds the deltas from peers, and serves the proxy's requests for the whole state.
+
+        The proxy may ask the learner to adopt another node's state, or to copy its own state for a
+        new node.
+        """
         if self._adoption is not None and not self._finished:
-            adoption, self._adoption = self._adoption, None
-            if self._deltas:  # they belong to the replaced parameters
+            adoption = self._adoption
+            self._adoption = None
+            if self._deltas:  # These deltas belong to the parameters that are replaced.
                 self._applied_through = self._deltas[-1].sequence
                 self._deltas.clear()
             self.adopt(self._state)
-            self.version = (
-                max(self.version, adoption.version) if self._started else adoption.version
-            )
+            if self._started:
+                self.version = max(self.version, adoption.version)
+            else:
+                self.version = adoption.version
             self.optimizer_steps = adoption.optimizer_steps
             self.adoptions += 1
             self._changed = True
@@ -494,7 +566,7 @@ class Connection:
 
     @torch.no_grad()
     def _add_deltas(self) -> None:
-        # they belong to parameters that will be replaced
+        # Before an adoption, the deltas belong to parameters that are about to be replaced.
         if self._adoption is not None and not self._finished:
             return
         for delta in self._deltas:
@@ -508,18 +580,23 @@ class Connection:
 
     @torch.no_grad()
     def _publish(self, progress: Progress, *, urgent: bool) -> None:
-        """Copies the parameters into a buffer for the proxy, if they have changed and ``PUBLISH_SHARE`` allows it."""
+        """Copies the parameters into a buffer for the proxy, if they have changed.
+
+        Unless it is ``urgent``, a snapshot is skipped if copying would take more than
+        ``PUBLISH_SHARE`` of the learner's time.
+        """
         now = self._clock()
-        rest_s = max(self._copy_s / PUBLISH_SHARE, 0.0 if self.view.live else ALONE_S)
-        # The buffer of a delta becomes free only when a snapshot contains the delta, so such a snapshot doesn't wait.
+        interval_s = max(self._copy_s / PUBLISH_SHARE, 0.0 if self.view.live else ALONE_S)
+        # The buffer of a delta becomes free only when a snapshot contains the delta, so such a
+        # snapshot doesn't wait.
         due = (
             urgent
             or self._applied_through > self._published_through
-            or now - self._published_at >= rest_s
+            or now - self._published_at >= interval_s
         )
-        if not (self._changed and due and self._lent):
+        if not (self._changed and due and self._lent_buffers):
             return
-        buffer = self._lent.popleft()
+        buffer = self._lent_buffers.popleft()
         self.copy_parameters(self._buffers[buffer])
         published = events.Published(
             version=self.version,
@@ -529,11 +606,12 @@ class Connection:
         )
         self.proxy.call(self.protocol.on_published, published, buffer)
         self._changed = False
-        self._published_at, self._published_through = now, self._applied_through
+        self._published_at = now
+        self._published_through = self._applied_through
         self._copy_s = self._clock() - now
 
     def _watch_hosts(self, worker: Worker) -> None:
-        """Runs in a separate thread, because a file system may hang."""
+        """Passes new hosts to the proxy. It has its own thread, because a file system may hang."""
         worker.ready()
         while not worker.stopping.wait(LOOK_S):
             if self._hosts_file is not None and (grown := self._hosts_file.look()) is not None:

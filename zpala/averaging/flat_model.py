@@ -14,8 +14,8 @@ from torch import Tensor, nn
 
 from zpala.averaging.flat_vector import FlatVector
 
-SEARCH_S = 1.0  # between two searches for new layers
-SAMPLED = 1024  # elements of each frozen parameter that are compared
+SEARCH_S = 1.0  # time between two searches for new layers
+SAMPLED = 1024  # largest number of elements of a frozen parameter that go into the checksum
 HALF_DTYPES = (torch.float16, torch.bfloat16)
 BUFFER_DTYPES = (*HALF_DTYPES, torch.float32, torch.float64)
 
@@ -23,23 +23,24 @@ _log = logging.getLogger(__name__)
 
 
 class FlatModel(FlatVector):
-    """Makes the parameters of ``model`` that train views of one vector, which also has copies of its floating-point buffers.
+    """One vector with the trainable parameters and the floating-point buffers of ``model``.
 
-    Buffers come first: as running statistics they count neither for norms nor for distances. They keep their own memory, dtype and
-    device. ``read_buffers`` and ``write_buffers`` copy their finite elements to the vector and back.
+    The parameters become views of the vector. The buffers keep their own memory, dtype and device:
+    ``read_buffers`` and ``write_buffers`` copy their finite elements to the vector and back. They
+    come first in the vector, because running statistics count neither for norms nor for distances.
 
     Attributes:
-        frozen: parameters that stay local, by name.
+        frozen: The parameters that are not trainable and stay local, by name.
     """
 
     def __init__(self, model: nn.Module) -> None:
         self._model = model
-        everything = dict(model.named_parameters())  # shared ones once
+        all_parameters = dict(model.named_parameters())  # A shared parameter appears only once.
         parameters = {
-            name: parameter for name, parameter in everything.items() if parameter.requires_grad
+            name: parameter for name, parameter in all_parameters.items() if parameter.requires_grad
         }
         self.frozen = {
-            name: parameter for name, parameter in everything.items() if name not in parameters
+            name: parameter for name, parameter in all_parameters.items() if name not in parameters
         }
         if not parameters:
             reason = " (requires_grad is False for all)" if self.frozen else ""
@@ -48,50 +49,55 @@ class FlatModel(FlatVector):
         buffers = {
             name: buffer
             for name, buffer in model.named_buffers()
-            if self._averages(name, buffer, device)
+            if self._is_averaged(name, buffer, device)
         }
         for name, parameter in parameters.items():
-            _check(name, parameter, device)
+            _check_parameter(name, parameter, device)
             if not parameter.isfinite().all():
                 raise ValueError(
                     f"{name} has elements that are not finite. Load a model that is not damaged."
                 )
         super().__init__(buffers | parameters, statistics=buffers, device=device)
-        # With worker processes that train it.
-        self._shared = device.type == "cpu" and next(iter(parameters.values())).is_shared()  # type: ignore[no-untyped-call]
+        # A model in shared memory must stay there, because worker processes may train it.
+        first_parameter = next(iter(parameters.values()))
+        self._shared = device.type == "cpu" and first_parameter.is_shared()  # type: ignore[no-untyped-call]
         if self._shared:
             self.parameters.share_memory_()  # type: ignore[no-untyped-call]
-        self._trained = set(parameters)
+        self._trainable_names = set(parameters)
         self._views = self.views(self.parameters)
         self._search_at = -math.inf
-        self._restored: set[str] = set()  # the buffers that a warning has named
+        self._warned_buffers: set[str] = set()  # the buffers that a warning has named
         self.follow()
         self.read_buffers()
 
-    def _averages(self, name: str, buffer: Tensor, device: torch.device) -> bool:
-        """Whether ``buffer`` belongs into the vector. ``device`` is that of the parameters that train."""
+    def _is_averaged(self, name: str, buffer: Tensor, device: torch.device) -> bool:
+        """Returns whether ``buffer`` is averaged. The trainable parameters are on ``device``."""
         if buffer.dtype not in BUFFER_DTYPES or buffer.is_meta or buffer.layout != torch.strided:
             return False
-        # it belongs to the frozen part of the model
+        # Such a buffer belongs to the frozen part of the model.
         if self.frozen and (buffer.device != device or buffer.dtype in HALF_DTYPES):
             return False
         is_mask = bool(buffer.isinf().any()) and not _is_running_statistic(name)
         return not is_mask
 
     def describe(self) -> str:
-        """Number of elements, and the shape of every tensor."""
+        """Returns a description with the number of elements and the shape of every tensor."""
         shapes = [f"{entry.name} {'x'.join(map(str, entry.shape))}" for entry in self.entries]
         return f"{sum(entry.size for entry in self.entries):,} elements ({', '.join(shapes)})"
 
     def frozen_checksum(self) -> Tensor:
-        """Of names and some elements of each frozen parameter: f32[4], whole numbers below 2**16."""
+        """Returns a checksum of the names and some elements of the frozen parameters.
+
+        The result is f32[4], and holds integers below 2**16.
+        """
         digest = xxhash.xxh3_64()
         for name, parameter in self.frozen.items():
             digest.update(name.encode())
-            # quantised ones of some libraries have no bytes, and those on "meta" no values
+            # Some libraries' quantised parameters have no bytes, and "meta" tensors have no values.
             with contextlib.suppress(RuntimeError):
-                some = parameter.detach().flatten()[:: parameter.numel() // SAMPLED + 1]
-                digest.update(some.cpu().contiguous().view(torch.uint8).numpy().data)
+                stride = parameter.numel() // SAMPLED + 1
+                sample = parameter.detach().flatten()[::stride]
+                digest.update(sample.cpu().contiguous().view(torch.uint8).numpy().data)
         return torch.tensor(
             [digest.intdigest() >> shift & 0xFFFF for shift in (0, 16, 32, 48)],
             dtype=torch.float32,
@@ -100,53 +106,61 @@ class FlatModel(FlatVector):
 
     @torch.no_grad()
     def follow(self) -> None:
-        """Takes the values of parameters that have got other memory, and makes them views again.
+        """Makes parameters that have moved to other memory views of the vector again.
 
-        On a GPU, ``flatten_parameters()`` of an LSTM does this in every forward pass.
+        They keep their values. On a GPU, ``flatten_parameters()`` of an LSTM moves them in every
+        forward pass.
 
-        Raises RuntimeError when a parameter has changed its shape, dtype or device, and within a second after one was added, removed or
-        unfrozen.
+        Raises:
+            RuntimeError: A parameter has changed its shape, dtype or device. Or one was added,
+                removed or unfrozen, which is noticed within a second.
         """
-        if (now := time.monotonic()) >= self._search_at:  # takes longer than the rest
+        # The search takes longer than the rest of this method, so it is rare.
+        if (now := time.monotonic()) >= self._search_at:
             self._search_at = now + SEARCH_S
-            self._search()
+            self._find_tensors()
         for (name, view), tensor in zip(self._views.items(), self.tensors(), strict=True):
-            if name in self._trained and (tensor is None or tensor.data_ptr() != view.data_ptr()):
-                if tensor is None or (tensor.shape, tensor.dtype, tensor.device) != (
-                    view.shape,
-                    view.dtype,
-                    view.device,
-                ):
-                    raise RuntimeError(
-                        f"{name} was removed or has another shape, dtype or device than in Gossip(model). Change it before."
-                    )
-                if not isinstance(tensor, nn.Parameter):  # pruning computes it from a new parameter
-                    raise RuntimeError(f"{name} was removed after Gossip(model). Change it before.")
-                view.copy_(tensor)
-                # the same Parameter, so the optimiser keeps it
-                tensor.data = view if self._shared else _with_own_storage(view)
+            if name not in self._trainable_names:
+                continue
+            if tensor is not None and tensor.data_ptr() == view.data_ptr():
+                continue
+            if tensor is None or not _is_like(tensor, view):
+                raise RuntimeError(
+                    f"{name} was removed or has another shape, dtype or device than in "
+                    "Gossip(model). Change it before."
+                )
+            if not isinstance(tensor, nn.Parameter):  # Pruning computes it from a new parameter.
+                raise RuntimeError(f"{name} was removed after Gossip(model). Change it before.")
+            view.copy_(tensor)
+            # The Parameter object stays the same, so the optimiser still updates it.
+            tensor.data = view if self._shared else _with_own_storage(view)
 
     @torch.inference_mode()  # the model may have created a buffer in this mode
     def read_buffers(self) -> None:
         """Copies the buffers into the vector, which keeps its value where a buffer is not finite.
 
-        A running statistic would never recover from such a value, so it gets the vector's values back.
+        A running statistic would never recover from such a value, so it gets the vector's values
+        back.
         """
         for name, view, buffer in self._buffers():
             values = buffer.to(view)
             view.copy_(torch.where(values.isfinite(), values, view))
             if _is_running_statistic(name) and not buffer.isfinite().all():
                 buffer.copy_(view)
-                if name not in self._restored:
-                    self._restored.add(name)
+                if name not in self._warned_buffers:
+                    self._warned_buffers.add(name)
                     _log.warning(
-                        "the buffer %s is not finite, as after an overflow in float16: it gets its last finite values back",
+                        "the buffer %s is not finite, as after an overflow in float16: it gets "
+                        "its last finite values back",
                         name,
                     )
 
     @torch.inference_mode()
     def write_buffers(self) -> None:
-        """Copies the elements that have changed in the vector into the buffers. The others keep their precision, or stay not finite."""
+        """Copies the elements that have changed in the vector into the buffers.
+
+        The other elements keep their precision, and those that are not finite stay as they are.
+        """
         for _, view, buffer in self._buffers():
             values = buffer.to(view)
             changed = values.isfinite() & (values != view)
@@ -154,62 +168,81 @@ class FlatModel(FlatVector):
                 buffer.copy_(torch.where(changed.to(buffer.device), view.to(buffer), buffer))
 
     def _buffers(self) -> Iterator[tuple[str, Tensor, Tensor]]:
-        """The name of each buffer, its part of the vector, and its data.
+        """Yields the name of each buffer, its part of the vector, and its data.
 
-        A buffer that has another shape now, such as a table for longer inputs, is left out.
+        A buffer whose shape has changed, such as a table that has grown for longer inputs, is left
+        out.
         """
         for (name, view), tensor in zip(self._views.items(), self.tensors(), strict=True):
-            if name not in self._trained and tensor is not None and tensor.shape == view.shape:
+            if (
+                name not in self._trainable_names
+                and tensor is not None
+                and tensor.shape == view.shape
+            ):
                 yield name, view, tensor.data
 
-    def _search(self) -> None:
+    def _find_tensors(self) -> None:
+        """Looks up the module of every tensor. Raises RuntimeError if the set has changed."""
         parameters = dict(self._model.named_parameters())
-        training = {name for name, parameter in parameters.items() if parameter.requires_grad}
-        for name in sorted(training - self._trained):
+        trainable = {name for name, parameter in parameters.items() if parameter.requires_grad}
+        for name in sorted(trainable - self._trainable_names):
             if name in self.frozen:
                 raise RuntimeError(
-                    f"{name} has been unfrozen after Gossip(model), which averages only what trains. Call requires_grad_(True) before "
-                    "Gossip(model), and freeze the parameter after it."
+                    f"{name} has been unfrozen after Gossip(model), which averages only what "
+                    "trains. Call requires_grad_(True) before Gossip(model), and freeze the "
+                    "parameter after it."
                 )
-        if changed := sorted(training - self._trained | self._trained - parameters.keys()):
+        added = trainable - self._trainable_names
+        removed = self._trainable_names - parameters.keys()
+        if changed := sorted(added | removed):
             raise RuntimeError(
                 f"{changed[0]} was added or removed after Gossip(model). Create all layers before."
             )
         self._owners = [self._owner(name) for name in self._views]
 
     def tensors(self) -> list[Tensor | None]:
-        """Those of the model, in the order of ``entries``."""
+        """Returns the model's tensors in the order of ``entries``, with None for a removed one."""
         return [getattr(module, name, None) for module, name in self._owners]
 
     def _owner(self, name: str) -> tuple[nn.Module, str]:
-        """The module that has the tensor, and the tensor's name there. Asking it is much faster than ``named_parameters``."""
+        """Returns the module that holds the tensor ``name``, and the tensor's name in it.
+
+        Asking that module is much faster than calling ``named_parameters``.
+        """
         path, _, leaf = name.rpartition(".")
         return self._model.get_submodule(path), leaf
 
 
+def _is_like(tensor: Tensor, view: Tensor) -> bool:
+    return (tensor.shape, tensor.dtype, tensor.device) == (view.shape, view.dtype, view.device)
+
+
 def _is_running_statistic(name: str) -> bool:
-    """Whether the buffer ``name`` is called like ``running_mean`` and ``running_var`` of batch norm."""
+    """Returns whether a buffer is named like batch norm's ``running_mean`` and ``running_var``."""
     return name.rpartition(".")[2].startswith("running_")
 
 
-def _check(name: str, tensor: Tensor, device: torch.device) -> None:
+def _check_parameter(name: str, tensor: Tensor, device: torch.device) -> None:
     """Raises TypeError unless ``tensor`` is float32 and on ``device``."""
     if tensor.device != device:
         raise TypeError(
-            f"{name} is on {tensor.device}, other parameters are on {device}. Move the whole model to one device."
+            f"{name} is on {tensor.device}, other parameters are on {device}. Move the whole model "
+            "to one device."
         )
     if tensor.dtype is not torch.float32:
         raise TypeError(
-            f"{name} is {tensor.dtype}, but only float32 can be averaged. Train in float32, with torch.autocast for speed."
+            f"{name} is {tensor.dtype}, but only float32 can be averaged. Train in float32, with "
+            "torch.autocast for speed."
         )
 
 
 def _with_own_storage(view: Tensor) -> Tensor:
-    """The same memory as a tensor whose storage has nothing else.
+    """Returns a tensor with the memory of ``view``, whose storage contains nothing else.
 
     Checkpoint formats such as safetensors reject or leave out tensors that share a storage.
     """
     first = view.element_size() * view.storage_offset()
     storage = view.untyped_storage()[first : first + view.nbytes]
-    own: Tensor = torch.empty(0, dtype=view.dtype, device=view.device).set_(storage, 0, view.shape)  # type: ignore[call-overload]
-    return own
+    tensor = torch.empty(0, dtype=view.dtype, device=view.device)
+    tensor.set_(storage, 0, view.shape)  # type: ignore[call-overload]
+    return tensor

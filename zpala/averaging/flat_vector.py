@@ -1,6 +1,7 @@
-"""Named tensors as views of one float32 vector, so that copying or averaging a model is one operation.
+"""Keeps named tensors as views of one float32 vector.
 
-Nodes (``FlatParameters``) and ``zpala.Gossip`` (``FlatModel``) share this layout. The module needs only PyTorch, so ``rl/`` may import it.
+Copying or averaging a model is then one operation. Nodes (``FlatParameters``) and ``zpala.Gossip``
+(``FlatModel``) share this layout. The module needs only PyTorch, so ``rl/`` may import it.
 """
 
 from __future__ import annotations
@@ -12,11 +13,11 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-ALIGNMENT = 16  # floats: 64 bytes, a cache line and an AVX-512 register
+ALIGNMENT = 16  # in floats; 64 bytes are a cache line and an AVX-512 register
 
 
 class FlatEntry(NamedTuple):
-    """The place of one named tensor: ``size`` floats from float ``offset`` on."""
+    """The place of one named tensor in the vector: ``size`` floats from index ``offset``."""
 
     name: str
     shape: tuple[int, ...]
@@ -34,17 +35,21 @@ class FlatEntry(NamedTuple):
 
 
 class FlatVector:
-    """A vector of zeros with a place for each of ``tensors``: in their order, contiguous, and at a multiple of 64 bytes.
+    """A vector of zeros with a place for each of ``tensors``.
 
-    A subclass copies the values into it, and makes the tensors of its model views of it.
+    The places keep the order of the tensors. Each is contiguous and starts at a multiple of 64
+    bytes. A subclass copies the values into the vector, and makes the tensors of its model views of
+    it.
 
     Args:
-        statistics: The names of the tensors that are running statistics. They must precede the others.
+        statistics: The names of the tensors that are running statistics. They must precede the
+            others.
+
     Attributes:
         parameters: The vector, f32[numel]. Its padding stays 0.
         entries: The place of every tensor, in order.
         numel: The length of the vector, padding included.
-        learnt_from: The offset of the first tensor that is no running statistic.
+        learnt_from: The offset of the first tensor that is not a running statistic.
     """
 
     def __init__(

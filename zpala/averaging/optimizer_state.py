@@ -1,4 +1,4 @@
-"""Copies the state of PyTorch optimisers, also of your own, to a process that joins late."""
+"""Copies the state of PyTorch optimisers, including custom ones, to a process that joins late."""
 
 from __future__ import annotations
 
@@ -13,19 +13,28 @@ from torch.optim import Optimizer
 
 from zpala.averaging.flat_model import FlatModel
 
-# numbers per parameter, as many floats as the smallest one takes in ``FlatModel.parameters``
+# Each parameter has this many slots for scalars. The smallest parameter takes as many floats in
+# ``FlatModel.parameters``.
 SLOTS = 16
-TENSORS_MAX = 14  # per parameter; a state has at most 16 vectors
-NUMBERS = "numbers"
-# the first slot: the parameter had no state, it is here, or it can't be copied
-NONE, COPIED, LOST = 0.0, 1.0, -1.0
+TENSORS_MAX = 14  # limit of state tensors per parameter, because a state has at most 16 vectors
+NUMBERS = "numbers"  # name of the vector that holds the slots
+# The first slot of a parameter has one of these values.
+NONE = 0.0  # The optimiser has no state for the parameter.
+COPIED = 1.0  # The state is in the vectors.
+LOST = -1.0  # The state can't be copied.
 
 _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Kept:
-    """Names and examples of what an optimiser keeps for a parameter: tensors of its shape, numbers, and values that never change."""
+class StateLayout:
+    """The entries of an optimiser's state for one parameter, with an example value for each name.
+
+    Attributes:
+        tensors: The entries that have the shape of the parameter.
+        numbers: The scalar entries, such as the step counter.
+        constants: The entries that never change.
+    """
 
     tensors: Mapping[str, Tensor]
     numbers: Mapping[str, Any]
@@ -39,68 +48,64 @@ class Kept:
 class OptimizerStates:
     """The state that ``optimizers`` keep for the parameters of ``model``, as float32 vectors.
 
-    The first tensor that an optimiser keeps for a parameter, in the order of names, lies in the vector ``state 0`` where the parameter
-    lies in that of the model, the second one in ``state 1``. Numbers, such as the step counter, are in ``numbers``.
+    The state tensors of a parameter are sorted by name. The first one goes into the vector
+    ``state 0``, the second into ``state 1``, and so on, at the offset that the parameter has in the
+    model's vector. Scalars, such as the step counter, go into the vector ``numbers``.
 
     Attributes:
-        names: of everything that is copied; equal in all processes that run the same program.
-        sizes: length of each vector.
-        steps: that the optimisers have made, 1 if they don't count them; 0 for new ones.
+        names: The names of all copied entries, as one string. It is equal in all processes that run
+            the same program.
+        sizes: The length of each vector, by name.
+        steps: The number of optimiser steps so far. It is 0 for new optimisers, and 1 for used ones
+            that don't count their steps.
     """
 
     def __init__(self, optimizers: Sequence[Optimizer], model: FlatModel) -> None:
-        self._optimizers = [_inner(optimizer) for optimizer in optimizers]
+        self._optimizers = [_unwrapped(optimizer) for optimizer in optimizers]
         self._model = model
-        self._kept: dict[tuple[Any, ...], Kept | None] = {}
+        self._layouts: dict[tuple[Any, ...], StateLayout | None] = {}
         self._warned = False
-        found: list[Kept] = []
+        layouts: list[StateLayout] = []
         self.steps = 0
-        for optimizer, kept, parameter, _ in self._parameters():
+        for optimizer, layout, parameter, _ in self._parameters():
             state = optimizer.state.get(parameter, {})
-            # Fused optimisers need the layout of the parameters, which are views now, not channels-last any more.
-            state.update(
-                {
-                    name: value.contiguous()
-                    for name, value in state.items()
-                    if isinstance(value, Tensor)
-                }
-            )
+            # Fused optimisers need their state in the memory layout of the parameters. Those are
+            # contiguous views now, even if they were channels-last before.
+            for name, value in state.items():
+                if isinstance(value, Tensor):
+                    state[name] = value.contiguous()
             if state:
                 self.steps = max(self.steps, int(state.get("step", 1)))
-            if kept is not None:
-                found.append(kept)
-        self.names = " ".join(sorted({name for kept in found for name in kept.names}))
-        self.sizes = {
-            f"state {i}": model.numel
-            for i in range(max((len(kept.tensors) for kept in found), default=0))
-        }
-        if any(kept.names for kept in found):
+            if layout is not None:
+                layouts.append(layout)
+        self.names = " ".join(sorted({name for layout in layouts for name in layout.names}))
+        tensor_count = max((len(layout.tensors) for layout in layouts), default=0)
+        self.sizes = {f"state {i}": model.numel for i in range(tensor_count)}
+        if any(layout.names for layout in layouts):
             self.sizes[NUMBERS] = SLOTS * len(model.entries)
 
     def capture(self, vectors: Mapping[str, Tensor]) -> None:
         """Copies the state into ``vectors``, f32[sizes[name]]."""
-        for optimizer, kept, parameter, index in self._parameters():
-            own = optimizer.state.get(parameter, {})
-            if kept is None or not kept.names or NUMBERS not in vectors:
+        for optimizer, layout, parameter, index in self._parameters():
+            state = optimizer.state.get(parameter, {})
+            if layout is None or not layout.names or NUMBERS not in vectors:
                 continue
             slots, places = self._places(vectors, index)
-            slots[0] = NONE
-            if own:
-                slots[0] = (
-                    COPIED
-                    if _fits(own, kept, parameter) and len(kept.tensors) <= len(places)
-                    else LOST
-                )
-            if slots[0] == COPIED:
-                for name, place in zip(kept.tensors, places, strict=False):
-                    place.copy_(own[name])
-                for slot, name in enumerate(kept.numbers, start=1):
-                    slots[slot] = float(own[name])
+            if not state:
+                slots[0] = NONE
+            elif not _fits(state, layout, parameter) or len(layout.tensors) > len(places):
+                slots[0] = LOST
+            else:
+                slots[0] = COPIED
+                for name, place in zip(layout.tensors, places, strict=False):
+                    place.copy_(state[name])
+                for slot, name in enumerate(layout.numbers, start=1):
+                    slots[slot] = float(state[name])
 
     def adopt(self, vectors: Mapping[str, Tensor]) -> None:
         """Gives the optimisers the state that ``capture`` has copied in another process."""
-        for optimizer, kept, parameter, index in self._parameters():
-            if kept is None or not kept.names or NUMBERS not in vectors:
+        for optimizer, layout, parameter, index in self._parameters():
+            if layout is None or not layout.names or NUMBERS not in vectors:
                 continue
             slots, places = self._places(vectors, index)
             if slots[0] == LOST:
@@ -108,59 +113,67 @@ class OptimizerStates:
             if slots[0] != COPIED:
                 optimizer.state.pop(parameter, None)
                 continue
-            own = optimizer.state[parameter]
-            for name, value in kept.constants.items():
-                own.setdefault(name, value)
-            for (name, example), place in zip(kept.tensors.items(), places, strict=False):
-                if name not in own:
-                    own[name] = torch.empty_like(
+            state = optimizer.state[parameter]
+            for name, value in layout.constants.items():
+                state.setdefault(name, value)
+            for (name, example), place in zip(layout.tensors.items(), places, strict=False):
+                if name not in state:
+                    state[name] = torch.empty_like(
                         parameter, dtype=example.dtype, device=example.device, requires_grad=False
                     )
-                own[name].copy_(place)
-            for slot, (name, example) in enumerate(kept.numbers.items(), start=1):
+                state[name].copy_(place)
+            for slot, (name, example) in enumerate(layout.numbers.items(), start=1):
                 if isinstance(example, Tensor):
-                    own[name] = torch.full_like(example, slots[slot].item())
+                    state[name] = torch.full_like(example, slots[slot].item())
                 else:
-                    own[name] = type(example)(slots[slot].item())
+                    state[name] = type(example)(slots[slot].item())
 
     def _places(self, vectors: Mapping[str, Tensor], index: int) -> tuple[Tensor, list[Tensor]]:
-        """Where the numbers and tensors of a parameter are in ``vectors``."""
+        """Returns the views of ``vectors`` for the scalars and tensors of parameter ``index``."""
         entry = self._model.entries[index]
         tensors = [
             entry.view(vector) for name, vector in vectors.items() if name.startswith("state ")
         ]
         return vectors[NUMBERS][SLOTS * index : SLOTS * (index + 1)], tensors
 
-    def _parameters(self) -> Iterator[tuple[Optimizer, Kept | None, Tensor, int]]:
-        """Every parameter of the model that has an optimiser, with its index in ``FlatModel.entries``."""
-        numbers = {
-            tensor: number
-            for number, tensor in enumerate(self._model.tensors())
+    def _parameters(self) -> Iterator[tuple[Optimizer, StateLayout | None, Tensor, int]]:
+        """Yields every parameter of the model that has an optimiser.
+
+        Yields:
+            The optimiser, the layout of its state (None if it can't be copied), the parameter, and
+            its index in ``FlatModel.entries``.
+        """
+        indices = {
+            tensor: index
+            for index, tensor in enumerate(self._model.tensors())
             if tensor is not None
         }
-        for place, optimizer in enumerate(self._optimizers):
+        for optimizer_number, optimizer in enumerate(self._optimizers):
             for group_number, group in enumerate(optimizer.param_groups):
                 for parameter in group["params"]:
-                    if parameter in numbers:
-                        shape = tuple(
-                            min(size, 2 + axis) for axis, size in enumerate(parameter.shape)
-                        )
-                        kind = (place, group_number, shape)
-                        if kind not in self._kept:
-                            self._kept[kind] = _kept(optimizer, group, parameter, shape)
-                            if self._kept[kind] is None:
-                                self._warn(optimizer)
-                        yield optimizer, self._kept[kind], parameter, numbers[parameter]
+                    if parameter not in indices:
+                        continue
+                    # The trial step uses a tiny parameter with the same number of dimensions.
+                    shape = tuple(min(size, 2 + axis) for axis, size in enumerate(parameter.shape))
+                    key = (optimizer_number, group_number, shape)
+                    if key not in self._layouts:
+                        self._layouts[key] = _state_layout(optimizer, group, parameter, shape)
+                        if self._layouts[key] is None:
+                            self._warn(optimizer)
+                    yield optimizer, self._layouts[key], parameter, indices[parameter]
 
     def _warn(self, optimizer: Optimizer) -> None:
         if not self._warned:
             self._warned = True
-            text = "the state of the optimizer %s can't be copied: a process that joins late copies the model, but begins with a new optimizer"
+            text = (
+                "the state of the optimizer %s can't be copied: a process that joins late copies "
+                "the model, but begins with a new optimizer"
+            )
             _log.warning(text, type(optimizer).__name__)
 
 
-def _inner(optimizer: Optimizer) -> Optimizer:
-    """The optimiser inside of a wrapper that only forwards to it, such as Accelerate's and Lightning's."""
+def _unwrapped(optimizer: Optimizer) -> Optimizer:
+    """Returns the optimiser inside a forwarding wrapper, such as Accelerate's or Lightning's."""
     while (
         isinstance(inner := getattr(optimizer, "optimizer", None), Optimizer)
         and inner.state is optimizer.state
@@ -169,35 +182,39 @@ def _inner(optimizer: Optimizer) -> Optimizer:
     return optimizer
 
 
-def _kept(
+def _state_layout(
     optimizer: Optimizer, group: Mapping[str, Any], parameter: Tensor, shape: tuple[int, ...]
-) -> Kept | None:
-    """What ``optimizer`` keeps for a parameter such as ``parameter``; None: something that can't be copied.
+) -> StateLayout | None:
+    """Returns the layout of the state for ``parameter``, or None if the state can't be copied.
 
-    A step with a copy of the optimiser and a parameter of ``shape`` shows it. Optimisers that hold another one would change the model.
+    A trial step shows the layout. It uses a copy of the optimiser and a small parameter of
+    ``shape``. An optimiser that holds another optimiser is not tried, because its step would change
+    the model.
     """
     if any(isinstance(value, Optimizer) for value in vars(optimizer).values()):
         return None
     small = nn.Parameter(torch.zeros(shape, dtype=parameter.dtype, device=parameter.device))
     small.grad = torch.zeros_like(small)
-    trial, trial_group = object.__new__(type(optimizer)), {**group, "params": [small]}
+    trial = object.__new__(type(optimizer))
+    trial_group = {**group, "params": [small]}
     vars(trial).update(vars(optimizer))
-    # no state and no hooks
+    # The attributes of a new optimiser replace the state and the hooks.
     vars(trial).update(
         vars(Optimizer([small], {})), defaults=optimizer.defaults, param_groups=[trial_group]
     )
-    vars(trial).pop("step", None)  # a scheduler's, which counts the steps of the real one
+    vars(trial).pop("step", None)  # A scheduler wraps ``step`` to count the real optimiser's steps.
     try:
         trial.step()
         state = trial.state[small]
-    except Exception:  # such as Adagrad, which has made its state before
-        state, shape = optimizer.state.get(parameter, {"unknown": ...}), tuple(parameter.shape)
+    except Exception:  # For example, Adagrad creates its state before the first step.
+        state = optimizer.state.get(parameter, {"unknown": ...})
+        shape = tuple(parameter.shape)
     if any(
         (value == group.get(name)) is not True
         for name, value in trial_group.items()
         if name != "params" and value is not group.get(name)
     ):
-        return None  # a part of the state is in the group
+        return None  # The step has changed the group, so a part of the state is there.
     tensors = {
         name: value
         for name, value in sorted(state.items())
@@ -213,23 +230,19 @@ def _kept(
         for name, value in state.items()
         if value is None or isinstance(value, bool | str)
     }
-    kept = Kept(tensors, numbers, constants)
-    return (
-        kept
-        if kept.names == state.keys() and len(tensors) <= TENSORS_MAX and len(numbers) < SLOTS
-        else None
-    )
+    layout = StateLayout(tensors, numbers, constants)
+    if layout.names != state.keys() or len(tensors) > TENSORS_MAX or len(numbers) >= SLOTS:
+        return None
+    return layout
 
 
 def _is_number(value: object) -> bool:
-    return (
-        value.numel() == 1
-        if isinstance(value, Tensor)
-        else isinstance(value, int | float) and not isinstance(value, bool)
-    )
+    if isinstance(value, Tensor):
+        return value.numel() == 1
+    return isinstance(value, int | float) and not isinstance(value, bool)
 
 
-def _fits(state: Mapping[str, Any], kept: Kept, parameter: Tensor) -> bool:
-    return state.keys() == kept.names and all(
-        state[name].shape == parameter.shape for name in kept.tensors
+def _fits(state: Mapping[str, Any], layout: StateLayout, parameter: Tensor) -> bool:
+    return state.keys() == layout.names and all(
+        state[name].shape == parameter.shape for name in layout.tensors
     )

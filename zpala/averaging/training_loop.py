@@ -1,4 +1,4 @@
-"""``zpala.Gossip``: averages the model of any PyTorch training loop with the same loop on other machines."""
+"""Defines ``zpala.Gossip``, which averages the model of any training loop across machines."""
 
 from __future__ import annotations
 
@@ -41,16 +41,18 @@ from zpala.network.topology_files import load_topology
 from zpala.system.paths import user_path
 from zpala.system.threads import Supervisor
 
-NO_END = 2**62  # steps; the training loop decides when it ends
-FROZEN = "frozen"  # vector of a process's state
+NO_END = 2**62  # a number of steps that is never reached: the training loop decides when it ends
+FROZEN = "frozen"  # name of the state vector that holds the checksum of the frozen parameters
 
-COMPARED_STEPS = 3  # after so many, two processes find out whether they compute the same
-COMPARE_S = 10.0  # longest time for that
-# distance of equal models, relative to that of their steps: a GPU may round differently
-SAME = 1e-3
+# After this many steps, two processes check whether they compute the same model.
+COMPARED_STEPS = 3
+COMPARE_S = 10.0  # longest time for that check
+# Two models count as equal if their distance is below this fraction of the distance that they have
+# moved. It is not 0, because a GPU may round differently.
+EQUAL_TOLERANCE = 1e-3
 
-_listeners: set[int] = set()  # file descriptors of the open ``Gossip`` objects
-_ARGUMENTS = {  # of ``Gossip``, by the option of ``zpala node`` that errors name
+# Errors name options of ``zpala node``. These are the matching arguments of ``Gossip``.
+_ARGUMENTS = {
     "--insecure": "insecure=True",
     "--wait-for N": "wait_for=N",
     "--wait-for": "wait_for",
@@ -58,27 +60,44 @@ _ARGUMENTS = {  # of ``Gossip``, by the option of ``zpala node`` that errors nam
     "--name": "name",
     "--key": "key",
 }
-_held: dict[str, Claim] = {}  # by ``rank``, until ``Gossip`` takes the line over
-_lines: dict[str, Host] = {}  # the last one of this process, by ``peers``
+_listeners: set[int] = set()  # file descriptors of the ports of all open ``Gossip`` objects
+# The claims that ``rank`` has made and no ``Gossip`` has taken over yet, by ``_peers_key``.
+_pending_claims: dict[str, Claim] = {}
+_claimed_hosts: dict[str, Host] = {}  # the host that this process claimed last, by ``_peers_key``
 _log = logging.getLogger(__name__)
 
 
 def _close_listeners() -> None:
-    """In a new child, such as a worker of a DataLoader: it would keep the port in use when this process has ended."""
+    """Closes the ports that a forked child, such as a worker of a DataLoader, has inherited.
+
+    Otherwise the child would keep them in use after this process has ended.
+    """
     while _listeners:
         os.close(_listeners.pop())
-    while _held:
-        _held.popitem()[1].close()
+    while _pending_claims:
+        _, claim = _pending_claims.popitem()
+        claim.close()
 
 
 os.register_at_fork(after_in_child=_close_listeners)
 
 
 class Gossip:
-    """Averages ``model`` with the models of the other processes in ``peers`` while all of them train.
+    """Averages ``model`` with the models of the other processes in ``peers`` while they all train.
 
-    ::
+    Run the same program on every machine. Each process finds its own address in the file ``peers``.
+    To run several processes on one machine, list that machine several times.
 
+    The constructor waits for the other processes. All of them start with the same parameters, and a
+    process that joins later starts with the parameters of a peer. Random pairs of processes then
+    average all trainable parameters and all floating-point buffers, such as the statistics of batch
+    norm. No process waits for a slow or dead one.
+
+    ``with zpala.Gossip(...) as gossip:`` calls ``close()``, and so does the end of the program. The
+    manual lists the supported models and optimisers.
+
+    Example:
+        ```python
         gossip = zpala.Gossip(model, optimizer, peers="hosts.txt")
         for batch in data:
             optimizer.zero_grad()
@@ -86,39 +105,42 @@ class Gossip:
             optimizer.step()
             gossip.step()
         gossip.close()
-
-    Run the same program on every machine. Each process finds its own line in the file; several lines of one machine are several processes.
-    The constructor waits for the others. All start with the same parameters, and a process that joins later starts with those of a peer.
-    Random pairs of processes average all parameters that train, and all floating-point buffers, such as the statistics of batch norm. No
-    process waits for a slow or dead one. ``with zpala.Gossip(...) as gossip:`` calls ``close()``, and so does the end of the program.
-    examples/README.md lists which models and optimisers are supported.
+        ```
 
     Args:
-        model: its parameters become views of one vector, so move the model to its device before. To average only a part of a model,
-            pass this part. Frozen parameters stay local, and must be equal in all processes.
-        optimizer: one or several; a new process copies their state with the model.
-        peers: file with a line ``host:port`` for every process, ``slurm:``, or ``dns:NAME:PORT``, which needs the number of processes as
-            ``wait_for``.
-        name: the line of this process, if several lines have this machine's address.
-        key: secret key file or folder, when the lines have public keys.
-        insecure: connect to other machines without keys.
-        settings: fields of ``[gossip]`` in examples/settings.md, such as ``topology="ring"`` and ``wait_for=2``. By default,
-            ``max_staleness`` is off.
+        model: The model to average. Its parameters become views of one vector, so move it to its
+            device first. To average only a part of a model, pass that part. Frozen parameters stay
+            local, and must be equal in all processes.
+        optimizer: One optimiser or several. A process that joins late copies their state together
+            with the model.
+        peers: A file with a line ``host:port`` for every process, or ``slurm:``, or
+            ``dns:NAME:PORT``. The last form needs the number of processes as ``wait_for``.
+        name: The name of this process in ``peers``. Use it to choose between several entries that
+            have this machine's address.
+        key: The file or folder with the secret key, if ``peers`` lists public keys.
+        insecure: Whether to connect to other machines without keys.
+        **settings: Any settings of the section ``[gossip]``, such as ``topology="ring"`` or
+        ``wait_for=2``. By default, ``max_staleness`` is off.
 
     Attributes:
-        rank: number of this process's line in ``peers``, from 0. ``zpala.rank`` gives it before there is a model.
-        size: number of lines at the start.
-        steps: that the model has made. A process that joins late continues the count of the one whose model it copies.
-        peers: number of other processes that are training now.
-        distance: ||own - peer|| / max(||own||, ||peer||) before the last averaging.
+        rank: The position of this process in ``peers``, from 0. ``zpala.rank`` returns it before
+            there is a model.
+        size: The number of processes that ``peers`` listed at the start.
+        steps: The number of optimiser steps so far. A process that joins late continues the count
+            of the peer whose model it copies.
+        peers: The number of other processes that are training now.
+        distance: The relative distance between this model and the peer's before the last averaging:
+            ``||own - peer|| / max(||own||, ||peer||)``.
 
     Raises:
-        ValueError: a parameter is not finite.
-        TypeError: a parameter that trains is not float32, none trains, or they lie on several devices.
-        ConfigError: a setting, the file ``peers`` or the topology is invalid.
-        NetworkError: the port is in use, or no peer was found.
-        SecurityError: a key is missing or unsafe, or other machines could connect without keys and ``insecure``.
-        Error: the peers have rejected this process, for example because they train another model.
+        ValueError: A parameter is not finite.
+        TypeError: A trainable parameter is not float32, no parameter is trainable, or the trainable
+            parameters are on several devices.
+        ConfigError: A setting, the file ``peers`` or the topology is invalid.
+        NetworkError: The port is in use, or no peer was found.
+        SecurityError: A key is missing or unsafe, or other machines could connect without keys
+            although ``insecure`` is false.
+        Error: The peers have rejected this process, for example because they train another model.
     """
 
     def __init__(
@@ -133,46 +155,50 @@ class Gossip:
         **settings: Any,
     ) -> None:
         try:
-            chosen = GossipSettings(**{"max_staleness": NO_END, **settings})
+            gossip_settings = GossipSettings(**{"max_staleness": NO_END, **settings})
         except ValidationError as error:
             first = error.errors()[0]
+            setting = ".".join(map(str, first["loc"]))
             raise ConfigError(
-                f"Gossip(): {'.'.join(map(str, first['loc']))}: {first['msg']}. examples/settings.md lists the settings."
+                f"Gossip(): {setting}: {first['msg']}. examples/settings.md lists the settings."
             ) from None
         if not isinstance(model, nn.Module):
             raise TypeError(
                 "model must be a torch.nn.Module. Combine several: nn.ModuleList([actor, critic])"
             )
         optimizers = [optimizer] if isinstance(optimizer, Optimizer) else list(optimizer or ())
-        if not all(isinstance(each, Optimizer) for each in optimizers):
+        if not all(isinstance(candidate, Optimizer) for candidate in optimizers):
             raise TypeError("optimizer must be a torch.optim.Optimizer, or a list of them")
         self._model = FlatModel(model)
         self._updates = 0
         self._stepping = threading.Lock()
-        hosts, claim = _claim(peers, name, key, insecure, chosen)
+        hosts, claim = _claim(peers, name, key, insecure, gossip_settings)
         try:
-            topology = load_topology(chosen.topology, len(hosts))
+            topology = load_topology(gossip_settings.topology, len(hosts))
             agreement = {
                 "model": shortened(self._model.describe()),
                 "hosts": hosts.agreed(len(hosts)),
                 "topology graph": topology.digest(),
             }
             hosts_file = user_path(peers).absolute() if is_file(Path(peers)) else None
-            cluster = Cluster(hosts, topology, chosen, agreement)
+            cluster = Cluster(hosts, topology, gossip_settings, agreement)
             self._connection = TrainingLoopConnection(
                 claim, cluster, self._model, optimizers, hosts_file
             )
         except BaseException:
             claim.close()
             raise
-        self.rank, self.size = claim.rank, len(hosts)
-        # Also at the end of the program, and when nothing refers to this object any more.
+        self.rank = claim.rank
+        self.size = len(hosts)
         listener = claim.listener.fileno()
+        # The finalizer also runs at the end of the program, and when this object is collected.
         self._leave = weakref.finalize(self, _leave, self._connection, claim, listener, os.getpid())
-        wait_for = self.size if chosen.wait_for == "all" else chosen.wait_for
-        _log.info("waiting for %d processes, at most %g s", wait_for, chosen.start_timeout_s)
+        wait_for = self.size if gossip_settings.wait_for == "all" else gossip_settings.wait_for
+        _log.info(
+            "waiting for %d processes, at most %g s", wait_for, gossip_settings.start_timeout_s
+        )
         try:
-            self._connection.open(chosen.start_timeout_s + JOIN_MARGIN_S)
+            self._connection.open(gossip_settings.start_timeout_s + JOIN_MARGIN_S)
             _listeners.add(listener)
         except BaseException:
             self.close()
@@ -182,14 +208,16 @@ class Gossip:
         self.distance = 0.0
 
     def step(self) -> None:
-        """Call after every step of the optimiser: adds the differences from peers and offers the new parameters. Any thread may call it.
+        """Averages with the peers. Call it after every optimiser step, from any thread.
 
-        It doesn't wait for peers, unless you set ``max_staleness``: after so many steps without new parameters, it waits for a peer,
-        at most 1.2 x ``dead_s`` seconds.
+        It applies the results of finished exchanges to the model, and offers the new parameters to
+        the peers. It doesn't wait for them, unless you set ``max_staleness``: after that many steps
+        without new parameters from a peer, it waits at most 1.2 x ``dead_s`` seconds.
 
         Raises:
-            Error: the peers have rejected this process.
-            RuntimeError: called after ``close()``, or a parameter was added, removed, unfrozen, or changed its shape, dtype or device.
+            Error: The peers have rejected this process.
+            RuntimeError: ``close()`` was called before, or a parameter was added, removed or
+                unfrozen, or has changed its shape, dtype or device.
         """
         if not self._leave.alive:
             raise RuntimeError(
@@ -202,13 +230,17 @@ class Gossip:
             self._connection.boundary(Progress(updates=self._updates, env_steps=self._updates))
             self.steps = self._connection.version
             self.peers = self._connection.view.live
-            # Two processes may average twice between two steps: the second time they are equal.
+            # Two processes may average twice between two steps. The second distance is then 0, so
+            # the largest one is reported.
             self.distance = max(
                 (delta.distance for delta in self._connection.applied), default=self.distance
             )
 
     def close(self) -> None:
-        """Leaves the other processes and frees the port and the memory. Calling it again has no effect."""
+        """Disconnects from the peers, and frees the port and the memory.
+
+        A second call does nothing.
+        """
         if self._leave.alive:
             self._leave()
             del self._connection
@@ -221,9 +253,9 @@ class Gossip:
 
     def __exit__(
         self,
-        kind: type[BaseException] | None,
+        error_type: type[BaseException] | None,
         error: BaseException | None,
-        trace: TracebackType | None,
+        traceback: TracebackType | None,
     ) -> None:
         self.close()
 
@@ -236,22 +268,43 @@ def rank(
     insecure: bool = False,
     wait_for: int | Literal["all"] = "all",
 ) -> int:
-    """The number of this process's line in ``peers``, from 0, before there is a model: use it for seeds and data.
+    """Returns the position of this process in ``peers``, from 0, before there is a model.
 
-    ::
+    Use it to give every process its own seed and data. The process reserves its rank, so no other
+    process gets the same one, and ``zpala.Gossip`` with the same ``peers`` uses it.
 
+    Example:
+        ```python
         torch.manual_seed(zpala.rank("hosts.txt"))
+        ```
 
-    The process keeps the line, so no other one gets the same number, and ``zpala.Gossip`` with the same ``peers`` uses it. Arguments and
-    errors: as for ``Gossip``.
+    Args:
+        peers: A file with a line ``host:port`` for every process, or ``slurm:``, or
+            ``dns:NAME:PORT``.
+        name: The name of this process in ``peers``. Use it to choose between several entries that
+            have this machine's address.
+        key: The file or folder with the secret key, if ``peers`` lists public keys.
+        insecure: Whether to connect to other machines without keys.
+        wait_for: The number of processes. Only ``dns:NAME:PORT`` needs it.
+
+    Returns:
+        The rank. Further calls with the same ``peers`` return the same number.
+
+    Raises:
+        ConfigError: ``peers`` is invalid.
+        NetworkError: The port is in use.
+        SecurityError: A key is missing or unsafe, or other machines could connect without keys
+            although ``insecure`` is false.
     """
-    place = _place(peers)
-    if place not in _lines:
-        _, _held[place] = _claim(peers, name, key, insecure, GossipSettings(wait_for=wait_for))
-    return _lines[place].rank
+    peers_key = _peers_key(peers)
+    if peers_key not in _claimed_hosts:
+        _, claim = _claim(peers, name, key, insecure, GossipSettings(wait_for=wait_for))
+        _pending_claims[peers_key] = claim
+    return _claimed_hosts[peers_key].rank
 
 
-def _place(peers: str | Path) -> str:
+def _peers_key(peers: str | Path) -> str:
+    """Returns a string that identifies ``peers``, however the path of a file is written."""
     return str(user_path(peers).absolute()) if is_file(Path(peers)) else str(peers)
 
 
@@ -262,35 +315,42 @@ def _claim(
     insecure: bool,
     settings: GossipSettings,
 ) -> tuple[HostList, Claim]:
-    """All processes, and this one's claim. If ``rank`` has made a claim, it is reused."""
-    path, place = user_path(peers), _place(peers)
+    """Returns all hosts, and this process's claim to one. Reuses a claim that ``rank`` has made."""
+    path = user_path(peers)
+    peers_key = _peers_key(peers)
     try:
         _, hosts = hosts_at_start(path, settings.wait_for, settings.start_timeout_s)
-        claim = _held.pop(place, None)
+        claim = _pending_claims.pop(peers_key, None)
         if claim is None:
-            keys = secret_keys(None if key is None else user_path(key)) if hosts.keyed else ()
-            before = [_lines[place].name] if place in _lines else []
+            key_path = user_path(key) if hosts.keyed and key is not None else None
+            keys = secret_keys(key_path) if hosts.keyed else ()
+            claimed_before = [_claimed_hosts[peers_key].name] if peers_key in _claimed_hosts else []
             claim = claim_line(
-                hosts, name=name or own_name(path), insecure=insecure, keys=keys, resumed=before
+                hosts,
+                name=name or own_name(path),
+                insecure=insecure,
+                keys=keys,
+                resumed=claimed_before,
             )
         elif name not in (None, hosts[claim.rank].name, hosts[claim.rank].host_port):
             claim.close()
             raise ConfigError(
-                f"name is {name!r}, but zpala.rank() has chosen {hosts[claim.rank].name}. Give rank() the same name."
+                f"name is {name!r}, but zpala.rank() has chosen {hosts[claim.rank].name}. Give "
+                "rank() the same name."
             )
-    except Error as error:  # it names options of the command line
+    except Error as error:  # The message names options of the command line.
         text = str(error)
         for option, argument in _ARGUMENTS.items():
             text = text.replace(option, argument)
         if _listeners and "in use" in text:
             text += " This process has an open Gossip object: call its close()."
         raise type(error)(text) from None
-    _lines[place] = hosts[claim.rank]
+    _claimed_hosts[peers_key] = hosts[claim.rank]
     return hosts, claim
 
 
-def _leave(connection: Connection, claim: Claim, listener: int, process: int) -> None:
-    if os.getpid() != process:  # a child, which has the objects but not the threads
+def _leave(connection: Connection, claim: Claim, listener: int, owner_pid: int) -> None:
+    if os.getpid() != owner_pid:  # A forked child has the objects, but not their threads.
         return
     _listeners.discard(listener)
     connection.__exit__(None, None, None)
@@ -298,7 +358,11 @@ def _leave(connection: Connection, claim: Claim, listener: int, process: int) ->
 
 
 class TrainingLoopConnection(Connection):
-    """Copies the state of ``optimizers`` only when a new process needs it, and compares the first steps with those of a peer."""
+    """The connection of a ``Gossip`` object.
+
+    It copies the state of ``optimizers`` only when a new process needs it, and it warns if the
+    first steps equal those of a peer.
+    """
 
     def __init__(
         self,
@@ -316,24 +380,21 @@ class TrainingLoopConnection(Connection):
             if name.endswith("running_var")
         ]
         self._hosts = cluster.hosts
-        self._start: Tensor | None = None  # until the first steps are compared with a peer's
-        self._changes = 0
-        self._compared = 0  # version that is compared
+        # The trainable parameters at the start. It becomes None when the comparison has ended.
+        self._initial: Tensor | None = None
+        self._steps_since_first_change = 0
+        self._compared_version = 0  # the version of the model that is offered for the comparison
         self._compared_at = 0.0
-        self._moved = 0.0  # relative distance from the start to that version
-        sizes = self._optimizers.sizes | (
-            {FROZEN: len(model.frozen_checksum())} if model.frozen else {}
-        )
+        self._distance_moved = 0.0  # relative distance from the initial parameters to that version
+        sizes = dict(self._optimizers.sizes)
+        if model.frozen:
+            sizes[FROZEN] = len(model.frozen_checksum())
+        # These vectors only tell their sizes: ``capture`` and ``adopt`` don't use them.
         vectors = {name: torch.empty(size, device="meta") for name, size in sizes.items()}
+        agreement = {**cluster.agreement, "optimizer state": shortened(self._optimizers.names)}
         super().__init__(
             claim,
-            replace(
-                cluster,
-                agreement={
-                    **cluster.agreement,
-                    "optimizer state": shortened(self._optimizers.names),
-                },
-            ),
+            replace(cluster, agreement=agreement),
             Goal(budget=NO_END),
             History(version=self._optimizers.steps),
             LiveModel(
@@ -345,7 +406,10 @@ class TrainingLoopConnection(Connection):
         )
 
     def add(self, delta: Tensor) -> None:
-        """Variances keep half of their value at least: ``delta`` belongs to an older one, which may have been much larger."""
+        """Adds ``delta``, but leaves every running variance at least half of its value.
+
+        ``delta`` was computed from an older variance, which may have been much larger.
+        """
         self._model.read_buffers()
         limits = [0.5 * variance for variance in self._variances]
         super().add(delta)
@@ -371,45 +435,56 @@ class TrainingLoopConnection(Connection):
         self._optimizers.adopt(state)
         if FROZEN in state and not torch.equal(state[FROZEN], self._model.frozen_checksum()):
             _log.warning(
-                "the frozen parameters differ from those of the other processes. They aren't copied: load the same ones everywhere. To "
-                "copy and average them, too, as for a target network, call requires_grad_(True) before Gossip(model)."
+                "the frozen parameters differ from those of the other processes. They aren't "
+                "copied: load the same ones everywhere. To copy and average them, too, as for a "
+                "target network, call requires_grad_(True) before Gossip(model)."
             )
 
     def open(self, limit_s: float) -> None:
         """Connects to the peers, and waits for the start as ``join`` does."""
         self.__enter__()
         self.join(limit_s)
-        self._start = self._learnt().clone()
+        self._initial = self._trainable().clone()
 
-    def _learnt(self) -> Tensor:
+    def _trainable(self) -> Tensor:
         return self._parameters[self._model.learnt_from :]
 
     def _publish(self, progress: Progress, *, urgent: bool) -> None:
-        if self._start is None or not self._compares(self._start, urgent):
-            super()._publish(progress, urgent=urgent)
+        if self._initial is not None and self._advance_comparison(self._initial, urgent):
+            return
+        super()._publish(progress, urgent=urgent)
 
-    def _compares(self, start: Tensor, urgent: bool) -> bool:
-        """Warns if a peer computes the same, as with equal seeds. True: offer no newer model yet.
+    def _advance_comparison(self, initial: Tensor, urgent: bool) -> bool:
+        """Warns if a peer computes the same model as this process, as it does with equal seeds.
 
-        Both processes offer the model of their third step until they have averaged. If they are equal, so are seeds and data. The first
-        step doesn't tell: with Adam its length is the same for all gradients.
+        Both processes offer the model of their third step until they have averaged. If those models
+        are equal, so are seeds and data. The first step can't tell: with Adam, its length is the
+        same for all gradients.
+
+        Returns:
+            Whether the current parameters must be held back from the peers.
         """
-        for delta in self.applied[:1]:  # after the first averaging, the models are always equal
-            if delta.peer_version == self._compared and delta.distance < SAME * self._moved:
+        if self.applied:
+            delta = self.applied[0]  # After the first averaging, the models are always equal.
+            is_close = delta.distance < EQUAL_TOLERANCE * self._distance_moved
+            if delta.peer_version == self._compared_version and is_close:
                 _log.warning(
-                    "%s computes exactly the same as this process, so averaging has no effect. Give each process its own seed and data: "
-                    "see zpala.rank().",
+                    "%s computes exactly the same as this process, so averaging has no effect. "
+                    "Give each process its own seed and data: see zpala.rank().",
                     self._hosts[delta.rank].name,
                 )
-        waited = self._compared and time.monotonic() > self._compared_at + COMPARE_S
-        if urgent or self.applied or waited:
-            self._start = None
+        is_offered = self._compared_version != 0
+        timed_out = is_offered and time.monotonic() > self._compared_at + COMPARE_S
+        if urgent or self.applied or timed_out:
+            self._initial = None
             return False
-        if self._compared:
+        if is_offered:
             return True
-        own = self._learnt()
-        self._changes += self._changes > 0 or not torch.equal(own, start)
-        if self._changes == COMPARED_STEPS:
-            self._compared, self._compared_at = self.version, time.monotonic()
-            self._moved = float((own - start).norm() / own.norm())
-        return 0 < self._changes < COMPARED_STEPS
+        current = self._trainable()
+        if self._steps_since_first_change > 0 or not torch.equal(current, initial):
+            self._steps_since_first_change += 1
+        if self._steps_since_first_change == COMPARED_STEPS:
+            self._compared_version = self.version
+            self._compared_at = time.monotonic()
+            self._distance_moved = float((current - initial).norm() / current.norm())
+        return 0 < self._steps_since_first_change < COMPARED_STEPS

@@ -1,1 +1,1 @@
-"""One actor-learner: its actors, its training loop, and everything that happens between two updates."""
+"""One actor-learner: its actors, its training loop, and the work between two updates."""

@@ -1,7 +1,9 @@
-"""Actor threads: each steps its share of the environments and writes the results into the rollout buffer.
+"""Actor threads: each steps its share of the environments and writes into the rollout buffer.
 
-Learner and actor exchange messages over an inproc socket. The learner sends the number of a row: then only the actor may access its columns
-of the buffer, until it sends an empty answer. So the buffer needs no lock.
+The buffer has a row for every step and a column for every environment or agent. Learner and actor
+exchange messages over an inproc socket. The learner sends the number of a row. From then on, only
+the actor may access its columns of the buffer, until it sends an empty answer. So the buffer needs
+no lock.
 """
 
 from __future__ import annotations
@@ -25,21 +27,20 @@ from zpala.rl.rollout import Rollout
 from zpala.system.child_process import START_LIMIT_S
 from zpala.system.threads import LOOK_S, Supervisor, Worker
 
-SLOW_START_S = 10.0  # between two log lines about environments that take long to start
+SLOW_START_S = 10.0  # time between two log lines about environments that take long to start
 SMOOTHING = 0.1  # weight of a new duration in the mean
-STOP_LIMIT_S = 3.0  # for all actors together
+STOP_LIMIT_S = 3.0  # timeout for stopping all actors together
 
-# message: the actor copies what wrappers have learned, and answers with the same
+# Besides row numbers, the learner sends three requests.
+# The actor copies the state of its wrappers, and answers with the same message.
 _LEARNED = b"learned"
-
-# message: the actor sets the arguments that follow as JSON, and answers with the same and an error, if there is one
+# The actor sets the arguments that follow as JSON. It answers with this prefix and any error.
 _ARGS = b"args"
-
-# message: the same for arguments that another actor has accepted, without an answer
+# The actor sets arguments that another actor has accepted, and doesn't answer.
 _CHECKED_ARGS = b"checked args"
 
 _log = logging.getLogger(__name__)
-_numbers = itertools.count()
+_socket_numbers = itertools.count()
 
 
 def shards(num_envs: int, actors: int) -> list[range]:
@@ -49,20 +50,23 @@ def shards(num_envs: int, actors: int) -> list[range]:
 
 
 class Actor:
-    """A thread that steps the environments of some columns.
+    """A thread that steps the environments of some columns of the rollout.
 
     Args:
-        make: creates the environments, in the actor's thread; calls its argument whenever an environment has returned.
-        columns: of ``rollout`` that this actor writes.
-        limit_s: timeout of a call of an environment; it grows with the longest call so far.
-        interrupted: polled in every wait; true ends the wait with ``Interrupted``.
-        learned: what wrappers had learned in environments before these.
-        args: attributes of the environments, see ``Environments.set_args``.
-        uses_workers: The environments run in other processes, so a step can be abandoned at any time.
+        make: Creates the environments, in the actor's thread. It takes a function, which it calls
+            whenever an environment has returned from a call.
+        columns: The columns of ``rollout`` that this actor writes.
+        limit_s: The timeout of a call of an environment. It grows with the longest call so far.
+        interrupted: Is polled in every wait. True ends the wait with ``Interrupted``.
+        learned: The wrapper states of earlier environments, from which the new ones continue.
+        args: Attributes to set on the environments; see ``Environments.set_args``.
+        uses_workers: Whether the environments run in other processes, so that a step can be
+            abandoned at any time.
 
     Attributes:
-        busy: The actor has got actions, and ``wait`` has not returned yet.
-        step_s: The mean duration of a step of all its environments, in seconds. The actor's thread writes it.
+        busy: Whether the actor has received actions, and ``wait`` has not returned yet.
+        step_s: The mean duration of a step of all its environments, in seconds. The actor's thread
+            writes it.
         socket: The learner's end of the connection to the thread.
     """
 
@@ -84,45 +88,52 @@ class Actor:
         self.busy = False
         self.step_s = 0.0
         self._uses_workers = uses_workers
-        # other threads may only read its ``recent_learned``
+        # Other threads may read only the attribute ``recent_learned`` of the environments.
         self._environments: Environments | None = None
         self._make = make
         self._rollout = rollout
-        # workers have their own timeouts, and take time to start
+        # Workers have their own timeouts, and take time to start.
         self._limit_s = limit_s + START_LIMIT_S if uses_workers else limit_s
         self._interrupted = interrupted
         self._supervisor = supervisor
         self._worker = Worker(name, self._run, supervisor, failure=EnvironmentFailed)
-        self._address = f"inproc://actor-{next(_numbers)}"
+        self._address = f"inproc://actor-{next(_socket_numbers)}"
         self.socket = sockets.thread_socket(self._address, bind=True, timeout_s=LOOK_S)
-        self._episodes: list[Episode] = []  # that ended in the last step; passed like the columns
-        self._learned = list(learned)  # as last known; written by the actor's thread
+        # The episodes that ended in the last step. Access to them changes hands with the columns.
+        self._episodes: list[Episode] = []
+        self._learned = list(learned)  # The actor's thread updates this copy.
         self._args = args or {}
         self._failed = False
-        self._calls = 0  # that environments have returned from; written by the actor's thread
+        # The number of calls from which environments have returned. The actor's thread writes it.
+        self._calls = 0
         self._longest_s = 0.0
         self._called_at = time.monotonic()
         self._sent_at = 0.0
 
     def launch(self) -> None:
-        """Starts the thread without waiting for it, so that the environments of several actors start at the same time."""
+        """Starts the thread without waiting, so that several actors can start at the same time."""
         self._worker.launch()
 
     def start(self) -> None:
-        """Starts the thread; on return the first observations are in row 0. Raises as ``Worker.start``, or ``Interrupted``."""
-        calls, began, told_at = 0, time.monotonic(), time.monotonic()
+        """Starts the thread, and waits until the first observations are in row 0.
+
+        Raises the errors of ``Worker.start``, or ``Interrupted``.
+        """
+        calls = 0
+        began = logged_at = time.monotonic()
 
         def progress() -> bool:
-            nonlocal calls, told_at
+            nonlocal calls, logged_at
             if self._interrupted():
                 raise Interrupted
-            if (now := time.monotonic()) - told_at >= SLOW_START_S:
-                told_at = now
+            if (now := time.monotonic()) - logged_at >= SLOW_START_S:
+                logged_at = now
                 _log.info("%s: waiting for environments to start (%.0f s)", self.name, now - began)
-            before, calls = calls, self._calls
-            return calls > before
+            calls_before = calls
+            calls = self._calls
+            return calls > calls_before
 
-        # a vector environment starts all its environments in one call
+        # A vector environment starts all its environments in one call.
         self._worker.start(self._limit_s * len(self.columns), progress)
 
     def send_actions(self, t: int) -> None:
@@ -132,59 +143,79 @@ class Actor:
         self.socket.send(t.to_bytes(4, "little"), zmq.DONTWAIT)
 
     def time_left(self) -> float:
-        """Seconds until the environments have probably made the present step; 0 when they have."""
+        """Estimates the seconds until the current step ends. Returns 0 if it has ended."""
         return 0.0 if self.socket.poll(0) else self._sent_at + self.step_s - time.monotonic()
 
     def wait(self) -> list[Episode]:
-        """Waits until the environments have stepped; returns the ended episodes, with the node's numbers of their environments.
+        """Waits until the environments have stepped, and returns the episodes that have ended.
 
-        Raises: ``EnvironmentFailed`` when an environment raised or hangs, ``Error`` when another thread failed, ``Interrupted``.
+        The episodes carry the node's numbers of their environments, not the actor's.
+
+        Raises:
+            EnvironmentFailed: An environment has raised an exception or hangs.
+            Error: Another thread has failed.
+            Interrupted: The node has to stop.
         """
-        looked_at, waited_s, calls = time.monotonic(), 0.0, self._calls
+        checked_at = time.monotonic()
+        waited_s = 0.0
+        calls = self._calls
         while True:
             try:
-                if not self.socket.recv():  # else it answers a request whose timeout has passed
+                # An answer that isn't empty belongs to a request that has timed out.
+                if not self.socket.recv():
                     self.busy = False
                     return self._episodes
                 continue
             except zmq.Again:
                 self.check()
             now = time.monotonic()
-            # more: the process was paused
-            waited_s = waited_s + min(now - looked_at, 5 * LOOK_S) if calls == self._calls else 0.0
-            looked_at, calls = now, self._calls
+            if calls == self._calls:
+                # A longer gap means that the process was paused, and that doesn't count.
+                waited_s += min(now - checked_at, 5 * LOOK_S)
+            else:
+                waited_s = 0.0
+            checked_at = now
+            calls = self._calls
             limit_s = max(self._limit_s, PATIENCE * self._longest_s)
             if waited_s > limit_s:
                 raise EnvironmentFailed(
-                    f"{self.name}: an environment has not returned from step or reset for {limit_s:g} s. If it is just slow, "
-                    "increase environment.timeout_s. With --workers, a simulator that hangs is replaced."
+                    f"{self.name}: an environment has not returned from step or reset for "
+                    f"{limit_s:g} s. If it is just slow, increase environment.timeout_s. With "
+                    "--workers, a simulator that hangs is replaced."
                 )
 
     def learned(self, limit_s: float) -> list[Learned]:
-        """What the environments' wrappers have learned; as last known if they don't answer within ``limit_s`` seconds.
+        """Returns the state of the environments' wrappers.
 
-        Workers that are in the middle of a step are not asked, because the learner would have to wait for them.
+        If they don't answer within ``limit_s`` seconds, it returns the last known state. Workers
+        that are in the middle of a step are not asked, because the learner would have to wait.
         """
         if self.busy and self._uses_workers and self._environments is not None:
             return list(self._environments.recent_learned)
-        deadline, answer = time.monotonic() + limit_s, b""
+        deadline = time.monotonic() + limit_s
+        answer = b""
         with suppress(zmq.Again):
             self.socket.send(_LEARNED, zmq.DONTWAIT)
-        # the answer to a step may come first
+        # The answer to a step may come first.
         while answer != _LEARNED and not self._failed and time.monotonic() < deadline:
             with suppress(zmq.Again):
                 answer = self.socket.recv()
         return self._learned
 
     def set_args(self, args: Mapping[str, Any], kept: Sequence[str]) -> None:
-        """Sets attributes of the environments at their next resets, see ``Environments.set_args``. Waits until they are accepted.
+        """Sets attributes of the environments at their next resets, and waits for the answer.
+
+        See ``Environments.set_args`` for the arguments.
 
         Raises:
-            ValueError: there is no such attribute.
-            EnvironmentFailed: no answer in time. ``Error``, ``Interrupted``: as ``wait``.
+            ValueError: An environment has no such attribute.
+            EnvironmentFailed: The actor has not answered in time.
+            Error: Another thread has failed.
+            Interrupted: The node has to stop.
         """
         self.socket.send(_ARGS + json.dumps([args, kept]).encode(), zmq.DONTWAIT)
-        deadline, answer = time.monotonic() + self._limit_s, b""
+        deadline = time.monotonic() + self._limit_s
+        answer = b""
         while not answer.startswith(_ARGS):
             with suppress(zmq.Again):
                 answer = self.socket.recv()
@@ -192,19 +223,19 @@ class Actor:
             self.check()
             if time.monotonic() > deadline:
                 raise EnvironmentFailed(
-                    f"{self.name}: setting attributes of an environment takes longer than {self._limit_s:g} s. If it is just slow, "
-                    "increase environment.timeout_s."
+                    f"{self.name}: setting attributes of an environment takes longer than "
+                    f"{self._limit_s:g} s. If it is just slow, increase environment.timeout_s."
                 )
         if error := answer.removeprefix(_ARGS).decode():
             raise ValueError(error)
 
     def set_checked_args(self, args: Mapping[str, Any], kept: Sequence[str]) -> None:
-        """Does the same as ``set_args`` for arguments that another actor has accepted, without waiting for a step that is under way."""
-        with suppress(zmq.Again):  # the thread has failed, and the next wait reports that
+        """Sets attributes that another actor has accepted, without waiting for a running step."""
+        with suppress(zmq.Again):  # The thread has failed, and the next wait reports that.
             self.socket.send(_CHECKED_ARGS + json.dumps([args, kept]).encode(), zmq.DONTWAIT)
 
     def check(self) -> None:
-        """Raises the ``Error`` of any thread that has failed, or ``Interrupted`` if the node is to stop."""
+        """Raises the ``Error`` of any failed thread, or ``Interrupted`` if the node has to stop."""
         self._supervisor.raise_if_failed()
         if self._interrupted():
             raise Interrupted
@@ -213,27 +244,27 @@ class Actor:
         self._worker.stopping.set()
 
     def join(self, limit_s: float) -> None:
-        """Raises ``EnvironmentFailed`` when the thread has not ended within ``limit_s`` seconds."""
+        """Waits for the thread to end. Raises ``EnvironmentFailed`` after ``limit_s`` seconds."""
         try:
             self._worker.join(limit_s)
         finally:
             self.socket.close()
 
     def _run(self, worker: Worker) -> None:
-        with suppress(Interrupted):  # see ``_returned``
+        with suppress(Interrupted):  # ``_count_call`` raises it to end the thread.
             self._serve(worker)
 
     def _serve(self, worker: Worker) -> None:
         start, stop = self.columns.start, self.columns.stop
         first_environment = start // self._rollout.spec.agents
-        environments = self._environments = self._make(self._returned)
+        environments = self._environments = self._make(self._count_call)
         learner = sockets.thread_socket(self._address, bind=False, timeout_s=LOOK_S)
         try:
             if self._learned:
                 environments.load_learned(self._learned)
-            early = not self._args or not _set_args(environments, self._args)
+            args_are_set = not self._args or not _try_set_args(environments, self._args)
             environments.reset(self._rollout.observation(0, start, stop))
-            if not early:  # an attribute may exist only after a reset
+            if not args_are_set:  # An attribute may exist only after a reset.
                 environments.set_args(self._args)
             worker.ready()
             while not worker.stopping.is_set():
@@ -247,7 +278,8 @@ class Actor:
                     continue
                 if message.startswith(_ARGS):
                     args, kept = json.loads(message.removeprefix(_ARGS))
-                    learner.send(_ARGS + _set_args(environments, args, kept).encode(), zmq.DONTWAIT)
+                    error = _try_set_args(environments, args, kept)
+                    learner.send(_ARGS + error.encode(), zmq.DONTWAIT)
                     continue
                 if message.startswith(_CHECKED_ARGS):
                     environments.set_args(*json.loads(message.removeprefix(_CHECKED_ARGS)))
@@ -262,12 +294,13 @@ class Actor:
                     for episode in ended
                 ]
                 took_s = time.monotonic() - began
-                self.step_s += (took_s - self.step_s) * (SMOOTHING if self.step_s else 1.0)
+                weight = SMOOTHING if self.step_s else 1.0
+                self.step_s += weight * (took_s - self.step_s)
                 learner.send(b"", zmq.DONTWAIT)
         except Interrupted:
             raise
         except BaseException:
-            self._keep_learned(environments)  # for the last checkpoint
+            self._keep_learned(environments)  # The last checkpoint needs this state.
             self._failed = True
             raise
         finally:
@@ -277,22 +310,28 @@ class Actor:
     def _keep_learned(self, environments: Environments) -> None:
         try:
             self._learned = environments.learned()
-        except Exception as error:  # of any type
+        except Exception as error:  # A user's wrapper may raise anything.
             _log.warning(
                 "%s: the checkpoint lacks what wrappers have learned: %s", self.name, error
             )
 
-    def _returned(self) -> None:
-        """Counts a call of an environment that has returned. Raises ``Interrupted`` if the thread is to end, also within a step."""
+    def _count_call(self) -> None:
+        """Counts a call from which an environment has returned.
+
+        Raises ``Interrupted`` if the thread has to end, so that it can end within a step, too.
+        """
         if self._worker.stopping.is_set():
             raise Interrupted
         now = time.monotonic()
-        self._longest_s, self._called_at = max(self._longest_s, now - self._called_at), now
+        self._longest_s = max(self._longest_s, now - self._called_at)
+        self._called_at = now
         self._calls += 1
 
 
-def _set_args(environments: Environments, args: Mapping[str, Any], kept: Sequence[str] = ()) -> str:
-    """The error; empty without one."""
+def _try_set_args(
+    environments: Environments, args: Mapping[str, Any], kept: Sequence[str] = ()
+) -> str:
+    """Sets attributes of the environments. Returns the error message, or "" on success."""
     try:
         environments.set_args(args, kept)
         return ""
@@ -309,9 +348,10 @@ def start_actors(actors: Sequence[Actor]) -> None:
 
 
 def ready_actors(actors: Sequence[Actor], limit_s: float) -> list[Actor]:
-    """Returns the ``actors`` whose environments have stepped. Waits at most ``limit_s`` seconds for the first one.
+    """Returns the ``actors`` whose environments have stepped.
 
-    The timeouts of their workers end a step that hangs. Raises as ``Actor.check``.
+    It waits at most ``limit_s`` seconds for the first one. A step that hangs is ended by the
+    timeout of its worker. Raises the errors of ``Actor.check``.
     """
     actors[0].check()
     poller = zmq.Poller()
@@ -322,7 +362,10 @@ def ready_actors(actors: Sequence[Actor], limit_s: float) -> list[Actor]:
 
 
 def set_args_of(actors: Sequence[Actor], args: Mapping[str, Any], kept: Sequence[str]) -> None:
-    """Sets attributes of all environments; see ``Actor.set_args``. Only one actor is waited for, an idle one if there is any."""
+    """Sets attributes of all environments; see ``Actor.set_args``.
+
+    It waits for only one actor, and chooses an idle one if there is any.
+    """
     first = min(actors, key=lambda actor: actor.busy, default=None)
     if first is not None:
         first.set_args(args, kept)
@@ -332,20 +375,24 @@ def set_args_of(actors: Sequence[Actor], args: Mapping[str, Any], kept: Sequence
 
 
 def learned_by(actors: Sequence[Actor], limit_s: float) -> list[Learned]:
-    """What the wrappers of all environments have learned, within ``limit_s`` seconds; see ``Actor.learned``."""
+    """Returns the wrapper states of all environments, waiting at most ``limit_s`` seconds."""
     deadline = time.monotonic() + limit_s
     return [state for actor in actors for state in actor.learned(deadline - time.monotonic())]
 
 
 def stop_actors(actors: Sequence[Actor]) -> bool:
-    """Returns False if an actor hangs in its environments for ``STOP_LIMIT_S``; its thread ends with the process."""
+    """Stops all actors, and returns whether they have ended within ``STOP_LIMIT_S``.
+
+    The thread of an actor that hangs in its environments ends with the process.
+    """
     for actor in actors:
         actor.request_stop()
-    deadline, ended = time.monotonic() + STOP_LIMIT_S, True
+    deadline = time.monotonic() + STOP_LIMIT_S
+    all_ended = True
     for actor in actors:
         try:
             actor.join(max(0.0, deadline - time.monotonic()))
         except EnvironmentFailed as failed:
             _log.warning("%s; the process ends anyway", failed)
-            ended = False
-    return ended
+            all_ended = False
+    return all_ended

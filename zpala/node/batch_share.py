@@ -1,9 +1,12 @@
-"""Divides the run's batch among the nodes, so that the settings of one machine mean the same run on several.
+"""Divides the run's batch among the nodes, so that settings mean the same on any number of them.
 
-With 1/N of every batch and sqrt(N) times the learning rate, the average of N nodes makes the steps of one node with the whole batch.
+With 1/N of every batch and sqrt(N) times the learning rate, the average of N nodes makes the same
+steps as one node with the whole batch.
 
-* PPO makes shorter rollouts (``BatchShare``). Its nodes learn in rounds, to average every few optimiser steps (``gossip/rounds.py``).
-* A2C and n-step Q-learning have short rollouts already, so they step fewer environments (``own_environments``).
+* PPO makes shorter rollouts (``BatchShare``). Its nodes learn at the same time, in rounds, so that
+  they can average every few optimiser steps (``gossip/rounds.py``).
+* A2C and n-step Q-learning have short rollouts already, so they step fewer environments
+  (``own_environments``).
 * DQN and SAC make more optimiser steps with smaller batches (``rl/learning/off_policy.py``).
 """
 
@@ -19,11 +22,15 @@ from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.registry import find_algorithm
 from zpala.rl.rollout import Rollout
 
-ROOM = 1.5  # shares for which a rollout has room, so that a fast node can make up for slow ones
+# A rollout has room for this multiple of a node's share, so that fast nodes make up for slow ones.
+ROOM = 1.5
 SMOOTHING = 0.2  # weight of the newest update in the mean durations
-# by which a limit must be met before the batch is divided again, so that noise doesn't switch back and forth
+# A limit must be met by this factor before the batch is divided again. Otherwise noise would switch
+# back and forth.
 MARGIN = 1.5
-# every node makes all optimiser steps, so only the simulation would get faster
+
+# The log gives one of these reasons for not dividing the batch. Every node makes all optimiser
+# steps, so dividing speeds up only the simulation.
 SLOW_LEARNING = "learning takes longer than simulating"
 SLOW_AVERAGING = "averaging takes longer than a round would"
 
@@ -31,23 +38,29 @@ _log = logging.getLogger(__name__)
 
 
 def scales_with_nodes(config: Config) -> bool:
-    """Returns whether batch and learning rate follow the number of nodes. An algorithm of the user may lack the setting."""
+    """Returns whether batch and learning rate follow the number of nodes.
+
+    A custom algorithm may lack the setting; then they don't.
+    """
     return config.gossip.enabled and getattr(config.algorithm, "scale_with_nodes", False)
 
 
 def own_environments(config: Config, spec: EnvironmentSpec, nodes: int, cores: int) -> int:
-    """Returns the number of environments that one of ``nodes`` nodes steps. Those that could step in parallel always stay.
+    """Returns the number of environments that one of ``nodes`` nodes steps.
+
+    A node keeps at least as many environments as it can step in parallel.
 
     Args:
         config: The run's settings, with the number of workers decided.
         cores: The number of this node's cores.
     """
-    num_envs, workers = config.environment.num_envs, config.environment.worker_count
-    if spec.own_size or not (
-        scales_with_nodes(config) and find_algorithm(config.algorithm.name).ONE_STEP
-    ):
+    num_envs = config.environment.num_envs
+    workers = config.environment.worker_count
+    if spec.own_size or not scales_with_nodes(config):
         return num_envs
-    # fast environments and a small network: an update takes about as long with fewer of them
+    if not find_algorithm(config.algorithm.name).ONE_STEP:
+        return num_envs
+    # With fast environments and a small network, fewer environments hardly shorten an update.
     if not (workers or spec.images):
         return num_envs
     parallel = min(workers or cores, num_envs)
@@ -59,7 +72,7 @@ class BatchShare:
 
     Attributes:
         num_steps: This node's share of the run's ``num_steps``, if all nodes are equally fast.
-        room: The length of the next rollout's memory, at least ``num_steps``.
+        room: The largest number of steps that the next rollout can hold, at least ``num_steps``.
     """
 
     def __init__(self, config: Config, algorithm: Algorithm) -> None:
@@ -69,8 +82,8 @@ class BatchShare:
         self._algorithm = algorithm
         self._scales = scales_with_nodes(config)
         self._shortest = algorithm.shortest_rollout()
-        self._obstacle = ""  # why a whole batch on every node is sooner
-        self._simulating_s = 0.0  # for a whole batch
+        self._obstacle = ""  # why the batch should not be divided; empty if it should
+        self._simulating_s = 0.0  # mean time that this node would need to collect a whole batch
         self._learning_s = 0.0
         self._updates = 0
         self._logged: set[tuple[int, bool]] = set()
@@ -82,11 +95,14 @@ class BatchShare:
 
     @property
     def prefers_whole(self) -> bool:
-        """Whether this node finds a whole batch on every node sooner. The majority decides, because a round needs partners."""
+        """Whether this node expects faster training if every node collects a whole batch.
+
+        The majority of the nodes decides, because a round needs partners.
+        """
         return bool(self._obstacle)
 
     def plan(self, view: View) -> None:
-        """Call before every rollout."""
+        """Chooses ``num_steps`` and ``room``. Call it before every rollout."""
         nodes = 1 + view.live + view.joining
         if self._scales:
             self._algorithm.nodes = nodes
@@ -96,9 +112,8 @@ class BatchShare:
         stays_whole = 2 * votes > 1 + view.neighbours_live
         self.num_steps = self._whole_steps
         if not stays_whole:
-            self.num_steps = max(
-                math.ceil(self._whole_steps / nodes), min(self._shortest, self._whole_steps)
-            )
+            even_share = math.ceil(self._whole_steps / nodes)
+            self.num_steps = max(even_share, min(self._shortest, self._whole_steps))
         self.room = min(math.ceil(ROOM * self.num_steps), self._whole_steps)
         self._algorithm.share = self.num_steps / self._whole_steps
         if nodes > 1 and (nodes, self.in_round) not in self._logged:
@@ -106,9 +121,11 @@ class BatchShare:
             _log.info("with %d nodes, %s", nodes, self._description(nodes, stays_whole))
 
     def step_factor(self, rollout: Rollout) -> float:
-        """Returns the factor of the learning rate in a round. It gives every env_step of every node the same weight in the average.
+        """Returns the factor of the learning rate in a round.
 
-        The gradients of small minibatches are mostly noise, by which Adam divides. So a step's signal grows with the root of its size.
+        The factor gives every env_step of every node the same weight in the average. The gradients
+        of small minibatches are mostly noise, by which Adam divides. So the signal in an optimiser
+        step grows with the square root of the minibatch's size.
         """
         shares = rollout.valid_steps() / (self.num_steps * rollout.num_envs)
         return math.sqrt(self._algorithm.nodes * shares)
@@ -116,22 +133,22 @@ class BatchShare:
     def measured(
         self, steps: float, simulating_s: float, learning_s: float, exchange_s: float
     ) -> None:
-        """Call after every update.
+        """Records the durations of an update, and decides whether dividing the batch is faster.
 
         Args:
             steps: The mean number of steps in a column of the rollout.
-            simulating_s, learning_s: The durations of rollout and update, without the waits for peers.
+            simulating_s: The duration of the rollout, without the waits for peers.
+            learning_s: The duration of learning from it, without the waits for peers.
             exchange_s: The shortest duration of an exchange.
         """
         if not steps:
             return
         self._updates += 1
         weight = max(SMOOTHING, 1.0 / self._updates)
-        self._simulating_s += weight * (
-            simulating_s * self._whole_steps / steps - self._simulating_s
-        )
+        whole_batch_s = simulating_s * self._whole_steps / steps
+        self._simulating_s += weight * (whole_batch_s - self._simulating_s)
         self._learning_s += weight * (learning_s - self._learning_s)
-        if weight > SMOOTHING:  # the first updates are often slow
+        if weight > SMOOTHING:  # The first updates are often slow, so they decide nothing.
             return
         margin = MARGIN if self._obstacle else 1.0
         round_s = self._simulating_s / self._algorithm.nodes + self._learning_s
@@ -144,11 +161,21 @@ class BatchShare:
 
     def _description(self, nodes: int, stays_whole: bool) -> str:
         if stays_whole:
-            return f"each learns from a whole batch, because {self._obstacle or 'the other nodes find that sooner'}. More nodes gain little"
+            reason = self._obstacle or "the other nodes find that sooner"
+            return f"each learns from a whole batch, because {reason}. More nodes gain little"
         if not self.in_round:
-            return f"each learns from a whole batch, because rollouts of {self._whole_steps} steps can't get shorter"
-        text = f"each makes {self.num_steps} of the {self._whole_steps} steps of a rollout, and takes the same share of every minibatch"
+            return (
+                f"each learns from a whole batch, because rollouts of {self._whole_steps} steps "
+                "can't get shorter"
+            )
+        text = (
+            f"each makes {self.num_steps} of the {self._whole_steps} steps of a rollout, and takes "
+            "the same share of every minibatch"
+        )
         if self.num_steps > math.ceil(self._whole_steps / nodes):
             useful_nodes = math.ceil(self._whole_steps / self.num_steps)
-            return f"{text}. Rollouts can't get shorter, so the batch has grown, and more than {useful_nodes} nodes gain less"
+            return (
+                f"{text}. Rollouts can't get shorter, so the batch has grown, and more than "
+                f"{useful_nodes} nodes gain less"
+            )
         return text

@@ -1,6 +1,6 @@
-"""Builds the parts of a node from its settings: network, flat vectors, optimiser, algorithm, actors.
+"""Builds the parts of a node from its settings: network, optimiser, algorithm and actors.
 
-Also lists the settings that must be equal on all nodes.
+It also lists the settings that must be equal on all nodes.
 """
 
 from __future__ import annotations
@@ -55,29 +55,34 @@ from zpala.system.threads import Supervisor
 from zpala.system.user_code.files import file_label
 from zpala.system.user_code.sources import checksum, source_files
 
-# held while a network is built: PyTorch draws its weights from the generator of the process
+# Hold this lock while building a network: PyTorch draws weights from the process's one generator.
 network_lock = ForkSafeLock()
-# memory of a node without its replay buffer: PyTorch, a network for images and a rollout
+# A node needs this much memory besides a replay buffer: for PyTorch, an image network and a
+# rollout.
 NODE_BYTES = 500_000_000
-# source files with a field of their own in the agreement, which has to fit into one message
+# At most this many source files get their own field in the agreement, which must fit in a message.
 NAMED_SOURCES_MAX = 24
-ACTORS_MAX = 128  # each needs about five file descriptors, and a process often may have only 1,024
+# Each actor needs about five file descriptors, and a process is often limited to 1,024.
+ACTORS_MAX = 128
 _DECIDED_BEFORE = "the run has decided so before"
 
 _log = logging.getLogger(__name__)
 
 
 def check_environment(config: Config, rank: int) -> Probe:
-    """Probes the environment of the node ``rank``, and that of its evaluations. Raises ConfigError."""
+    """Probes the environments in which node ``rank`` trains and evaluates. Raises ConfigError."""
     probe = _probe_for_resuming(config, rank) or probe_environment(config, BLOCK * rank)
-    check_evaluation(config.with_workers(1) if probe.needs_workers else config, probe.spec, rank)
+    evaluation_config = config.with_workers(1) if probe.needs_workers else config
+    check_evaluation(evaluation_config, probe.spec, rank)
     return probe
 
 
 def choose_workers(
     config: Config, probe: Probe, record: Record, earlier: Record | None, free_bytes: int
 ) -> tuple[int, str]:
-    """Returns the number of workers and the reason. "auto" keeps the decision in the ``earlier`` record if the environments are the same.
+    """Returns the number of worker processes, and the reason for that number.
+
+    With "auto", the decision in the ``earlier`` record stays if the environments are the same.
 
     Args:
         free_bytes: This node's share of the free memory.
@@ -90,21 +95,23 @@ def choose_workers(
     return probe.workers(settings.num_envs, free_bytes), probe.reason
 
 
-def _decision_holds(earlier: Record, now: Record) -> bool:
-    """Returns whether the number of workers in ``earlier`` was chosen for the environments and settings of ``now``."""
+def _decision_holds(earlier: Record, current: Record) -> bool:
+    """Returns whether ``earlier`` chose its workers for the same environments and settings."""
     deciding = {"environment.workers", "environment.num_envs", "run.deterministic"}
-    return earlier.task == now.task and deciding.isdisjoint(earlier.differences(now))
+    return earlier.task == current.task and deciding.isdisjoint(earlier.differences(current))
 
 
 def _probe_for_resuming(config: Config, rank: int) -> Probe | None:
-    """Probes without steps, which may be expensive, if the run directory has a decision about workers that still holds."""
+    """Probes without stepping, if the run's earlier decision about workers still holds.
+
+    Steps may be expensive. Returns None if the run directory has no such decision.
+    """
     if config.environment.workers != "auto" or config.run.directory is None:
         return None
     earlier = None
-    with suppress(RunDirectoryError):  # the node that owns the record reports it
-        earlier = next(
-            filter(None, map(newest_record, sorted(config.run.directory.glob("nodes/*")))), None
-        )
+    with suppress(RunDirectoryError):  # The node that owns the record reports the error.
+        nodes = sorted(config.run.directory.glob("nodes/*"))
+        earlier = next(filter(None, map(newest_record, nodes)), None)
     if earlier is None:
         return None
     probe = probe_environment(config.with_workers(earlier.workers), BLOCK * rank)
@@ -114,7 +121,10 @@ def _probe_for_resuming(config: Config, rank: int) -> Probe | None:
 
 
 def evaluation_instances(config: Config, rank: int, folder: Path) -> list[Instance]:
-    """The instances of the node's evaluations. A simulator in a worker may be large or need a licence, so one is the default there."""
+    """Returns the instances (index and directory) of the node's evaluation environments.
+
+    With workers, the default is one, because such a simulator may be large or need a licence.
+    """
     settings = config.environment
     default = 1 if settings.worker_count else min(settings.num_envs, EVALUATION_MAX)
     return numbered_instances(
@@ -128,72 +138,93 @@ def check_evaluation(config: Config, spec: EnvironmentSpec, rank: int = 0) -> No
         return
     try:
         with temporary_instances(1, BLOCK * rank + TRAINING_MAX, evaluation=True) as (instance,):
-            other = specification(config.environment.with_args(config.run.eval_args), instance)
+            evaluation_spec = specification(
+                config.environment.with_args(config.run.eval_args), instance
+            )
     except ConfigError as error:
         raise ConfigError(
             f"run.eval_args: {str(error).replace('--env-arg', '--eval-arg')}"
         ) from error
     spaces = (
-        ("observations", other.observation(), spec.observation()),
-        ("actions", other.actions.describe(), spec.actions.describe()),
+        ("observations", evaluation_spec.observation(), spec.observation()),
+        ("actions", evaluation_spec.actions.describe(), spec.actions.describe()),
     )
     differences = [
-        f"{name} {there} instead of {here}" for name, there, here in spaces if there != here
+        f"{name} {evaluated} instead of {trained}"
+        for name, evaluated, trained in spaces
+        if evaluated != trained
     ]
     if differences:
         raise ConfigError(
-            f"run.eval_args: with them, the environment has {'; '.join(differences)}, so the model can't be evaluated in it. "
-            "Use only arguments that keep observations and actions."
+            f"run.eval_args: with them, the environment has {'; '.join(differences)}, so the model "
+            "can't be evaluated in it. Use only arguments that keep observations and actions."
         )
 
 
 def automatic_device(node: int, gpus: int) -> str:
-    """The device of node number ``node`` (from 0) of this machine: its GPUs in turn, or the CPU without any."""
+    """Returns the device of this machine's node number ``node``, counted from 0.
+
+    The nodes get the GPUs in turn, or the CPU if there is no GPU.
+    """
     return f"cuda:{node % gpus}" if gpus else "cpu"
 
 
 def choose_device(config: NodeConfig, node: int) -> torch.device:
-    """``node``: see ``automatic_device``. Raises Error if the device is missing or doesn't support the settings."""
-    name = (
-        automatic_device(node, torch.cuda.device_count())
-        if config.device == "auto"
-        else config.device
-    )
+    """Returns the device of this machine's node number ``node``, and makes a GPU the current one.
+
+    Raises:
+        Error: The machine doesn't have the device.
+    """
+    name = config.device
+    if name == "auto":
+        name = automatic_device(node, torch.cuda.device_count())
     device = torch.device(name)
     if device.type == "cuda" and (device.index or 0) >= torch.cuda.device_count():
         raise Error(
-            f"node.device: {name} is not available: this machine has {torch.cuda.device_count()} CUDA device(s). Use --device cpu.",
+            f"node.device: {name} is not available: this machine has {torch.cuda.device_count()} "
+            "CUDA device(s). Use --device cpu.",
             ExitCode.CUDA,
         )
     if device.index is not None:
-        torch.cuda.set_device(device)  # for streams, graphs and pinned memory
+        torch.cuda.set_device(device)  # Streams, graphs and pinned memory use the current device.
     return device
 
 
 def check_deterministic(config: Config, nodes: int) -> None:
-    """Raises ConfigError for several nodes: the time of their exchanges differs from run to run."""
+    """Raises ConfigError for a deterministic run of several nodes, whose timing always varies."""
     if config.run.deterministic and nodes > 1:
         raise ConfigError(
-            f"run.deterministic: true works only with one node, not with {nodes}. Start one node, or use false."
+            f"run.deterministic: true works only with one node, not with {nodes}. Start one node, "
+            "or use false."
         )
 
 
 @dataclass(frozen=True, slots=True)
 class Parts:
-    """The parts of a node's learner."""
+    """The parts of a node's learner.
+
+    Attributes:
+        algorithm: The algorithm, which holds the network and the optimiser.
+        flat: The network's parameters as one vector.
+        vectors: The parameters and the optimiser's state as flat vectors, for ``Connection``.
+        schema: The layout of the parameters.
+        network: The description of the network.
+    """
 
     algorithm: Algorithm
     flat: FlatParameters
-    # flat: parameters and optimiser state, as ``Connection`` needs them
     vectors: Mapping[str, torch.Tensor]
     schema: Schema
     network: str
 
 
 def build_parts(config: Config, spec: EnvironmentSpec, rank: int, device: torch.device) -> Parts:
-    """The network (equal initial parameters on every node), its flat vectors, the optimiser and the algorithm, on ``device``."""
+    """Builds the network, its flat vectors, the optimiser and the algorithm on ``device``.
+
+    The initial parameters are equal on every node.
+    """
     check_functions(config.algorithm)
-    network = _network(config, spec, device)
+    network = _build_network(config, spec, device)
     flat = FlatParameters(network, device)
     optimizer = build_optimizer(
         optimizer_settings(config.algorithm), flat.numel, device, flat.learning
@@ -204,11 +235,11 @@ def build_parts(config: Config, spec: EnvironmentSpec, rank: int, device: torch.
         )
     except ConfigError as error:
         raise ConfigError(f"algorithm: {error}.") from error
-    # A GPU computes faster than it stores, and a subclass may learn in another way.
+    # A GPU recomputes activations faster than it stores them. A subclass may learn differently.
     algorithm.reuse_activations = (
         device.type == "cpu" and algorithm.ONE_STEP and config.algorithm.name in ALGORITHMS
     )
-    if device.type == "cuda" and _with_graphs(config):
+    if device.type == "cuda" and _uses_cuda_graphs(config):
         algorithm.executor = Graphs(CudaRecorder(device), flat.learning)
     vectors = {"parameters": flat.parameters, **optimizer.state}
     return Parts(
@@ -221,16 +252,19 @@ def build_parts(config: Config, spec: EnvironmentSpec, rank: int, device: torch.
 
 
 def check_parts(config: Config, spec: EnvironmentSpec) -> Network:
-    """Raises the ConfigError that ``build_parts`` would raise. Also creates the user's own algorithm, whose constructor may raise."""
+    """Returns the network, or raises the ConfigError that ``build_parts`` would raise.
+
+    It also creates a custom algorithm, because its constructor may raise.
+    """
     device = torch.device("cpu")
     if config.algorithm.name in ALGORITHMS:
         check_functions(config.algorithm)
-        return _network(config, spec, device)
+        return _build_network(config, spec, device)
     return build_parts(config, spec, 0, device).algorithm.network
 
 
-def _with_graphs(config: Config) -> bool:
-    """Whether to use CUDA graphs: only shipped algorithms and networks are known to support them."""
+def _uses_cuda_graphs(config: Config) -> bool:
+    """Returns whether to use CUDA graphs. Only built-in code is known to support them."""
     return (
         config.node.cuda_graphs
         and config.algorithm.name in ALGORITHMS
@@ -238,17 +272,22 @@ def _with_graphs(config: Config) -> bool:
     )
 
 
-def _network(config: Config, spec: EnvironmentSpec, device: torch.device) -> Network:
-    """The network that the algorithm needs, on the CPU, with the memory layout for ``device``. Raises ConfigError if it is unsupported."""
-    kind = find_algorithm(config.algorithm.name)
-    refuse_combinations(config.algorithm.label, kind, spec, config.network.values())
+def _build_network(config: Config, spec: EnvironmentSpec, device: torch.device) -> Network:
+    """Builds the algorithm's network on the CPU, with the memory layout for ``device``.
+
+    Raises:
+        ConfigError: The network is not supported.
+    """
+    algorithm_class = find_algorithm(config.algorithm.name)
+    refuse_combinations(config.algorithm.label, algorithm_class, spec, config.network.values())
     try:
         with network_lock:
             network = build_network(
                 spec,
-                channels_last=device.type == "cpu",  # faster there; parameters keep their layout
+                # This is faster on the CPU. The parameters keep their layout.
+                channels_last=device.type == "cpu",
                 seed=config.run.seed,
-                heads=kind.HEADS,
+                heads=algorithm_class.HEADS,
                 **config.network.values(),
             )
     except ValueError as error:
@@ -264,17 +303,16 @@ def check_memory(config: Config, spec: EnvironmentSpec, nodes_here: int, availab
     """Raises ConfigError if the algorithm's replay buffer exceeds this node's share of the memory.
 
     Args:
-        nodes_here: nodes of the run on this machine.
-        available: bytes for all of them (``memory.available_bytes``).
+        nodes_here: The number of the run's nodes on this machine.
+        available: The bytes that are available to all of them (``memory.available_bytes``).
     """
     limit_mb = config.node.max_memory_mb
-    share = (
-        limit_mb * 1_000_000
-        if isinstance(limit_mb, int)
-        else int(STOP_SHARE * available / nodes_here)
-    )
-    kind = find_algorithm(config.algorithm.name)
-    kind.check_memory(
+    if isinstance(limit_mb, int):
+        share = limit_mb * 1_000_000
+    else:
+        share = int(STOP_SHARE * available / nodes_here)
+    algorithm_class = find_algorithm(config.algorithm.name)
+    algorithm_class.check_memory(
         config.algorithm,
         spec,
         spec.node_columns(config.environment.num_envs),
@@ -285,8 +323,12 @@ def check_memory(config: Config, spec: EnvironmentSpec, nodes_here: int, availab
 def build_collector(
     config: Config, spec: EnvironmentSpec, algorithm: Algorithm, report: Report
 ) -> Collector:
-    """Creates the rollout and its collector. With several workers, none waits for another, unless the run or its algorithm needs that."""
-    settings, device = config.environment, algorithm.device
+    """Creates the rollout and its collector.
+
+    With several workers, none waits for another, unless the run or its algorithm needs that.
+    """
+    settings = config.environment
+    device = algorithm.device
     columns = spec.node_columns(settings.num_envs)
     rollout = Rollout(
         spec,
@@ -300,7 +342,8 @@ def build_collector(
         return LockStep(algorithm, rollout, report)
     if not algorithm.SUPPORTS_UNEVEN_STEPS:
         _log.info(
-            "every step waits for the slowest environment, because %s doesn't set SUPPORTS_UNEVEN_STEPS",
+            "every step waits for the slowest environment, because %s doesn't set "
+            "SUPPORTS_UNEVEN_STEPS",
             config.algorithm.label,
         )
         return LockStep(algorithm, rollout, report)
@@ -322,10 +365,13 @@ def build_actors(
 ) -> list[Actor]:
     """Creates the actors, which write into ``collector.buffer``.
 
-    ``folder``: contains the directories of the instances.
-    ``updates``: made before these environments start; their seeds depend on it, so that a resumed node gets new episodes.
-    ``learned``: what wrappers had learned in earlier environments. If there are more environments now, states are used again.
-    ``args``: attributes that callbacks have set.
+    Args:
+        folder: The folder that contains the directories of the environment instances.
+        updates: The number of updates before these environments start. Their seeds depend on it, so
+            that a resumed node gets new episodes.
+        learned: The wrapper states of earlier environments. If there are more environments now,
+            some states are used several times.
+        args: The attributes of the environments that callbacks have set.
     """
     settings = config.environment
     count = _number_of_actors(settings, collector)
@@ -350,8 +396,9 @@ def build_actors(
         if environments.num_envs != (spec.own_size or len(seeds)):
             environments.close()
             raise UnsupportedEnvironment(
-                f"environment {settings.id!r}: for num_envs={len(seeds)}, the factory returned {environments.num_envs} environments "
-                f"instead of {spec.own_size or len(seeds)}. Use --num-envs {environments.num_envs}."
+                f"environment {settings.id!r}: for num_envs={len(seeds)}, the factory returned "
+                f"{environments.num_envs} environments instead of {spec.own_size or len(seeds)}. "
+                f"Use --num-envs {environments.num_envs}."
             )
         return environments
 
@@ -360,9 +407,9 @@ def build_actors(
     for number, share in enumerate(shards(settings.num_envs, count)):
         seeds = environment_seeds(config.run.seed, rank, number, len(share), updates)
         environments = range(spec.own_size) or share
-        states = (
-            [learned[environment % len(learned)] for environment in environments] if learned else []
-        )
+        states = []
+        if learned:
+            states = [learned[environment % len(learned)] for environment in environments]
         instances = numbered_instances(BLOCK * rank + share.start, len(share), folder)
         name = f"actor {number}"
         workers = len(worker_shares[number]) if settings.worker_count else 0
@@ -379,14 +426,18 @@ def build_actors(
                 interrupted,
                 states,
                 args,
-                workers > 0,
+                uses_workers=workers > 0,
             )
         )
     return actors
 
 
 def _number_of_actors(settings: EnvironmentConfig, collector: Collector) -> int:
-    """Each worker has an actor if it steps at its own pace. In lock step, a second actor lets a GPU act while the CPU steps."""
+    """Returns the number of actor threads.
+
+    Each worker has an actor if it steps at its own pace. In lock step, a second actor lets the GPU
+    choose actions while the CPU steps environments.
+    """
     if isinstance(collector, FirstReady):
         return min(settings.worker_count, settings.num_envs, ACTORS_MAX)
     if collector.algorithm.device.type == "cuda" and not collector.rollout.spec.own_size:
@@ -399,7 +450,7 @@ def _without_folder(value: object) -> object:
 
 
 def _source_fields(config: Config) -> dict[str, str]:
-    """Returns the checksums of the user's files by name, so that an error names the file that differs.
+    """Returns the checksums of the user's files by name, so that an error can name the file.
 
     Callbacks and schedules may differ between nodes, so their files are left out.
     """
@@ -428,43 +479,47 @@ def _source_fields(config: Config) -> dict[str, str]:
 def agreement(
     config: Config, spec: EnvironmentSpec, parts: Parts, hosts: HostList, topology: Topology
 ) -> Mapping[str, str]:
-    """The settings that must be equal on all nodes, because averaging different models is meaningless.
+    """Returns the settings that must be equal on all nodes.
 
-    lr, entropy bonus, device, num_envs and num_steps may differ.
-
-    The discount and clipped rewards set the scale of values: averages of two scales would fit neither node.
+    Averaging different models is meaningless. The discount and the clipping of rewards are included
+    because they set the scale of values, and an average of two scales would fit neither node.
+    Learning rate, entropy bonus, device, num_envs and num_steps may differ.
     """
-    a = config.algorithm
-    shipped = {
+    algorithm = config.algorithm
+    built_in = {
         base
-        for kind in ALGORITHMS.values()
-        for base in kind.Settings.__mro__
+        for algorithm_class in ALGORITHMS.values()
+        for base in algorithm_class.Settings.__mro__
         if issubclass(base, AlgorithmSettings)
     }
-    inherited = {name for base in shipped if isinstance(a, base) for name in base.model_fields}
-    own = sorted(type(a).model_fields.keys() - inherited)  # settings that the user's algorithm adds
+    inherited = {
+        name for base in built_in if isinstance(algorithm, base) for name in base.model_fields
+    }
+    # A custom algorithm may add settings, and all of those must be equal.
+    added_names = sorted(type(algorithm).model_fields.keys() - inherited)
+    added_settings = [
+        f"{name}={_without_folder(getattr(algorithm, name))!r}" for name in added_names
+    ]
+    targets = [f"{target.measure} {target.value}" for target in config.run.targets]
     fields = {
         **spec.agreement(),
         "spaces": "; ".join(spec.spaces.values()),
         "network": parts.network,
         "frozen parameters": " ".join(sorted(config.network.freeze)),
         "layout": parts.schema.fingerprint,
-        "algorithm": " ".join(
-            [a.label, *(f"{name}={_without_folder(getattr(a, name))!r}" for name in own)]
-        ),
+        "algorithm": " ".join([algorithm.label, *added_settings]),
         **_source_fields(config),
-        "gamma": repr(a.gamma),
-        "clip_rewards": repr(a.clip_rewards),
+        "gamma": repr(algorithm.gamma),
+        "clip_rewards": repr(algorithm.clip_rewards),
         "crash_penalty": repr(config.environment.crash_penalty),
-        "optimizer": a.optimizer,
-        "scale_with_nodes": repr(getattr(a, "scale_with_nodes", False)),
+        "optimizer": algorithm.optimizer,
+        "scale_with_nodes": repr(getattr(algorithm, "scale_with_nodes", False)),
         "gossip": "on" if config.gossip.enabled else "off",
         "topology": Path(topology.name).name,
         "hosts": hosts.agreed(len(hosts)),
         "topology graph": topology.digest(),
         "total_env_steps": str(config.run.total_env_steps),
-        "targets": ", ".join(f"{target.measure} {target.value}" for target in config.run.targets)
-        or "none",
+        "targets": ", ".join(targets) or "none",
         "best_by": config.run.best_by,
         "seed": str(config.run.seed),
     }

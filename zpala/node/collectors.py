@@ -1,7 +1,7 @@
 """Fills rollouts: lets the algorithm choose actions, and hands them to the actors.
 
-``LockStep`` steps all environments together. That is the fastest way for fast environments, and the only one whose results don't depend on
-timing. ``FirstReady`` lets no worker wait for another.
+``LockStep`` steps all environments together. That is the fastest way for fast environments, and the
+only one whose results don't depend on timing. ``FirstReady`` lets no worker wait for another.
 """
 
 from __future__ import annotations
@@ -21,18 +21,23 @@ from zpala.rl.rollout import Rollout
 from zpala.rl.step_queue import StepQueue
 from zpala.system.threads import LOOK_S
 
-# share of its mean step for which an environment may have to wait for an optional optimiser step
+# An optional optimiser step may delay an environment by this fraction of its mean step time.
 TOLERATED_DELAY = 0.05
-ROUND_LOOK_S = 0.01  # between two looks whether a round is due, while all workers step
+ROUND_LOOK_S = 0.01  # time between two checks whether a round is due, while all workers step
 
-# Is called before every wait, with the env_steps of the rollout so far and a function that returns the seconds until the wait would end.
+# A collector calls this before every wait. The arguments are the env_steps of the rollout so far,
+# and a function that returns the seconds until the wait would end.
 Meanwhile = Callable[[int, Callable[[], float]], None]
-# Is called between steps, with the mean number of steps in a column so far. True ends the rollout.
+# A collector calls this between steps, with the mean number of steps in a column so far. If it
+# returns true, the rollout ends.
 IsDue = Callable[[float], bool]
 
 
 class Collector(ABC):
-    """Fills ``rollout`` with the steps of the actors' environments, and reports their episodes. Only the learner's thread uses it.
+    """Fills ``rollout`` with the steps of the actors' environments, and reports their episodes.
+
+    Only the learner's thread uses it. A *cell* of a rollout is one step (row) of one environment or
+    agent (column).
 
     Attributes:
         rollout: The rollout that the algorithm learns from. ``shorten`` replaces it.
@@ -51,7 +56,7 @@ class Collector(ABC):
         self._valid_share = 1.0  # the share of the last rollout's cells that were env_steps
 
     def shorten(self, num_steps: int) -> None:
-        """Makes the next rollouts ``num_steps`` long, which is at most the length of the first one."""
+        """Makes the next rollouts ``num_steps`` long, at most as long as the first one."""
         if num_steps != self.rollout.num_steps:
             self.rollout = self._whole.head(num_steps)
 
@@ -66,23 +71,26 @@ class Collector(ABC):
 
         Args:
             progress: The used share of the run's budget, in [0, 1].
-            is_due: Ends the rollout early. The remaining cells are then invalid.
+            meanwhile: Is called before every wait for environments.
+            is_due: Returns true to end the rollout early. The remaining cells are then invalid.
         """
+
+        def meanwhile_by_cells(cells: int, time_left: Callable[[], float]) -> None:
+            meanwhile(round(cells * self._valid_share), time_left)
+
         rollout = self.rollout
-        self.steps = self._fill(
-            actors,
-            progress,
-            lambda cells, time_left: meanwhile(round(cells * self._valid_share), time_left),
-            is_due,
-        )
+        self.steps = self._fill(actors, progress, meanwhile_by_cells, is_due)
         rollout.truncate_before_gaps()
         self._valid_share = rollout.valid_steps() / (self.steps * rollout.num_envs)
 
     def carry(self) -> None:  # noqa: B027 - optional
-        """Call after the update. Prepares ``buffer`` for the next rollout."""
+        """Prepares ``buffer`` for the next rollout. Call it after the update."""
 
     def restarted(self) -> None:
-        """Call after new actors have replaced all old ones, while no step was under way."""
+        """Forgets the running episodes, because new actors have replaced all old ones.
+
+        No step may be under way.
+        """
         self._order = EpisodeOrder(self.rollout.num_envs // self.rollout.spec.agents)
         self.buffer.restarted()
         self.algorithm.restarted()
@@ -91,15 +99,22 @@ class Collector(ABC):
     def _fill(
         self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile, is_due: IsDue | None
     ) -> float:
-        """Fills the rollout, and returns the value of ``steps``. ``meanwhile`` takes the number of filled cells."""
+        """Fills the rollout, and returns the mean number of steps in a column.
+
+        Here, ``meanwhile`` takes the number of filled cells instead of env_steps.
+        """
 
 
 class LockStep(Collector):
-    """Fills one row after the other. While the environments of one actor step, the learner acts for those of the next."""
+    """Steps all environments together, and fills one row after the other.
+
+    While the environments of one actor step, the learner chooses actions for those of the next.
+    """
 
     def __init__(self, algorithm: Algorithm, rollout: Rollout, report: Report) -> None:
         super().__init__(algorithm, rollout, report)
-        # after a shorter rollout: the buffer's last row, and its values for ``carry``
+        # After a shorter rollout, ``carry`` copies the second tensor of each pair into the first,
+        # which is a part of the buffer's last row.
         self._last_step: list[tuple[Tensor, Tensor]] = []
 
     def carry(self) -> None:
@@ -111,7 +126,9 @@ class LockStep(Collector):
     def _fill(
         self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile, is_due: IsDue | None
     ) -> float:
-        algorithm, rollout, report = self.algorithm, self.buffer, self._report
+        algorithm = self.algorithm
+        rollout = self.buffer
+        report = self._report
 
         def wait(actor: Actor, rows: int) -> None:
             meanwhile(rows * rollout.num_envs, actor.time_left)
@@ -143,7 +160,10 @@ class LockStep(Collector):
         return filled
 
     def _end_at(self, filled: int) -> None:
-        """Ends the rollout after ``filled`` steps. ``carry`` moves the last one to the buffer's last row, from which acting continues."""
+        """Ends the rollout after ``filled`` steps.
+
+        ``carry`` later moves the last step to the buffer's last row, from which acting continues.
+        """
         buffer = self.buffer
         per_step = [buffer.terminated, buffer.truncated, buffer.valid, *buffer.extra.values()]
         self._last_step = [(tensor[-1], tensor[filled - 1].clone()) for tensor in per_step]
@@ -152,21 +172,25 @@ class LockStep(Collector):
 
 
 class FirstReady(Collector):
-    """Acts, in one batch, for the actors that are ready. Steps that are under way continue during the update. See ``StepQueue``."""
+    """Chooses actions, in one batch, for the actors that are ready.
+
+    Steps that are under way continue during the update. See ``StepQueue``.
+    """
 
     def __init__(self, algorithm: Algorithm, rollout: Rollout, report: Report) -> None:
         super().__init__(algorithm, rollout, report)
         self._queue = StepQueue(rollout, algorithm.per_step(), algorithm.device)
         self.buffer = self._queue.current
-        algorithm.reuse_activations = False  # some are those of older parameters
+        algorithm.reuse_activations = False  # Some activations would come from older parameters.
         algorithm.executor.acting_batches_vary = True
 
     def _fill(
         self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile, is_due: IsDue | None
     ) -> float:
-        queue, report = self._queue, self._report
+        queue = self._queue
+        report = self._report
         queue.resize(self.rollout, ends_early=is_due is not None)
-        look_s = LOOK_S if is_due is None else ROUND_LOOK_S
+        poll_s = LOOK_S if is_due is None else ROUND_LOOK_S
         finished_cells = 0
         while not queue.is_full():
             if is_due is not None and is_due(queue.filled_steps()):
@@ -179,7 +203,7 @@ class FirstReady(Collector):
                         actor.send_actions(0)
             meanwhile(min(finished_cells, self.rollout.valid.numel()), partial(_time_left, actors))
             with report.timed("env_step"):
-                for actor in ready_actors(actors, look_s):
+                for actor in ready_actors(actors, poll_s):
                     if queue.is_full():
                         break
                     report.episodes(self._order.step(actor.wait()))
@@ -191,18 +215,23 @@ class FirstReady(Collector):
         return steps
 
     def _act(self, idle: Sequence[Actor], progress: float) -> None:
-        """Writes the actions of the ``idle`` actors. The batch spans their columns; results for busy ones between them are dropped."""
-        algorithm, current = self.algorithm, self.buffer
+        """Writes the actions of the ``idle`` actors.
+
+        The batch spans all columns from the first idle actor to the last. The results for busy
+        actors between them are dropped.
+        """
+        algorithm = self.algorithm
+        current = self.buffer
         start, stop = idle[0].columns.start, idle[-1].columns.stop
-        if algorithm.device.type == "cuda":  # every other shape would need a CUDA graph of its own
+        if algorithm.device.type == "cuda":  # Every other shape would need its own CUDA graph.
             start, stop = 0, current.num_envs
         busy = torch.ones(current.num_envs, dtype=torch.bool)
         for actor in idle:
             busy[actor.columns.start : actor.columns.stop] = False
-        kept = {name: tensor[0, busy] for name, tensor in current.extra.items()}
+        extras_of_busy = {name: tensor[0, busy] for name, tensor in current.extra.items()}
         algorithm.begin(current, progress)
         actions = algorithm.act(current, 0, start, stop).cpu()
-        for name, values in kept.items():
+        for name, values in extras_of_busy.items():
             current.extra[name][0, busy] = values
         for actor in idle:
             first, last = actor.columns.start, actor.columns.stop

@@ -1,10 +1,12 @@
-"""Compiles the steps of acting and learning when that shortens the run, while training continues with the plain steps.
+"""Compiles the steps of acting and learning when that shortens the run.
 
-The learner only traces a step (``rl/learning/tracing.py``). A child process compiles it, so the node answers peers and signals as always,
-and never holds the compiler's memory. Libraries stay in a cache folder, for all nodes and runs of the user on this machine. A lock lets
-only one of them compile at a time.
+Meanwhile, training continues with the plain (not compiled) steps. The learner only traces a step
+(``rl/learning/tracing.py``). A child process compiles it, so the node answers peers and signals as
+always, and never holds the compiler's memory. The libraries stay in a cache folder, which all nodes
+and runs of the user on this machine share. A lock lets only one of them compile at a time.
 
-With ``run.deterministic``, a step is either never compiled, or before its first use: the rounding of the two forms differs.
+With ``run.deterministic``, a step is compiled either before its first use or never, because the two
+forms round differently.
 """
 
 from __future__ import annotations
@@ -37,14 +39,16 @@ from zpala.system.memory import free_bytes
 from zpala.system.threads import LOOK_S
 
 CACHE_VARIABLE = "TORCHINDUCTOR_CACHE_DIR"
-LOOK_UP_AFTER_S = 5.0  # of training, before a node looks for libraries in the cache
-# of training, before it compiles: many runs with a large budget are only tried and then stopped
+LOOK_UP_AFTER_S = 5.0  # training time before a node looks for libraries in the cache
+# A node compiles only after this training time, because many runs with a large budget are only
+# tried and then stopped.
 COMPILE_AFTER_S = 30.0
-# of the learner's time in a step; with less, the node mostly waits for its environments
+# A step must take this share of the learner's time to be compiled. With less, the node mostly waits
+# for its environments.
 SHARE_MIN = 0.05
-SAVED_SHARE = 0.7  # of a plain step's time
-COMPILE_COST_S = 30.0
-COMPILE_LIMIT_S = 900.0  # for one step, including the wait for other nodes
+SAVED_SHARE = 0.7  # share of a plain step's time that compiling is assumed to save
+COMPILE_COST_S = 30.0  # time that compiling must save to be worthwhile
+COMPILE_LIMIT_S = 900.0  # timeout for compiling one step, including the wait for other nodes
 COMPILE_BYTES = 1_500_000_000  # free memory that compiling needs
 
 _log = logging.getLogger(__name__)
@@ -56,13 +60,17 @@ class CompileError(Exception):
 
 @dataclass(slots=True)
 class _Step:
-    """A function with inputs of one shape.
+    """A function that may be compiled, for inputs of one shape.
 
     Attributes:
         purpose: "acting" or "learning", for the log.
-        inputs, fixed: The arguments of its first call.
-        plain_s: The time of all calls of the plain function.
-        library: The place of the compiled ``trace`` in the cache. Both are set together.
+        function: The plain function.
+        inputs: The first argument of its first call.
+        fixed: The second argument of its first call.
+        plain_s: The total time of all calls of the plain function.
+        trace: The traced function, or None before it is traced.
+        library: The path of the compiled ``trace`` in the cache. It is set together with ``trace``.
+        compiled: The compiled function, or None before it is loaded.
     """
 
     purpose: str
@@ -78,28 +86,32 @@ class _Step:
 def build_compiler(
     config: Config, spec: EnvironmentSpec, flat: FlatParameters, interrupted: Callable[[], bool]
 ) -> Compiler | None:
-    """Returns the executor for a run that may compile its steps, or None. See ``Compiler`` for the arguments."""
+    """Returns a ``Compiler`` if the run may compile its steps, and None otherwise."""
     wanted = config.node.compile
     if wanted is False or (wanted == "auto" and config.run.deterministic):
         return None
     if flat.parameters.device.type != "cpu" or spec.images:
         if wanted is True:
             _log.info(
-                "training continues without compiling its steps: only networks for vectors on the CPU gain by it"
+                "training continues without compiling its steps: only networks for vectors on the "
+                "CPU gain by it"
             )
         return None
     return Compiler(config, flat, interrupted)
 
 
 def _obstacle(config: Config) -> str | None:
-    """Returns why the steps of this run can't be compiled, or None. A trace would miss what the user's code does besides arithmetic."""
+    """Returns why the steps of this run can't be compiled, or None if they can.
+
+    The user's own code is never compiled: a trace would miss everything in it but the arithmetic.
+    """
     if config.algorithm.name not in ALGORITHMS:
         return "the algorithm is your own"
     if config.network.name not in NETWORK_NAMES:
         return "the network is your own"
     if config.network.lstm_size:
         return "the network has an LSTM"
-    # as PyTorch chooses
+    # PyTorch chooses its compiler in the same way.
     program = os.environ.get("CXX", "clang++" if sys.platform == "darwin" else "g++")
     if shutil.which(program) is None:
         return f"the C++ compiler {program} is not installed"
@@ -107,10 +119,14 @@ def _obstacle(config: Config) -> str | None:
 
 
 class Compiler(Executor):
-    """Runs the steps of ``act`` and ``learn`` in compiled form as soon as they have one. After a failure, it compiles no further steps.
+    """Runs the steps of ``act`` and ``learn``, in compiled form as soon as they have one.
+
+    After a failure, it compiles no further steps.
 
     Args:
-        interrupted: Polled while a deterministic run waits for the compiler; true ends the wait with ``Interrupted``.
+        interrupted: Is polled while a deterministic run waits for the compiler. True ends the wait
+            with ``Interrupted``.
+
     Raises:
         Error: In ``act`` or ``learn`` of a deterministic run, a compilation has failed.
     """
@@ -123,21 +139,21 @@ class Compiler(Executor):
         self._obstacle = _obstacle(config)  # logged when the first step would be compiled
         self._interrupted = interrupted
         self._always = config.node.compile is True
-        self._waits = config.run.deterministic
+        self._is_deterministic = config.run.deterministic
         self._may_end_early = bool(config.run.targets) or config.run.eval_patience is not None
         self._steps: dict[tuple[Any, ...], _Step] = {}
         self._job: _Job | None = None
         self._failed = False
-        # its time, and the run's progress then
+        # The time of the first update, and the run's progress at that time.
         self._first_update: tuple[float, float] | None = None
-        self._look_at = 0.0
+        self._next_check_at = 0.0
         if self._always and self._obstacle is not None:
             self._give_up(self._obstacle)
 
     def act(
         self, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed
     ) -> Outputs:
-        if self.acting_batches_vary:  # every size would need a library of its own
+        if self.acting_batches_vary:  # Every batch size would need its own library.
             return self.run(function, inputs, fixed)
         return self._call("acting", function, inputs, fixed)
 
@@ -147,17 +163,19 @@ class Compiler(Executor):
         return self._call("learning", function, inputs, fixed)
 
     def updated(self, progress: float, now: float) -> None:
-        """Call after every update. Starts to compile a step if that is worthwhile, and loads one that is ready.
+        """Starts to compile a step if that is worthwhile, and loads one that is ready.
+
+        Call it after every update.
 
         Args:
             progress: The used share of the run's budget, in [0, 1].
-            now: Monotonic seconds.
+            now: The current time, in monotonic seconds.
         """
         if self._first_update is None:
             self._first_update = now, progress
-        if now < self._look_at:
+        if now < self._next_check_at:
             return
-        self._look_at = now + LOOK_S
+        self._next_check_at = now + LOOK_S
         began, first_progress = self._first_update
         elapsed_s = now - began
         plain = [step for step in self._steps.values() if step.compiled is None]
@@ -169,9 +187,8 @@ class Compiler(Executor):
                 self._advance(step, may_compile=True)
             elif elapsed_s >= LOOK_UP_AFTER_S and step.plain_s >= SHARE_MIN * elapsed_s:
                 gain_s = self._gain_s(step, progress - first_progress, 1.0 - progress)
-                self._advance(
-                    step, may_compile=elapsed_s >= COMPILE_AFTER_S and gain_s > COMPILE_COST_S
-                )
+                is_worthwhile = elapsed_s >= COMPILE_AFTER_S and gain_s > COMPILE_COST_S
+                self._advance(step, may_compile=is_worthwhile)
 
     def close(self) -> None:
         """Ends the compilation that is under way, with all its processes."""
@@ -186,14 +203,12 @@ class Compiler(Executor):
         inputs: Inputs,
         fixed: Fixed,
     ) -> Outputs:
-        key = (
-            function,
-            *[None if tensor is None else tensor.shape for tensor in (*inputs, *fixed.values())],
-        )
+        tensors = (*inputs, *fixed.values())
+        key = (function, *[None if tensor is None else tensor.shape for tensor in tensors])
         step = self._steps.get(key)
         if step is None:
             step = self._steps[key] = _Step(purpose, function, inputs, fixed)
-            if self._waits:
+            if self._is_deterministic:
                 self._wait_for(step)
         outputs: Outputs
         if step.compiled is not None:
@@ -205,10 +220,15 @@ class Compiler(Executor):
         return outputs
 
     def _gain_s(self, step: _Step, done: float, left: float) -> float:
-        """Estimates the seconds that the compiled ``step`` would save. ``done`` and ``left`` are shares of the run's budget."""
+        """Estimates the seconds that the compiled ``step`` would save in the rest of the run.
+
+        Args:
+            done: The share of the run's budget that was used since this process's first update.
+            left: The share of the budget that remains.
+        """
         if done <= 0.0:
             return 0.0
-        future = left / done  # in units of the past
+        future = left / done  # the remaining time, as a multiple of the time so far
         if self._may_end_early:
             future = min(future, 1.0)
         return SAVED_SHARE * step.plain_s * future
@@ -221,7 +241,7 @@ class Compiler(Executor):
             time.sleep(LOOK_S)
 
     def _advance(self, step: _Step, may_compile: bool) -> None:
-        """Does what is possible without waiting: traces ``step``, starts or polls its job, and loads its library."""
+        """Traces ``step``, starts or polls its job, and loads its library, all without waiting."""
         if self._failed:
             return
         if self._obstacle is not None:
@@ -244,12 +264,14 @@ class Compiler(Executor):
                     step.purpose,
                 )
                 self._job = _Job(step, step.trace.program)
-        except Exception as error:  # PyTorch raises many types, and the plain step still works
-            # another attempt might succeed, and would give other results
-            if self._waits and step.trace is not None:
+        except Exception as error:  # PyTorch raises many types, and the plain step still works.
+            # A deterministic run must stop: another attempt might compile, and give other results.
+            if self._is_deterministic and step.trace is not None:
                 raise Error(
-                    f"node.compile: the step of {step.purpose} can't be compiled: {_first_line(error)}. With run.deterministic, plain "
-                    "steps can't replace it, because they round differently. Try again, or start a run with node.compile = false."
+                    f"node.compile: the step of {step.purpose} can't be compiled: "
+                    f"{_first_line(error)}. With run.deterministic, plain steps can't replace it, "
+                    "because they round differently. Try again, or start a run with node.compile "
+                    "= false."
                 ) from error
             self._give_up(_first_line(error))
 
@@ -269,11 +291,14 @@ class _Job:
         self._child: ChildProcess | None = None
         self._stack = ExitStack()
         self._lock = self._stack.enter_context(step.library.with_name("lock").open("a"))
-        # a copy of this process may keep the file open
+        # Unlock explicitly, because a forked copy of this process may keep the file open.
         self._stack.callback(fcntl.flock, self._lock, fcntl.LOCK_UN)
 
     def poll(self) -> None:
-        """Starts the child process if it is this node's turn. Raises CompileError or OSError if no library is to be expected."""
+        """Starts the child process if it is this node's turn.
+
+        Raises CompileError or OSError if the library can't be built.
+        """
         if time.monotonic() > self._deadline:
             raise CompileError(f"compiling takes longer than {COMPILE_LIMIT_S:g} s")
         if self._child is None:
@@ -293,7 +318,8 @@ class _Job:
     def _start(self) -> None:
         if free_bytes() < COMPILE_BYTES:
             raise CompileError(f"compiling needs {COMPILE_BYTES / 1e9:g} GB of free memory")
-        library, null = self.step.library, subprocess.DEVNULL
+        library = self.step.library
+        null = subprocess.DEVNULL
         variables = {CACHE_VARIABLE: str(library.parent)}
         self._child = self._stack.enter_context(
             ChildProcess(
@@ -303,10 +329,10 @@ class _Job:
 
 
 def _build(connection: Connection, program: Program, library: Path) -> None:
-    """Runs in the child process, and sends the reason of a failure."""
+    """Builds the library in the child process. If that fails, it sends the reason to the parent."""
     try:
         build_library(program, library)
-    except Exception as error:  # of any type
+    except Exception as error:  # PyTorch raises many types.
         connection.send(_first_line(error))
 
 
@@ -314,12 +340,17 @@ def _load(trace: Trace, library: Path) -> Function:
     try:
         return trace.load(library)
     except RuntimeError:
-        library.unlink(missing_ok=True)  # if it is damaged, the next run builds it again
+        library.unlink(missing_ok=True)  # If it is damaged, the next run builds it again.
         raise
 
 
 def _cache_folder() -> Path:
-    """Returns the folder of the libraries. Raises CompileError if another user could replace them, and OSError."""
+    """Returns the folder of the libraries, and creates it if necessary.
+
+    Raises:
+        CompileError: Another user could replace the libraries.
+        OSError: The folder can't be created.
+    """
     parent = Path(os.environ.get(CACHE_VARIABLE) or tempfile.gettempdir()).absolute()
     folder = parent / f"zpala-compiled-{os.getuid()}"
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)

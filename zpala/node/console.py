@@ -1,6 +1,7 @@
-"""The output of one node: log lines on stderr and in log.txt, rows of metrics and the summary on stdout.
+"""The output of one node.
 
-Any thread may log. Rows and the summary come from one thread.
+Log lines go to stderr and log.txt, and any thread may log. Rows of metrics and the summary go to
+stdout, and come from one thread.
 """
 
 from __future__ import annotations
@@ -16,15 +17,17 @@ from zpala.runs.metrics_log import Row, format_line
 from zpala.system.logging_guard import set_handlers
 from zpala.system.stdio import print_error, print_result
 
-FOLLOWED_VARIABLE = "ZPALA_LOG_FOLLOWED"  # ``zpala launch`` sets it for its nodes, see ``Console``
+# ``zpala launch`` sets this environment variable for its nodes; see ``followed`` in ``Console``.
+FOLLOWED_VARIABLE = "ZPALA_LOG_FOLLOWED"
 _SHORT_FORMATTER = logging.Formatter("%(asctime)s %(message)s", "%H:%M:%S")
 
 
 class Console:
-    """Use as a context manager around the life of a node.
+    """Prints a node's log lines, metrics and summary. Use it as a context manager around the node.
 
     Args:
-        followed: Another program shows both log.txt and stderr. So stderr gets only the lines that are not in the file, in its format.
+        followed: Whether another program shows both log.txt and stderr. If so, stderr gets only the
+            lines that are not in the file, in the file's format.
     """
 
     def __init__(self, *, followed: bool = False) -> None:
@@ -44,7 +47,10 @@ class Console:
                 self._file.close()
 
     def log_to(self, path: Path) -> None:
-        """Writes log lines to ``path`` from now on, with their time in UTC. A full disk doesn't end the run."""
+        """Writes log lines to ``path`` from now on, with their time in UTC.
+
+        A full disk doesn't end the run.
+        """
         if self._followed:
             self._file = LogFile(path, fallback=self._stderr)
             set_handlers(self._file)
@@ -60,8 +66,11 @@ class Console:
         """Shows how the run ended for this node. Never raises."""
         text = f"[{node}] ended ({reason}), checkpoint {checkpoint or 'none'}"
         if reason not in FINISH_REASONS and checkpoint is not None:
-            run = checkpoint.parents[3]  # of RUN/nodes/NAME/checkpoints/final
-            text += f"\nto continue, repeat the command; with other settings, add --run-dir {shlex.quote(str(run))} --resume auto"
+            run = checkpoint.parents[3]  # The path is RUN/nodes/NAME/checkpoints/final.
+            text += (
+                "\nto continue, repeat the command; with other settings, add "
+                f"--run-dir {shlex.quote(str(run))} --resume auto"
+            )
         self._print(text)
 
     def _print(self, text: str) -> None:
@@ -75,5 +84,5 @@ class _StderrHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         try:
             print_error(self.format(record))
-        except Exception:  # its arguments can't be formatted
+        except Exception:  # The record's arguments can't be formatted.
             self.handleError(record)

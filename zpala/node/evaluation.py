@@ -1,7 +1,8 @@
-"""Evaluation during training: ``zpala eval`` plays whole episodes with a copy of the model, in a process with low priority.
+"""Evaluates the model during training.
 
-The learner copies its model and continues. A thread writes the copy, waits for the process and keeps the best model. A failure costs a
-warning, never the run.
+``zpala eval`` plays whole episodes with a copy of the model, in a process with low priority. The
+learner copies its model and continues. A thread writes the copy, waits for the process and keeps
+the best model. A failed evaluation logs a warning, and never ends the run.
 """
 
 from __future__ import annotations
@@ -42,28 +43,31 @@ from zpala.runs.metrics_log import (
 from zpala.runs.ranking import best_of, is_measured
 from zpala.system.child_process import ChildProcess, StartMethod, run_command
 
-# a quarter of a core that training uses, too; with less, only loading PyTorch would take minutes
+# This niceness gives the evaluation a quarter of a core that training uses, too. With less, loading
+# PyTorch alone would take minutes.
 NICE = 5
-TIMEOUTS = 10.0  # longest episode of an evaluation, in timeouts of one step
+TIMEOUTS = 10.0  # time limit of an evaluation's episode, as a multiple of the timeout of one step
 STOP_S = 2.0
-# no seed that a user gives to ``zpala eval``: on the episodes that chose it, the best model scores too high
+# No user gives this seed to ``zpala eval``. That matters, because the best model scores too high on
+# the episodes by which it was chosen.
 SEED = 2**32 - 1
 
 _log = logging.getLogger(__name__)
 
 
 class Evaluations:
-    """The evaluations of one node. Create it in the main thread before the environments, and use it there.
+    """The evaluations of one node. Create and use it in the main thread, before the environments.
 
     Args:
-        node: the node's directory.
-        capture: copies the model.
-        step_s: timeout of one step of the environment; an evaluation may take ``TIMEOUTS`` times as long for each episode of an
-            instance.
+        node: The node's directory.
+        capture: Returns a copy of the model.
+        step_s: The timeout of one step of the environment. An evaluation may take ``TIMEOUTS``
+            times as long for each episode of an instance.
         instances: The identities of an evaluation's environments.
-        env_steps: of all nodes, when this one starts.
-        start_method: The way in which the evaluation's process starts, see ``ChildProcess``.
-        child_main: runs in the evaluation's process, with the arguments of the command ``zpala``; tests replace it.
+        env_steps: The number of environment steps of all nodes when this node starts.
+        start_method: The way in which the evaluation's process starts; see ``ChildProcess``.
+        child_main: Runs in the evaluation's process, with the arguments of the command ``zpala``.
+            Tests replace it.
     """
 
     def __init__(
@@ -87,36 +91,42 @@ class Evaluations:
         self._limit_s = TIMEOUTS * step_s * math.ceil(run.eval_episodes / len(instances))
         self._start_method = start_method
         self._child_main = child_main
-        self._working_directory = Path.cwd()  # environments change it for a time
-        self._passed = env_steps // run.eval_every if run.eval_every else 0
-        self._due = self._first = False
-        self._skips = False  # it has been logged that evaluations are skipped
+        self._working_directory = Path.cwd()  # Environments may change it for a time.
+        self._intervals_passed = env_steps // run.eval_every if run.eval_every else 0
+        self._due = False
+        self._is_lowest_rank = False
+        self._warned_of_skipping = False
         self._thread: threading.Thread | None = None
         self._process: ChildProcess | None = None
         self._stopped = False
-        self._news: deque[Row] = deque()
-        self._without_better = 0
+        self._results: deque[Row] = deque()
+        self._without_improvement = 0
 
     def updated(self, env_steps: int, first: bool) -> None:
-        """Call after every update: starts an evaluation if one is due and the last one has ended.
+        """Starts an evaluation if one is due and the last has ended. Call it after every update.
 
         Args:
-            env_steps: of all nodes.
-            first: this node has the lowest rank of all live ones, so it evaluates.
+            env_steps: The number of environment steps of all nodes.
+            first: Whether this node has the lowest rank of all live nodes. Only that node
+                evaluates.
         """
-        self._first = first
-        if self._run.eval_every and env_steps // self._run.eval_every > self._passed:
-            if self._due and not self._skips and not self.out_of_patience:
-                self._skips = True
-                text = "evaluations take longer than %s env_steps, so some are skipped. Increase --eval-every, or reduce run.eval_episodes"
+        self._is_lowest_rank = first
+        if self._run.eval_every and env_steps // self._run.eval_every > self._intervals_passed:
+            if self._due and not self._warned_of_skipping and not self.out_of_patience:
+                self._warned_of_skipping = True
+                text = (
+                    "evaluations take longer than %s env_steps, so some are skipped. Increase "
+                    "--eval-every, or reduce run.eval_episodes"
+                )
                 _log.warning(text, f"{self._run.eval_every:,}")
-            self._passed, self._due = env_steps // self._run.eval_every, first
+            self._intervals_passed = env_steps // self._run.eval_every
+            self._due = first
         if self._due and not self._running() and not self.out_of_patience:
             self._due = False
             try:
                 content = self._capture()
             except Exception as error:
-                # an environment that doesn't answer, or a lost GPU: the learner will notice
+                # An environment doesn't answer, or the GPU is lost. The learner will notice, too.
                 _log.warning(
                     "can't copy the model for an evaluation (%s: %s)", type(error).__name__, error
                 )
@@ -127,27 +137,31 @@ class Evaluations:
             self._thread.start()
 
     def news(self) -> Row:
-        """The metrics of the next evaluation that has ended; empty if there is none."""
-        return self._news.popleft() if self._news else {}
+        """Removes and returns the metrics of the oldest finished evaluation, or an empty row."""
+        return self._results.popleft() if self._results else {}
 
     @property
     def has_news(self) -> bool:
         """Whether an evaluation has ended that ``news`` hasn't returned yet."""
-        return bool(self._news)
+        return bool(self._results)
 
     @property
     def out_of_patience(self) -> bool:
-        """Whether ``run.eval_patience`` evaluations in a row were not better than the best before."""
+        """Whether the last ``run.eval_patience`` evaluations have found no better model."""
         return (
-            self._run.eval_patience is not None and self._without_better >= self._run.eval_patience
+            self._run.eval_patience is not None
+            and self._without_improvement >= self._run.eval_patience
         )
 
     def finish(self, env_steps: int, interrupted: Callable[[], bool]) -> None:
-        """Training has ended in order: waits for the running evaluation, then for the last one if it is due."""
+        """Waits for the running evaluation, then for a last one if it is due.
+
+        Call it when training has ended normally.
+        """
         announced = False
         while not interrupted():
             if not self._running():
-                self.updated(env_steps, self._first)
+                self.updated(env_steps, self._is_lowest_rank)
             if self._thread is None or not self._thread.is_alive():
                 return
             if not announced:
@@ -167,12 +181,12 @@ class Evaluations:
         return self._thread is not None and self._thread.is_alive()
 
     def _evaluate(self, content: Content, env_steps: int) -> None:
-        """Runs in the thread."""
+        """Writes the model, evaluates it and keeps it if it is the best. Runs in its own thread."""
         path: Path | None = None
         began = time.monotonic()
         try:
             path = self._folder.write_model(content)
-            self._play(path)
+            self._run_process(path)
             score = evaluated_score(path)
             if score is None:
                 raise RuntimeError(f"no result in {path / EVALUATION}")
@@ -186,8 +200,8 @@ class Evaluations:
                 verdict,
                 time.monotonic() - began,
             )
-            self._news.append({**row, EVAL_ENV_STEPS: env_steps})
-        except Exception as error:  # never ends a run
+            self._results.append({**row, EVAL_ENV_STEPS: env_steps})
+        except Exception as error:  # An evaluation never ends a run.
             if not self._stopped:
                 _log.warning(
                     "the evaluation at %s env_steps failed: %s. Training continues",
@@ -199,44 +213,44 @@ class Evaluations:
                 shutil.rmtree(path, ignore_errors=True)
 
     def _judge(self, path: Path, score: Mapping[str, Any], task: str | None) -> str:
-        """Keeps the evaluated model in ``path`` if it is the best one, and counts for patience. Returns the verdict for the log."""
+        """Keeps the model in ``path`` if it is the best one, and returns the verdict for the log.
+
+        It also counts the evaluations without improvement, for ``run.eval_patience``.
+        """
         measure = self._run.measure
         if not is_measured(score["outcomes"], measure):
             _log.warning(
-                "run.best_by: no episode of the evaluation had %s in info, so this model can't become the best one, and doesn't count "
-                "for patience. The environment's metrics are: %s",
+                "run.best_by: no episode of the evaluation had %s in info, so this model can't "
+                "become the best one, and doesn't count for patience. The environment's metrics "
+                "are: %s",
                 measure.name,
                 ", ".join(score["metrics"]) or "none",
             )
             return "not compared"
-        # that of another node, if this one has replaced it
+        # The best checkpoint may belong to another node, which evaluated before this one did.
         best = best_checkpoint(self._node.parent.iterdir(), measure)
-        before = evaluated_score(best) if best and task_of(best) == task else None
-        if (
-            best
-            and before
-            and best_of({best: before["outcomes"], path: score["outcomes"]}, measure) == best
-        ):
-            self._without_better += 1
-            return f"the best has {format_evaluation(_row(before), measure.name)}"
+        best_score = evaluated_score(best) if best and task_of(best) == task else None
+        if best and best_score:
+            outcomes = {best: best_score["outcomes"], path: score["outcomes"]}
+            if best_of(outcomes, measure) == best:
+                self._without_improvement += 1
+                return f"the best has {format_evaluation(_row(best_score), measure.name)}"
         self._folder.keep_as_best(path)
-        self._without_better = 0
+        self._without_improvement = 0
         return "the best so far"
 
-    def _play(self, path: Path) -> None:
-        """Evaluates the checkpoint ``path``; the result is in its ``EVALUATION``. Raises RuntimeError."""
+    def _run_process(self, path: Path) -> None:
+        """Runs ``zpala eval`` on the checkpoint ``path``, and writes its ``EVALUATION`` file.
+
+        Raises:
+            RuntimeError: The process has failed or timed out.
+        """
         arguments = [f"{name}={toml_value(value)}" for name, value in self._run.eval_args.items()]
         first = self._instances[0]
         options = ["--num-envs", str(len(self._instances)), "--first-instance", str(first.index)]
         options += ["--instance-folder", str(first.directory.parent)]
-        options += [
-            "--trust",
-            "--seed",
-            str(SEED),
-            "--json",
-            "--episodes",
-            str(self._run.eval_episodes),
-        ]
+        options += ["--trust", "--seed", str(SEED), "--json"]
+        options += ["--episodes", str(self._run.eval_episodes)]
         options += [word for argument in arguments for word in ("--env-arg", argument)]
         output = self._node / "evaluation.txt"
         with (path / EVALUATION).open("wb") as result, output.open("wb") as errors:
@@ -250,16 +264,16 @@ class Evaluations:
             )
         with process:
             with suppress(OSError):
-                os.setpriority(
-                    os.PRIO_PROCESS, process.pid, min(19, os.getpriority(os.PRIO_PROCESS, 0) + NICE)
-                )
+                niceness = min(19, os.getpriority(os.PRIO_PROCESS, 0) + NICE)
+                os.setpriority(os.PRIO_PROCESS, process.pid, niceness)
             if self._stopped:
                 return
             status = process.wait(self._limit_s)
         if status is None:
             raise RuntimeError(
-                f"it took longer than {self._limit_s:g} s. If the best actions never end an episode, set environment.max_episode_steps. "
-                "Otherwise reduce run.eval_episodes, or increase environment.timeout_s"
+                f"it took longer than {self._limit_s:g} s. If the best actions never end an "
+                "episode, set environment.max_episode_steps. Otherwise reduce run.eval_episodes, "
+                "or increase environment.timeout_s"
             )
         if status != 0:
             lines = output.read_text(encoding="utf-8", errors="replace").strip().splitlines()
@@ -271,7 +285,7 @@ class Evaluations:
 
 
 def _row(score: Mapping[str, Any]) -> Row:
-    """The metrics of a score of ``zpala eval --json``."""
+    """Converts the result of ``zpala eval --json`` to a row of metrics."""
     metrics = {EVAL + name: float(f"{mean:.6g}") for name, mean in score["metrics"].items()}
     return {
         EVAL_RETURN: round(score["mean"], 3),

@@ -1,7 +1,8 @@
-"""Warns of values that the user has set and that have no effect: one table, checked when a node starts.
+"""Warns of settings that the user has changed but that have no effect, when a node starts.
 
-A value counts as the user's if it is neither a default nor that of the preset. This also holds in a run's config.toml, which has all
-settings. Combinations that can't work are errors, see ``rl/compatibility.py``.
+A value counts as the user's if it is neither the default nor that of the preset. This also holds in
+a run's config.toml, which has all settings. Combinations that can't work are errors; see
+``rl/compatibility.py``.
 """
 
 from __future__ import annotations
@@ -28,18 +29,23 @@ _log = logging.getLogger(__name__)
 def warn_of_ignored_settings(
     config: Config, spec: EnvironmentSpec, network: Network, hosts: HostList
 ) -> None:
-    """Logs one warning for each such value. ``config`` is as the user gave it."""
+    """Logs a warning for each changed setting without effect.
+
+    Pass ``config`` as the user gave it.
+    """
     for name, reason in _without_effect(config, spec, network, hosts):
         value = attrgetter(name)(config)
-        if value not in _values_of_zpala(config, name):
+        if value not in _default_values(config, name):
             _log.warning("%s has no effect %s", name, reason)
 
 
 def _without_effect(
     config: Config, spec: EnvironmentSpec, network: Network, hosts: HostList
 ) -> Iterator[tuple[str, str]]:
-    """The dotted name of every setting that this run doesn't use, with the words that complete its warning."""
-    run, environment, algorithm = config.run, config.environment, config.algorithm
+    """Yields the dotted name of every setting that this run ignores, and the end of its warning."""
+    run = config.run
+    environment = config.environment
+    algorithm = config.algorithm
     if run.eval_every is None:
         yield "run.eval_episodes", "without run.eval_every"
     if run.init_from is None:
@@ -101,8 +107,8 @@ def _without_effect(
         yield "node.key", "because the hosts file has no keys, so connections are not encrypted"
 
 
-def _values_of_zpala(config: Config, name: str) -> list[object]:
-    """The values of the setting ``name`` in the defaults and in the preset."""
+def _default_values(config: Config, name: str) -> list[object]:
+    """Returns the values that the setting ``name`` has in the defaults and in the preset."""
     algorithm = find_algorithm(config.algorithm.name)
     sources = [algorithm.DEFAULTS]
     if config.preset is not None:

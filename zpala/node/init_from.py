@@ -28,13 +28,13 @@ from zpala.runs.trained_models import (
 
 @dataclass(frozen=True, slots=True)
 class Weights:
-    """What a new run takes from an earlier one.
+    """The data that a new run takes from an earlier one.
 
     Attributes:
-        source: the earlier run, for errors.
-        network: ``Network.describe()`` of that time; "" if it is unknown.
-        parameters: f32 by name, with the statistics of observations.
-        learned: by the wrappers of its environments.
+        source: The path of the earlier run, for error messages.
+        network: The description of the earlier run's network, or "" if it is unknown.
+        parameters: The float32 parameters by name, including the statistics of observations.
+        learned: The wrapper states of the earlier run's environments.
         record: The record of the earlier run.
     """
 
@@ -45,57 +45,70 @@ class Weights:
     record: Record
 
     def compare(self, now: Record, parts: Sequence[str]) -> None:
-        """Logs what has changed in the new run. Raises ConfigError if it takes the whole network for another kind of observation."""
+        """Logs how the record ``now`` of the new run differs from the earlier one.
+
+        Raises:
+            ConfigError: The new run takes the whole network, but has another kind of observation.
+        """
         if not parts:
             refuse_other_parts(self.record, now, f"run.init_from: {self.source}")
         warn_of_changes(self.record, now, str(self.source))
 
     def chosen(self, network: Network, parts: Sequence[str]) -> dict[str, torch.Tensor]:
-        """The parameters that a new network takes over.
+        """Returns the parameters that the new ``network`` takes over, by name.
 
         Args:
-            network: the new one.
-            parts: patterns, see ``matching``; without any, both networks must be equal.
+            parts: Patterns that select parameters; see ``matching``. Without any, both networks
+                must be equal.
+
         Raises:
-            ConfigError: a chosen parameter is missing on one side or has another shape, or a pattern matches nothing.
+            ConfigError: A selected parameter is missing in one network or has another shape, or a
+                pattern matches nothing.
         """
-        here = {name: tuple(parameter.shape) for name, parameter in network.named_parameters()}
-        there = {name: array.shape for name, array in self.parameters.items()}
-        names = sorted({*here, *there})
+        new_shapes = {
+            name: tuple(parameter.shape) for name, parameter in network.named_parameters()
+        }
+        old_shapes = {name: array.shape for name, array in self.parameters.items()}
+        names = sorted({*new_shapes, *old_shapes})
         try:
             wanted = matching(names, parts) if parts else names
         except ValueError as error:
             raise ConfigError(f"run.init_parts: {error}") from None
-        fitting = {name for name in names if here.get(name) == there.get(name)}
-        wrong = [
-            f"{name} {_shape(there.get(name))} -> {_shape(here.get(name))}"
+        fitting = {name for name in names if new_shapes.get(name) == old_shapes.get(name)}
+        mismatches = [
+            f"{name} {_shape(old_shapes.get(name))} -> {_shape(new_shapes.get(name))}"
             for name in wanted
             if name not in fitting
         ]
-        if wrong or not (parts or self.network in ("", network.describe())):
-            # layers, which are taken as a whole
+        if mismatches or not (parts or self.network in ("", network.describe())):
+            # A layer is taken as a whole, so one parameter that doesn't fit excludes its layer.
             broken = {name.rpartition(".")[0] or name for name in {*names} - fitting}
-            options = modules_of(
-                [name for name in wanted if not {name, name.rpartition(".")[0]} & broken], names
-            )
+            usable = [name for name in wanted if not {name, name.rpartition(".")[0]} & broken]
+            if options := modules_of(usable, names):
+                advice = f"Take only the parts that fit: --init-parts {','.join(options)}"
+            else:
+                advice = "No part fits: start without --init-from."
+            earlier = self.network or "of an earlier zpala"
+            details = f": {', '.join(mismatches)}" if mismatches else ""
             raise ConfigError(
-                f"run.init_from: the network of {self.source} ({self.network or 'of an earlier zpala'}) doesn't fit that of this run "
-                f"({network.describe()}){': ' if wrong else ''}{', '.join(wrong)}. "
-                + (
-                    f"Take only the parts that fit: --init-parts {','.join(options)}"
-                    if options
-                    else "No part fits: start without --init-from."
-                )
+                f"run.init_from: the network of {self.source} ({earlier}) doesn't fit that of this "
+                f"run ({network.describe()}){details}. {advice}"
             )
         return {name: torch.from_numpy(self.parameters[name]) for name in wanted}
 
 
 @torch.no_grad()
-def are_others(now: Mapping[str, torch.Tensor], initial: Mapping[str, torch.Tensor]) -> bool:
-    """Whether the parameters ``now`` are not ``initial`` after some updates, but those of another start."""
-    learnt = [name for name in initial if not name.startswith(STATISTICS)]
-    square_moved = sum(float((now[name].cpu() - initial[name]).square().sum()) for name in learnt)
-    return square_moved > 0.25 * sum(float(initial[name].square().sum()) for name in learnt)
+def are_others(current: Mapping[str, torch.Tensor], initial: Mapping[str, torch.Tensor]) -> bool:
+    """Returns whether ``current`` is too far from ``initial`` to be the result of some updates.
+
+    In that case, the parameters come from a peer that has started with other ones.
+    """
+    names = [name for name in initial if not name.startswith(STATISTICS)]
+    square_moved = sum(
+        float((current[name].cpu() - initial[name]).square().sum()) for name in names
+    )
+    square_length = sum(float(initial[name].square().sum()) for name in names)
+    return square_moved > 0.25 * square_length
 
 
 def _shape(shape: Sequence[int] | None) -> str:
@@ -103,23 +116,27 @@ def _shape(shape: Sequence[int] | None) -> str:
 
 
 def modules_of(chosen: Collection[str], names: Sequence[str], depth: int = 1) -> list[str]:
-    """The shortest list of modules and parameters that covers ``chosen`` and no other of the sorted ``names``."""
-    found: list[str] = []
+    """Returns the shortest list of modules and parameters that covers exactly ``chosen``.
+
+    Args:
+        names: The sorted names of all parameters.
+    """
+    modules: list[str] = []
     for module, group in groupby(names, key=lambda name: ".".join(name.split(".")[:depth])):
         members = list(group)
         if all(name in chosen for name in members):
-            found.append(module)
+            modules.append(module)
         elif any(name in chosen for name in members):
-            found += modules_of(chosen, members, depth + 1)
-    return found
+            modules += modules_of(chosen, members, depth + 1)
+    return modules
 
 
 def weights(run: Path) -> Weights:
-    """The weights of ``run``, see ``agents``, for ``run.init_from``. Raises ConfigError if there are none."""
+    """Loads the weights of ``run`` for ``run.init_from``. Raises ConfigError if it has none."""
     if not run.exists() and not names_best(run):
         raise ConfigError(
-            f"run.init_from = {run}: there is no such run on this machine. Copy it, or start this node without --init-from: one node that "
-            "has the weights gives them to all others."
+            f"run.init_from = {run}: there is no such run on this machine. Copy it, or start this "
+            "node without --init-from: one node that has the weights gives them to all others."
         )
     try:
         checkpoints = load_with_warnings(run)

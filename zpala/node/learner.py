@@ -1,4 +1,4 @@
-"""The training loop, in the node's main thread: average, act, learn, report."""
+"""The training loop, which runs in the node's main thread: average, act, learn, report."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from zpala.node.actor import Actor
 from zpala.node.batch_share import BatchShare, scales_with_nodes
 from zpala.node.collectors import Collector
 from zpala.node.metrics import Report, Row
-from zpala.rl.learning.algorithm import Algorithm, learn_from
+from zpala.rl.learning.algorithm import Algorithm, Statistics, learn_from
 from zpala.rl.learning.hyperparameters import value_at
 from zpala.rl.learning.optimizers import optimizer_settings
 
@@ -42,142 +42,243 @@ def train(
     environment_share: float = 1.0,
     updated: Callable[[Progress], EndReason | None] = lambda progress: None,
 ) -> tuple[EndReason, Progress]:
-    """Trains until the cluster has used its budget or reached its target. One pass of the loop is one update.
+    """Trains until the cluster has used its budget or reached its target.
 
-    The actors must have started: ``collector.buffer`` has the first observations.
+    The actors must have started, so that ``collector.buffer`` has the first observations.
 
     Args:
-        log: called with a row of metrics when one is due.
-        faults: folder for the batch of a loss that is not finite.
+        log: Is called with a row of metrics whenever one is due.
+        faults: The folder in which the batch of a loss that is not finite is saved.
         environment_share: This node's share of the run's ``num_envs``.
-        updated: called after every update, before the next rollout; may restart the environments. Returns why training ends now; None:
-            it continues.
-    Returns: why training ended (one of ``FINISH_REASONS``), and the progress.
+        updated: Is called after every update, before the next rollout, and may restart the
+            environments. Returns a reason to end training now, or None to continue.
+
+    Returns:
+        The reason why training has ended (one of ``FINISH_REASONS``), and the progress.
+
     Raises:
-        ConfigError: the algorithm ignores action masks.
-        Interrupted: a signal, or the memory limit, ended training.
-        Error: the loss or its gradient is not finite, the peers have rejected this node, or another thread of the node failed.
+        ConfigError: The algorithm ignores action masks.
+        Interrupted: A signal or the memory limit has ended training.
+        Error: The loss or its gradient is not finite, the peers have rejected this node, or another
+            thread of the node has failed.
     """
-    algorithm = collector.algorithm
-    total_env_steps = config.run.total_env_steps
-    scaling = StepScaling(config, algorithm, environment_share)
-    share = BatchShare(config, algorithm)
-    env_steps = updates = adoptions = 0
-    step_factor = 1.0
-    stopped: EndReason | None = None
+    learner = Learner(config, collector, actors, connection, report, faults, environment_share)
+    budget = config.run.total_env_steps
+    stop_reason: EndReason | None = None
 
-    def average() -> None:
-        if share.in_round:
-            connection.average(progress)
-            return
-        scaling.end()
-        connection.average(progress)
-        scaling.begin(connection)
+    while True:  # One pass is one update.
+        # Average the parameters with those of the peers.
+        staleness = learner.average()
 
-    def is_due(steps: float) -> bool:
-        return connection.collected(progress, steps / share.num_steps)
-
-    def meanwhile(rollout_env_steps: int, time_left: Callable[[], float]) -> None:
-        """Learns while the environments step, if the algorithm can."""
-        if learns_meanwhile:
-            with report.timed("learn"):
-                finite = algorithm.learn_meanwhile(
-                    rollout_env_steps, step_factor * lr, run_progress, time_left
-                )
-            check(finite)
-
-    def check(finite: bool) -> None:
-        if not finite:
-            raise Error(
-                _save_batch(algorithm.last_batch(collector.rollout), faults, updates),
-                ExitCode.NUMERICAL,
-            )
-
-    algorithm.average = average
-    learns_meanwhile = algorithm.LEARNS_MEANWHILE and not config.run.deterministic
-    while True:
-        # Gossip: add deltas from peers, publish, wait until the next update may start.
-        episodes = connection.view.return_share
-        metrics = report.newest_metrics(episodes)
-        progress = Progress(
-            updates,
-            env_steps,
-            *report.newest(episodes),
-            metrics,
-            report.crashes(episodes),
-            share.prefers_whole,
-        )
-        with report.timed("gossip"):
-            staleness = connection.boundary(progress)
-        if adoptions < connection.adoptions:  # parameters and optimiser state are another node's
-            adoptions = connection.adoptions
-            algorithm.optimizer.steps = connection.optimizer_steps
-            algorithm.adopted()
-            scaling.adopted()
-        cluster_env_steps = connection.view.other_env_steps + env_steps
+        # End training if the run is over.
+        cluster_env_steps = connection.view.other_env_steps + learner.env_steps
         if connection.view.finish_reason:
-            return EndReason(connection.view.finish_reason), progress
-        if stopped is not None:
-            return stopped, progress
-        if cluster_env_steps >= total_env_steps:
-            return EndReason.BUDGET, progress
+            return EndReason(connection.view.finish_reason), learner.progress
+        if stop_reason is not None:
+            return stop_reason, learner.progress
+        if cluster_env_steps >= budget:
+            return EndReason.BUDGET, learner.progress
 
-        # Act: fill the rollout.
-        run_progress = min(cluster_env_steps / total_env_steps, 1.0)
-        lr = value_at(config.algorithm.lr, run_progress)
+        # Collect a rollout, and learn from it.
+        learner.follow_schedules(cluster_env_steps / budget)
+        simulating_s = learner.collect_rollout()
+        statistics = learner.learn(simulating_s)
+
+        # Report the update.
+        report.updated(statistics, learner.lr, staleness, learner.step_factor)
+        now = time.monotonic()
+        if report.due(now):
+            log(report.row(now, env_steps=learner.env_steps, updates=learner.updates))
+        stop_reason = updated(Progress(learner.updates, learner.env_steps))
+
+
+class Learner:
+    """The stages of one update, in the order in which ``train`` calls them.
+
+    An update takes one of two forms. In a *round*, the nodes divide one batch among them and learn
+    at the same time; see ``BatchShare``. Otherwise each node learns at its own pace, and
+    ``StepScaling`` adapts its learning rate to the number of nodes.
+
+    Attributes:
+        env_steps: The number of environment steps that this process has made.
+        updates: The number of updates that this process has made.
+        progress: The progress that the peers were told at the start of the current update.
+        step_factor: The factor by which the learning rate grows because peers average with this
+            node.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        collector: Collector,
+        actors: Sequence[Actor],
+        connection: Connection,
+        report: Report,
+        faults: Path,
+        environment_share: float,
+    ) -> None:
+        self.env_steps = 0
+        self.updates = 0
+        self.progress = Progress()
+        self.step_factor = 1.0
+        self._config = config
+        self._collector = collector
+        self._actors = actors
+        self._connection = connection
+        self._report = report
+        self._faults = faults
+        self._algorithm = collector.algorithm
+        self._scaling = StepScaling(config, self._algorithm, environment_share)
+        self._share = BatchShare(config, self._algorithm)
+        self._learns_meanwhile = self._algorithm.LEARNS_MEANWHILE and not config.run.deterministic
+        self._adoptions = 0  # the value of ``connection.adoptions`` that the algorithm knows
+        self._run_progress = 0.0
+        self._scheduled_lr = 0.0
+        self._algorithm.average = self._average_within_update
+
+    @property
+    def lr(self) -> float:
+        """The learning rate of the current update."""
+        return self.step_factor * self._scheduled_lr
+
+    def average(self) -> int:
+        """Averages with the peers, waits if this node is too stale, and returns the staleness."""
+        connection = self._connection
+        self.progress = self._current_progress()
+        with self._report.timed("gossip"):
+            staleness = connection.boundary(self.progress)
+        if self._adoptions < connection.adoptions:
+            # The parameters and the optimiser's state were replaced by those of another node.
+            self._adoptions = connection.adoptions
+            self._algorithm.optimizer.steps = connection.optimizer_steps
+            self._algorithm.adopted()
+            self._scaling.adopted()
+        return staleness
+
+    def follow_schedules(self, run_progress: float) -> None:
+        """Moves the schedules to ``run_progress``, the used fraction of the run's budget."""
+        self._run_progress = run_progress
+        self._scheduled_lr = value_at(self._config.algorithm.lr, run_progress)
+
+    def collect_rollout(self) -> float:
+        """Fills the rollout and sets ``step_factor``. Returns the seconds that filling took."""
+        collector = self._collector
+        connection = self._connection
+        share = self._share
         share.plan(connection.view)
         collector.shorten(share.room)
-        rollout = collector.rollout
         began = time.monotonic()
-        if share.in_round:
-            collector.collect(actors, run_progress, meanwhile, is_due)
-            simulating_s = time.monotonic() - began
-            with report.timed("gossip"):
-                connection.begin_round(
-                    progress,
-                    collector.steps / share.num_steps,
-                    joining_limit_s(simulating_s, share.num_steps),
-                )
-            step_factor = share.step_factor(rollout)
-        else:
-            connection.leave_rounds()
-            step_factor = scaling.begin(connection)
-            collector.collect(actors, run_progress, meanwhile)
-            simulating_s = time.monotonic() - began
 
-        # Learn: one synchronous update from the whole rollout.
-        began = time.monotonic() - connection.gate.waited_s
-        with report.timed("learn"):
-            statistics = learn_from(algorithm, rollout, step_factor * lr, run_progress)
-        learning_s = time.monotonic() - connection.gate.waited_s - began
-        share.measured(collector.steps, simulating_s, learning_s, connection.view.exchange_min_s)
-        check(statistics.finite)
-        if share.in_round:
+        if not share.in_round:
+            connection.leave_rounds()
+            self.step_factor = self._scaling.begin(connection)
+            collector.collect(self._actors, self._run_progress, self._learn_meanwhile)
+            return time.monotonic() - began
+
+        # Collect until the nodes have a batch together, then wait for them to begin the round.
+        collector.collect(self._actors, self._run_progress, self._learn_meanwhile, self._poll_round)
+        simulating_s = time.monotonic() - began
+        shares = collector.steps / share.num_steps
+        limit_s = joining_limit_s(simulating_s, share.num_steps)
+        with self._report.timed("gossip"):
+            connection.begin_round(self.progress, shares, limit_s)
+        self.step_factor = share.step_factor(collector.rollout)
+        return simulating_s
+
+    def learn(self, simulating_s: float) -> Statistics:
+        """Makes one update from the rollout, which took ``simulating_s`` seconds to collect."""
+        collector = self._collector
+        connection = self._connection
+        rollout = collector.rollout
+
+        began = self._working_time()
+        with self._report.timed("learn"):
+            statistics = learn_from(self._algorithm, rollout, self.lr, self._run_progress)
+        learning_s = self._working_time() - began
+        exchange_s = connection.view.exchange_min_s
+        self._share.measured(collector.steps, simulating_s, learning_s, exchange_s)
+        self._check_finite(statistics.finite)
+
+        if self._share.in_round:
             connection.end_round(simulating_s + learning_s)
         else:
-            scaling.end()
-        if rollout.has_illegal_actions():
-            raise ConfigError(
-                f"algorithm.name: {config.algorithm.label} has chosen an action that the environment's action mask forbids. Choose only "
-                "actions whose output of the network exceeds -1e30, also when exploring."
-            )
-        env_steps += rollout.valid_steps()
-        updates += 1
-        collector.carry()
-        connection.updated(algorithm.optimizer.steps)
+            self._scaling.end()
+        self._check_actions()
 
-        report.updated(statistics, step_factor * lr, staleness, step_factor)
-        if report.due(now := time.monotonic()):
-            log(report.row(now, env_steps=env_steps, updates=updates))
-        stopped = updated(Progress(updates, env_steps))
+        self.env_steps += rollout.valid_steps()
+        self.updates += 1
+        collector.carry()
+        connection.updated(self._algorithm.optimizer.steps)
+        return statistics
+
+    # ---- called by the collector and the algorithm -----------------------------------------------
+
+    def _poll_round(self, steps: float) -> bool:
+        """Averages after ``steps`` steps of a rollout, and returns whether the round is due."""
+        return self._connection.collected(self.progress, steps / self._share.num_steps)
+
+    def _learn_meanwhile(self, rollout_env_steps: int, time_left: Callable[[], float]) -> None:
+        """Learns while the environments step, if the algorithm can."""
+        if not self._learns_meanwhile:
+            return
+        with self._report.timed("learn"):
+            finite = self._algorithm.learn_meanwhile(
+                rollout_env_steps, self.lr, self._run_progress, time_left
+            )
+        self._check_finite(finite)
+
+    def _average_within_update(self) -> None:
+        """Averages between two optimiser steps of one update."""
+        if self._share.in_round:
+            self._connection.average(self.progress)
+            return
+        self._scaling.end()
+        self._connection.average(self.progress)
+        self._scaling.begin(self._connection)
+
+    # ---- helpers ---------------------------------------------------------------------------------
+
+    def _current_progress(self) -> Progress:
+        episodes = self._connection.view.return_share
+        return_mean, return_count = self._report.newest(episodes)
+        return Progress(
+            updates=self.updates,
+            env_steps=self.env_steps,
+            return_mean=return_mean,
+            return_count=return_count,
+            metrics=self._report.newest_metrics(episodes),
+            crashes=self._report.crashes(episodes),
+            prefers_whole=self._share.prefers_whole,
+        )
+
+    def _working_time(self) -> float:
+        """Returns the seconds on a clock that stands still while the learner waits for peers."""
+        return time.monotonic() - self._connection.gate.waited_s
+
+    def _check_finite(self, finite: bool) -> None:
+        if not finite:
+            batch = self._algorithm.last_batch(self._collector.rollout)
+            raise Error(_save_batch(batch, self._faults, self.updates), ExitCode.NUMERICAL)
+
+    def _check_actions(self) -> None:
+        if self._collector.rollout.has_illegal_actions():
+            raise ConfigError(
+                f"algorithm.name: {self._config.algorithm.label} has chosen an action that the "
+                "environment's action mask forbids. Choose only actions whose output of the "
+                "network exceeds -1e30, also when exploring."
+            )
 
 
 class StepScaling:
-    """Scales learning rate and gradient clipping with the number of live nodes, as ``gossip.step_factor`` computes it.
+    """Scales the learning rate and gradient clipping with the number of live nodes.
+
+    It measures how far learning moves a sample of the parameters. ``StepFactor`` computes the
+    factor from that.
 
     Args:
-        environment_share: This node's share of the run's ``num_envs``. While nodes are missing, the batch is smaller than the run's,
-            and the learning rate falls with its root.
+        environment_share: This node's share of the run's ``num_envs``. While nodes are missing, the
+            batch is smaller than the run's, and the learning rate falls with the square root of its
+            size.
     """
 
     def __init__(
@@ -187,48 +288,58 @@ class StepScaling:
         momentum = optimizer_settings(config.algorithm).momentum
         self._factor = StepFactor(momentum) if scales_with_nodes(config) else None
         self._algorithm = algorithm
-        learnt = algorithm.flat.parameters[algorithm.flat.learnt_from :]
-        # an odd stride: matrices have even rows
-        self._sample = learnt[:: -(-len(learnt) // SAMPLE) | 1]
-        self._before: torch.Tensor | None = None  # the sample at ``begin``; None: not measured
-        self._steps = self._live = 0  # steps of the optimiser and live nodes, then
-        # sum of |u|^2 of the sample since the last exchange
-        self._square_moved = torch.zeros((), device=learnt.device)
+        trainable = algorithm.flat.parameters[algorithm.flat.learnt_from :]
+        stride = math.ceil(len(trainable) / SAMPLE)
+        if stride % 2 == 0:  # Rows of matrices have even lengths, so it would miss columns.
+            stride += 1
+        self._sample = trainable[::stride]
+        # The copy of the sample that ``begin`` has made, or None if nothing is being measured.
+        self._sample_at_begin: torch.Tensor | None = None
+        self._steps_at_begin = 0  # number of optimiser steps when the measurement began
+        self._live_nodes = 0  # number of live nodes when the measurement began
+        # The sum of the squared lengths of the sample's steps since the last exchange.
+        self._square_moved = torch.zeros((), device=trainable.device)
 
     def adopted(self) -> None:
-        """The parameters have been replaced by another node's."""
+        """Restarts the estimate, because the parameters were replaced by those of another node."""
         if self._factor is not None:
             self._factor.restart()
             self._square_moved.zero_()
 
     def begin(self, connection: Connection) -> float:
-        """Call whenever the connection may have averaged. Returns the factor of the learning rate."""
+        """Begins a measurement, and returns the factor of the learning rate.
+
+        Call it whenever the connection may have averaged.
+        """
         factor = self._factor
         if factor is None:
             return 1.0
         if connection.applied and factor.nodes > 1.0:
             # Distances are relative to the length of the parameters.
-            square_moved = float(
-                self._square_moved / torch.dot(self._sample, self._sample).clamp(min=1e-30)
-            )
+            square_length = torch.dot(self._sample, self._sample).clamp(min=1e-30)
+            square_moved = float(self._square_moved / square_length)
             self._square_moved.zero_()
             for delta in connection.applied:
                 factor.exchanged(max(connection.view.live + 1, 2), delta.distance**2, square_moved)
                 square_moved = 0.0
-        self._live = connection.view.live + 1
-        self._before = self._sample.clone() if max(self._live, factor.nodes) > 1.0 else None
-        self._steps = self._algorithm.optimizer.steps
-        return factor.value * math.sqrt(min(1.0, self._live * self._environment_share))
+        self._live_nodes = connection.view.live + 1
+        has_peers = max(self._live_nodes, factor.nodes) > 1.0
+        self._sample_at_begin = self._sample.clone() if has_peers else None
+        self._steps_at_begin = self._algorithm.optimizer.steps
+        return factor.value * math.sqrt(min(1.0, self._live_nodes * self._environment_share))
 
     def end(self) -> None:
-        """Call before it may average again: measures how far learning has moved the parameters, unless the node is alone."""
+        """Measures how far learning has moved the parameters since ``begin``.
+
+        Call it before the connection may average again. A node without peers measures nothing.
+        """
         factor = self._factor
-        if factor is None or self._algorithm.optimizer.steps == self._steps:
+        if factor is None or self._algorithm.optimizer.steps == self._steps_at_begin:
             return
-        factor.updated(self._live)
+        factor.updated(self._live_nodes)
         self._algorithm.scale_max_grad_norm(factor.nodes)
-        if self._before is not None:
-            step = self._before.sub_(self._sample)
+        if self._sample_at_begin is not None:
+            step = self._sample_at_begin.sub_(self._sample)
             self._square_moved += torch.dot(step, step)
 
 
@@ -242,6 +353,7 @@ def _save_batch(batch: Mapping[str, NDArray[Any]], faults: Path, updates: int) -
     except (OSError, SafetensorError) as error:
         saved = f"can't be saved ({error})"
     return (
-        f"the loss or gradient of update {updates} is not finite. The node stops, so that it doesn't spread wrong parameters. "
-        f"The batch {saved}. Reduce --lr, or check the batch for rewards and observations that are not finite."
+        f"the loss or gradient of update {updates} is not finite. The node stops, so that it "
+        f"doesn't spread wrong parameters. The batch {saved}. Reduce --lr, or check the batch for "
+        "rewards and observations that are not finite."
     )

@@ -1,4 +1,7 @@
-"""Metrics of a node: returns of finished episodes, speeds, time per stage, and gossip. Used by the main thread only."""
+"""The metrics of a node: returns of finished episodes, speeds, time per stage, and gossip.
+
+Only the main thread uses this module.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ Row = dict[str, float | int | str]
 _log = logging.getLogger(__name__)
 
 
-class _Reported(NamedTuple):
+class _EpisodeSummary(NamedTuple):
     """The part of an episode that the means need, and that a checkpoint keeps."""
 
     return_: float
@@ -36,18 +39,19 @@ class _Reported(NamedTuple):
     crashed: bool
 
     def merit(self, measure: Measure) -> float | None:
-        """The value of ``measure`` with the sign that makes higher better; None if the episode doesn't have it."""
+        """Returns the value of ``measure``, signed so that higher is better, or None if missing."""
         value = self.return_ if measure.name == RETURN else self.metrics.get(measure.name)
         return None if value is None else measure.merit(value)
 
 
 class Report:
-    """Collects measurements; ``row`` returns those of one interval and starts the next.
+    """Collects measurements. ``row`` returns those of one interval, and starts the next interval.
 
     Args:
-        frame_skip: frames per env_step (4 in Atari, else 1).
-        now: monotonic seconds.
-        targets: the measures that can end the run.
+        frame_skip: The number of frames per env_step: 4 in Atari, otherwise 1.
+        interval_s: The longest time between two rows.
+        now: The current time, in monotonic seconds.
+        targets: The measures that can end the run.
     """
 
     def __init__(
@@ -55,44 +59,44 @@ class Report:
     ) -> None:
         self._frame_skip = frame_skip
         self._interval_s = interval_s
-        self._started = self._last = now
+        self._started = self._last_row_at = now
         self._last_env_steps = self._last_updates = 0
         self._sps = 0.0
         self._row_requested = False
         self._last_cpu_s = time.process_time()
-        self._episodes: deque[_Reported] = deque(maxlen=EPISODES)
+        self._episodes: deque[_EpisodeSummary] = deque(maxlen=EPISODES)
         self._targets = targets
-        # the lowest merit of any episode so far, by the text of a target's measure
+        # The lowest merit of any episode so far, by the string of a target's measure.
         self._worst: dict[str, float] = {}
         self._filter = MetricFilter(measure.name for measure in targets if measure.name != RETURN)
         self._warned = False
-        self.ended: list[Episode] = []  # since the caller has cleared it
+        self.ended: list[Episode] = []  # the episodes since the caller last cleared this list
         self._spent_s: dict[str, float] = {}
         self._staleness: list[int] = []
-        self._learned: Row = {}
-        # of the earlier processes that this one resumes: time, env_steps and updates
+        self._update_metrics: Row = {}
+        # The time, env_steps and updates of the earlier processes that this one resumes.
         self._before_s = 0.0
         self._before_env_steps = self._before_updates = 0
 
     def start(self, now: float) -> None:
-        """The run starts now: speeds don't include the time spent waiting for other nodes."""
-        self._started = self._last = now
+        """Starts the clocks, so that speeds don't include the wait for other nodes."""
+        self._started = self._last_row_at = now
         self._last_cpu_s = time.process_time()
 
     def elapsed_s(self, now: float) -> float:
-        """Seconds since the run started for this node."""
+        """Returns the seconds since the run started for this node."""
         return now - self._started
 
     def env_steps(self, of_process: int) -> int:
-        """Of this node, with those of earlier processes."""
+        """Returns the node's env_steps: ``of_process`` plus those of its earlier processes."""
         return self._before_env_steps + of_process
 
     def updates(self, of_process: int) -> int:
-        """Of this node, with those of earlier processes."""
+        """Returns the node's updates: ``of_process`` plus those of its earlier processes."""
         return self._before_updates + of_process
 
     def state(self, now: float) -> dict[str, Any]:
-        """For a checkpoint, as JSON."""
+        """Returns the state that a checkpoint stores as JSON."""
         episodes = [list(episode) for episode in self._episodes]
         return {
             "time_s": round(self._before_s + self.elapsed_s(now), 3),
@@ -101,12 +105,15 @@ class Report:
         }
 
     def load_state(self, state: Mapping[str, Any], env_steps: int, updates: int) -> None:
-        """Continues from the result of ``state``, after so many ``env_steps`` and ``updates`` of this node."""
+        """Continues from a saved ``state``, and from the node's ``env_steps`` and ``updates``."""
         self._before_s = float(state["time_s"])
-        self._before_env_steps, self._before_updates = env_steps, updates
+        self._before_env_steps = env_steps
+        self._before_updates = updates
         self._worst = {measure: float(merit) for measure, merit in state["worst"].items()}
         for return_, length, metrics, crashed in state["episodes"]:
-            self._add(_Reported(float(return_), int(length), self._filter(metrics), bool(crashed)))
+            self._add(
+                _EpisodeSummary(float(return_), int(length), self._filter(metrics), bool(crashed))
+            )
 
     def forget_episodes(self) -> None:
         """Forgets the episodes so far, because their returns are those of another task."""
@@ -117,32 +124,37 @@ class Report:
         """Adds episodes that ended."""
         for episode in ended:
             self.ended.append(episode)
-            self._add(
-                _Reported(
-                    episode.return_, episode.length, self._filter(episode.metrics), episode.crashed
-                )
-            )
+            metrics = self._filter(episode.metrics)
+            self._add(_EpisodeSummary(episode.return_, episode.length, metrics, episode.crashed))
 
-    def _add(self, episode: _Reported) -> None:
+    def _add(self, episode: _EpisodeSummary) -> None:
         self._episodes.append(episode)
         for measure in self._targets:
             if (merit := episode.merit(measure)) is not None:
                 self._worst[str(measure)] = min(merit, self._worst.get(str(measure), math.inf))
 
-    def _last_episodes(self, count: int) -> Iterator[_Reported]:
+    def _last_episodes(self, count: int) -> Iterator[_EpisodeSummary]:
         return islice(reversed(self._episodes), count)
 
     def newest(self, count: int = EPISODES) -> tuple[float, int]:
-        """(mean raw return, number) of the last ``count`` episodes, or of all if there are fewer; 0.0 before the first."""
+        """Returns the mean raw return of the last ``count`` episodes, and their number.
+
+        There may be fewer than ``count``. Before the first episode, the mean is 0.0.
+        """
         returns = [episode.return_ for episode in self._last_episodes(count)]
-        return (sum(returns) / len(returns) if returns else 0.0), len(returns)
+        mean = sum(returns) / len(returns) if returns else 0.0
+        return mean, len(returns)
 
     def crashes(self, count: int = EPISODES) -> int:
-        """The number of crashed episodes among the last ``count``."""
+        """Returns the number of crashed episodes among the last ``count``."""
         return len([episode for episode in self._last_episodes(count) if episode.crashed])
 
     def newest_metrics(self, count: int) -> tuple[MetricMean, ...]:
-        """The mean merit of the last ``count`` episodes for each target. A crashed episode counts as the worst one so far."""
+        """Returns the mean of each target's measure over the last ``count`` episodes.
+
+        The values are signed so that higher is better. A crashed episode counts as the worst one so
+        far.
+        """
         means = []
         for measure in self._targets:
             worst = self._worst.get(str(measure))
@@ -163,7 +175,8 @@ class Report:
         if missing and not self._warned:
             self._warned = True
             _log.warning(
-                "the target %s can't be reached: none of the last %d episodes had it in info. The environment's metrics are: %s",
+                "the target %s can't be reached: none of the last %d episodes had it in info. "
+                "The environment's metrics are: %s",
                 " and ".join(missing),
                 len(self._episodes),
                 ", ".join(known) or "none",
@@ -181,17 +194,20 @@ class Report:
     def updated(
         self, statistics: Statistics, learning_rate: float, staleness: int, step_factor: float = 1.0
     ) -> None:
-        """Call after every update.
+        """Records the statistics of an update.
 
         Args:
-            staleness: updates since the last new parameters from a neighbour.
-            step_factor: by which the learning rate was multiplied because other nodes average with this one.
+            staleness: The number of updates since the last new parameters from a neighbour.
+            step_factor: The factor by which the learning rate was multiplied because other nodes
+                average with this one.
         """
-        self._learned = {
+        self._update_metrics = {
             "charts/learning_rate": learning_rate,
             "gossip/step_factor": round(step_factor, 4),
         }
-        self._learned |= {f"losses/{name}": value for name, value in statistics.named.items()}
+        self._update_metrics |= {
+            f"losses/{name}": value for name, value in statistics.named.items()
+        }
         self._staleness.append(staleness)
 
     def request_row(self) -> None:
@@ -199,16 +215,20 @@ class Report:
         self._row_requested = True
 
     def due(self, now: float) -> bool:
+        """Returns whether it is time for the next row."""
         if self._row_requested:
             return True
-        # short runs have curves, too
-        return now - self._last >= min(self._interval_s, 1.0 + self.elapsed_s(now) / 4)
+        # The first intervals are shorter, so that short runs have curves, too.
+        return now - self._last_row_at >= min(self._interval_s, 1.0 + self.elapsed_s(now) / 4)
 
     def row(self, now: float, *, env_steps: int, updates: int) -> Row:
-        """The metrics of the interval that ends now. Keys are TensorBoard tags. ``env_steps``, ``updates``: of this process."""
-        elapsed_s = max(now - self._last, 1e-9)
-        made = max(updates - self._last_updates, 1)
-        if updates > self._last_updates:  # the last row of a run may have none
+        """Returns the metrics of the interval that ends now. The keys are TensorBoard tags.
+
+        ``env_steps`` and ``updates`` are the counts of this process, without earlier ones.
+        """
+        elapsed_s = max(now - self._last_row_at, 1e-9)
+        interval_updates = max(updates - self._last_updates, 1)
+        if updates > self._last_updates:  # The last row of a run may cover no update.
             self._sps = round((env_steps - self._last_env_steps) / elapsed_s, 1)
         cpu_s = time.process_time()
         return_mean, return_count = self.newest()
@@ -219,7 +239,7 @@ class Report:
             "updates": self.updates(updates),
             "charts/SPS": self._sps,
             "charts/episodic_return_count": return_count,
-            **self._learned,
+            **self._update_metrics,
             "system/cpu_share": round((cpu_s - self._last_cpu_s) / elapsed_s, 3),
             "system/rss_mb": round(used_bytes() / 1e6, 1),
         }
@@ -228,35 +248,29 @@ class Report:
         if return_count:
             row["charts/episodic_return"] = round(return_mean, 3)
             row["charts/crashed_share"] = round(self.crashes() / return_count, 4)
-            row["charts/episodic_length"] = round(
-                sum(episode.length for episode in self._episodes) / return_count, 1
-            )
-            row |= {
-                name: float(f"{mean:.6g}")
-                for name, mean in metric_means(
-                    episode.metrics for episode in self._episodes
-                ).items()
-            }
+            total_length = sum(episode.length for episode in self._episodes)
+            row["charts/episodic_length"] = round(total_length / return_count, 1)
+            means = metric_means(episode.metrics for episode in self._episodes)
+            row |= {name: float(f"{mean:.6g}") for name, mean in means.items()}
         if self._staleness:
             row["gossip/staleness_mean"] = round(sum(self._staleness) / len(self._staleness), 2)
             row["gossip/staleness_max"] = max(self._staleness)
         row |= {
-            f"time/{stage}_ms": round(1000 * spent_s / made, 4)
+            f"time/{stage}_ms": round(1000 * spent_s / interval_updates, 4)
             for stage, spent_s in sorted(self._spent_s.items())
         }
-        self._last, self._last_env_steps, self._last_updates, self._last_cpu_s = (
-            now,
-            env_steps,
-            updates,
-            cpu_s,
-        )
-        self._spent_s, self._staleness = {}, []
+        self._last_row_at = now
+        self._last_env_steps = env_steps
+        self._last_updates = updates
+        self._last_cpu_s = cpu_s
+        self._spent_s = {}
+        self._staleness = []
         self._row_requested = False
         return row
 
 
 def cluster_return_row(view: View) -> Row:
-    """The mean return of the cluster's last episodes, and the share of them that have crashed."""
+    """Returns the mean return of the cluster's last episodes, and the share that have crashed."""
     return {
         "charts/cluster_return": round(view.return_mean, 3),
         "charts/cluster_crashed_share": round(view.crashed_share, 4),
@@ -264,8 +278,12 @@ def cluster_return_row(view: View) -> Row:
 
 
 def gossip_row(connection: Connection, elapsed_s: float, env_steps: int) -> Row:
-    """The cluster's part of a row of metrics, without numbers that are not known yet. ``env_steps``: of this process."""
-    view, gate = connection.view, connection.gate
+    """Returns the cluster's part of a row of metrics, without numbers that are not known yet.
+
+    ``env_steps`` is the count of this process.
+    """
+    view = connection.view
+    gate = connection.gate
     row: Row = {
         "cluster_env_steps": view.other_env_steps + env_steps,
         "gossip/exchanges": view.exchanges,

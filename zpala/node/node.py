@@ -1,6 +1,7 @@
-"""Runs one node in the process's main thread, which becomes the learner: build, start, train, stop in reverse order.
+"""Runs one node: builds its parts, starts them, trains, and stops them in reverse order.
 
-The first exception of any thread decides the exit status. The learner's state is saved in every case.
+The process's main thread becomes the learner. The first exception of any thread decides the exit
+status. The learner's state is saved in every case.
 """
 
 from __future__ import annotations
@@ -98,16 +99,25 @@ def run_node(
     resume: Resume = Resume.NEVER,
     read_weights: Callable[[], Weights] | None = None,
 ) -> int:
-    """Runs one node to the end of the run, logs what happened, and returns the exit status (``zpala.errors``).
+    """Runs one node to the end of the run, and logs what happened.
 
     Args:
-        config: resolved settings.
-        hosts, hosts_text, hosts_source: all nodes of the run, and the text and name of their file.
-        hosts_file: the file to read again during the run; None if the list is not from a file.
-        name: of this node in hosts.txt; None: ``claim_line`` finds the node by its address.
-        resume: whether the node continues from a checkpoint.
-        read_weights: reads the weights that a new run starts from; None: it starts with random ones.
-    Raises: ``ConfigError``, ``RunDirectoryError``: nothing was started.
+        config: The resolved settings.
+        hosts: All nodes of the run.
+        hosts_text: The text from which ``hosts`` was parsed.
+        hosts_source: The name of that text's source, for messages.
+        hosts_file: The file to read again during the run, or None if the hosts are not from a file.
+        name: The name of this node in hosts.txt. If it is None, the node is found by its address.
+        resume: Whether the node continues from a checkpoint.
+        read_weights: Reads the weights that a new run starts from. If it is None, the run starts
+            with random weights.
+
+    Returns:
+        The exit status; see ``zpala.errors``.
+
+    Raises:
+        ConfigError: The settings are invalid. Nothing was started.
+        RunDirectoryError: The run directory can't be used. Nothing was started.
     """
     topology = load_topology(config.gossip.topology, len(hosts))
     with (
@@ -117,11 +127,9 @@ def run_node(
     ):
         ending.preparing = True
         built = _build(config, hosts, hosts_text, hosts_source, name, resume, read_weights, stack)
-        requested = config
-        config, host, run = built.config, built.host, built.run
         directory = create_node_directory(
-            run,
-            host.name,
+            built.run,
+            built.host.name,
             config_toml=built.config_toml,
             hosts_text=hosts_text,
             resume=built.resumes,
@@ -131,67 +139,62 @@ def run_node(
         console.log_to(directory.log_path)
         start = 0 if built.earlier is None else int(built.earlier.state["env_steps"])
         metrics = MetricsLog(
-            directory.path, tensorboard=True, hyperparameters=config.to_toml(), env_steps=start
+            directory.path,
+            tensorboard=True,
+            hyperparameters=built.config.to_toml(),
+            env_steps=start,
         )
         stack.callback(metrics.close)
-        where = f"line {host.source_line} of {hosts_source}"
-        _log.info(
-            "%s: %s, %s, %s, %d thread(s), in %s",
-            host.name,
-            where,
-            built.spec.id,
-            built.device,
-            built.threads,
-            run,
-        )
-        if built.spec.parallel:
-            _log.info(
-                "%s: up to %d agents in each environment share the policy",
-                host.name,
-                built.spec.agents,
-            )
-        if built.spec.own_size not in (0, config.environment.num_envs):
-            _log.info(
-                "%s: the vector environment has %d environments, whatever num_envs says",
-                host.name,
-                built.spec.own_size,
-            )
-        if config.environment.num_envs < built.run_envs:
-            text = "%s: with %d nodes, each steps %d of the %d environments, which would otherwise take turns"
-            _log.info(text, host.name, len(hosts), config.environment.num_envs, built.run_envs)
-        kind = "images" if built.spec.images else "vectors"
-        _log.info(
-            "%s: observations: %s, %s; network: %s",
-            host.name,
-            kind,
-            built.spec.observation(),
-            built.parts.network,
-        )
-        if requested.environment.workers == "auto":
-            _log.info(
-                "%s: workers = %d, because %s",
-                host.name,
-                built.record.workers,
-                built.workers_reason,
-            )
-        if built.claim.key is not None:
-            _log.info(
-                "connections are encrypted and authenticated with the secret key %s",
-                built.claim.key.path,
-            )
-        warn_of_ignored_settings(requested, built.spec, built.parts.algorithm.network, hosts)
-        warn_of_rising_functions(config.algorithm)
+        _log_setup(built, config, hosts, hosts_source)
+        warn_of_ignored_settings(config, built.spec, built.parts.algorithm.network, hosts)
+        warn_of_rising_functions(built.config.algorithm)
         node = _Node(built, hosts, topology, hosts_file, directory, metrics, console, ending, stack)
         node.finish(node.train())
     return ending.exit_code
 
 
+def _log_setup(built: _Built, requested: Config, hosts: HostList, hosts_source: Path) -> None:
+    """Logs how the node is going to train. ``requested`` has the settings that the user gave."""
+    name = built.host.name
+    spec = built.spec
+    num_envs = built.config.environment.num_envs
+    where = f"line {built.host.source_line} of {hosts_source}"
+    text = "%s: %s, %s, %s, %d thread(s), in %s"
+    _log.info(text, name, where, spec.id, built.device, built.threads, built.run)
+    if spec.parallel:
+        _log.info("%s: up to %d agents in each environment share the policy", name, spec.agents)
+    if spec.own_size not in (0, num_envs):
+        text = "%s: the vector environment has %d environments, whatever num_envs says"
+        _log.info(text, name, spec.own_size)
+    if num_envs < built.run_envs:
+        text = (
+            "%s: with %d nodes, each steps %d of the %d environments, which would otherwise take "
+            "turns"
+        )
+        _log.info(text, name, len(hosts), num_envs, built.run_envs)
+    observation_type = "images" if spec.images else "vectors"
+    text = "%s: observations: %s, %s; network: %s"
+    _log.info(text, name, observation_type, spec.observation(), built.parts.network)
+    if requested.environment.workers == "auto":
+        _log.info("%s: workers = %d, because %s", name, built.record.workers, built.workers_reason)
+    if built.claim.key is not None:
+        text = "connections are encrypted and authenticated with the secret key %s"
+        _log.info(text, built.claim.key.path)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Built:
-    """What a node needs for training, before anything is written or started.
+    """Everything that a node needs for training, before any file is written or thread is started.
 
-    ``resumes``: ``run`` may have a directory of this node. ``starts_anew``: see ``History``. ``initial``: parameters that a new run starts
-    from. ``config`` has the numbers of this node's workers and environments, while ``config_toml`` and ``run_envs`` have those of the run.
+    Attributes:
+        config: The settings, with the numbers of this node's workers and environments.
+        run_envs: The number of environments in the run's settings.
+        config_toml: The run's settings as TOML, without this node's changes.
+        resumes: Whether ``run`` may already have a directory of this node.
+        starts_anew: Whether the node is meant to start a new run; see ``History``.
+        earlier: The checkpoint from which the node resumes, if there is one.
+        weights: The weights of the run that ``run.init_from`` names, if this node takes them.
+        initial: The parameters that the new run takes from ``weights``.
     """
 
     config: Config
@@ -227,27 +230,29 @@ def _build(
     read_weights: Callable[[], Weights] | None,
     stack: ExitStack,
 ) -> _Built:
-    """Builds everything, so that errors are reported before anything is written and before this node connects to peers."""
+    """Builds the node's parts, so that errors come before it writes files or connects to peers."""
     check_deterministic(config, len(hosts))
     machine = Machine()
     claim = _claim(config, hosts, hosts_source, name, machine, known_nodes(config, hosts))
     stack.callback(claim.close)
     monitor = Monitor(config.node.metrics_port, claim.listener.getsockname()[0])
     probe = inherited_probe() or check_environment(config, claim.rank)
-    # imports its module, also after the launcher's probe: some expect the main thread
+    # This imports the environment's module even if the launcher has probed it, because some modules
+    # expect the main thread.
     resolve(config.environment.id)
     spec = probe.spec
-    here = [other.rank for other, own in machine.own_addresses(hosts).items() if own]
-    nodes_here = max(1, len(here))
-    device = choose_device(config.node, sum(rank < claim.rank for rank in here))
+    local_ranks = [other.rank for other, address in machine.own_addresses(hosts).items() if address]
+    nodes_here = max(1, len(local_ranks))
+    device = choose_device(config.node, sum(rank < claim.rank for rank in local_ranks))
     memory = MemoryLimit(config.node.max_memory_mb, available_bytes())
-    # others may have taken their share
+    # Other nodes on this machine may already have taken their share of the memory.
     check_memory(config, spec, nodes_here, min(available_bytes(), nodes_here * free_bytes()))
     threads = config.node.threads
-    if threads == "auto":  # with networks for vectors, more threads gain nothing
-        # while they wait, see ``prepare_import``
-        sleep = os.environ.get("OMP_WAIT_POLICY", "").upper() == "PASSIVE"
-        threads = share_of_cores(nodes_here) if spec.images and sleep else 1
+    if threads == "auto":
+        # Several threads help only networks for images, and only if idle threads sleep; see
+        # ``prepare_import``.
+        idle_threads_sleep = os.environ.get("OMP_WAIT_POLICY", "").upper() == "PASSIVE"
+        threads = share_of_cores(nodes_here) if spec.images and idle_threads_sleep else 1
     prepare_process(threads, deterministic=config.run.deterministic)
     callbacks = Callbacks(config.run.callbacks)
     parts = build_parts(config, spec, claim.rank, device)
@@ -257,7 +262,8 @@ def _build(
     anew = starts_anew(run, host.name, resume)
     if resume is Resume.UNFINISHED and node_path(run, host.name).exists():
         _log.info(
-            "%s: continuing the run in %s, which has not finished. To start a new one, add --resume never",
+            "%s: continuing the run in %s, which has not finished. To start a new one, add "
+            "--resume never",
             host.name,
             run,
         )
@@ -273,11 +279,12 @@ def _build(
         initial = weights.chosen(parts.algorithm.network, config.run.init_parts)
         weights.compare(record, config.run.init_parts)
     earlier = find_checkpoint(run, host.name, resume)
+    earlier_record = record_of(earlier) if earlier else None
     workers, reason = choose_workers(
-        config, probe, record, record_of(earlier) if earlier else None, free_bytes() // nodes_here
+        config, probe, record, earlier_record, free_bytes() // nodes_here
     )
     if not workers:
-        stop_fork_server()  # only the probe has needed it
+        stop_fork_server()  # Only the probe has needed it.
     num_envs = own_environments(
         config.with_workers(workers), spec, len(hosts), share_of_cores(nodes_here)
     )
@@ -312,7 +319,7 @@ def _build(
 
 
 class _Node:
-    """A node with its threads, from the start of its environments on. ``stack`` ends what it starts."""
+    """A running node with its threads. ``stack`` stops everything that the node starts."""
 
     def __init__(
         self,
@@ -326,37 +333,38 @@ class _Node:
         ending: Ending,
         stack: ExitStack,
     ) -> None:
-        self._built, self._config, self._report, self._callbacks = (
-            built,
-            built.config,
-            built.report,
-            built.callbacks,
-        )
-        self._directory, self._metrics, self._console, self._ending = (
-            directory,
-            metrics,
-            console,
-            ending,
-        )
-        self._others = len(hosts) - 1
-        self._progress, self._trained_until = Progress(), 0.0
+        self._built = built
+        self._config = built.config
+        self._report = built.report
+        self._callbacks = built.callbacks
+        self._directory = directory
+        self._metrics = metrics
+        self._console = console
+        self._ending = ending
+        self._peer_count = len(hosts) - 1
+        self._progress = Progress()
+        self._trained_until = 0.0
         self._supervisor = Supervisor()
         self._actors: list[Actor] = []
-        earlier, weights, parts = built.earlier, built.weights, built.parts
-        before = earlier or weights
-        # by the environments' wrappers, at the last checkpoint
-        self._learned: Sequence[Learned] = () if before is None else before.learned
+        earlier = built.earlier
+        weights = built.weights
+        parts = built.parts
+        origin = earlier or weights
+        # The state of the environments' wrappers at the last checkpoint.
+        self._learned: Sequence[Learned] = () if origin is None else origin.learned
+
+        # The stack runs these steps in reverse order when the node ends.
         stack.callback(self._stop_environments)
         stack.callback(ending.end_within)
-        # closes before that timeout starts, because it has a longer one of its own
+        # The upload closes before that timeout starts, because it has its own, longer one.
         if self._config.run.wandb is not None:
             stack.callback(WandbUpload(directory.path, self._config.run.wandb).close)
         stack.push(ending.take)
-        history = (
-            History()
-            if earlier is None
-            else restore(earlier, self._config, built.record, parts, self._report)
-        )
+
+        # Continue from the checkpoint, if there is one.
+        history = History()
+        if earlier is not None:
+            history = restore(earlier, self._config, built.record, parts, self._report)
         self._replay_keeping = ReplayKeeping(self._config, directory.path, time.monotonic())
         self._replay_keeping.announce(built.spec)
         if earlier is not None:
@@ -369,6 +377,8 @@ class _Node:
             self._callbacks.load_state(
                 earlier.state.get("callbacks", {}), history.resumed.decision.args
             )
+
+        # Start the environments.
         self._compiler = build_compiler(self._config, built.spec, parts.flat, self._interrupted)
         if self._compiler is not None:
             parts.algorithm.executor = self._compiler
@@ -380,70 +390,76 @@ class _Node:
         if weights is not None:
             parts.flat.load({**parts.flat.named_parameters(), **built.initial})
             parts.algorithm.adopted()
-            history = History(version=1)  # so that the nodes without these weights take them
+            history = History(
+                version=1
+            )  # Nodes without these weights have version 0 and take them.
             _log.info("starting with the weights of %s", weights.source)
-        run = self._config.run
-        versions = ", ".join(
-            f"{package} {version}" for package, version in built.record.versions.items()
-        )
-        self._connection = Connection(
-            built.claim,
-            Cluster(
-                hosts,
-                topology,
-                self._config.gossip,
-                agreement(self._config, built.spec, parts, hosts, topology),
-                shortened(versions),
-            ),
-            Goal(
-                run.total_env_steps, [target.measure.merit(target.value) for target in run.targets]
-            ),
-            replace(history, starts_anew=built.starts_anew),
-            LiveModel(parts.schema, parts.vectors, parts.flat.averaged),
-            ProcessControl(
-                self._supervisor,
-                self._interrupted,
-                partial(_terminate, built.claim.listener.fileno()),
-            ),
-            hosts_file=hosts_file,
-        )
+
+        self._connection = self._build_connection(hosts, topology, hosts_file, history)
         self._callbacks.connect(self._connection, self._actors)
-        folder = CheckpointFolder(
-            directory.checkpoints_path, built.host.name, 3600.0 * self._config.run.checkpoint_keep_h
-        )
+
+        # Prepare checkpoints and evaluations.
+        run = self._config.run
+        keep_s = 3600.0 * run.checkpoint_keep_h
+        folder = CheckpointFolder(directory.checkpoints_path, built.host.name, keep_s)
         folder.prepare()
-        # the last checkpoint that callbacks know
-        self._written = None if earlier is None else earlier.path
-        self._evaluations = Evaluations(
-            self._config.run,
-            directory.path,
-            folder,
-            self._capture_for_evaluation,
-            step_s=self._config.environment.timeout_s,
-            instances=evaluation_instances(
-                self._config.with_num_envs(built.run_envs),
-                built.claim.rank,
-                directory.instances_path,
-            ),
-            env_steps=0 if earlier is None else int(earlier.state["cluster_env_steps"]),
-            # the workers' server has imported PyTorch already
-            start_method=start_fork_server() if built.record.workers else "spawn",
-        )
+        # The last checkpoint that the callbacks were told about.
+        self._announced_checkpoint = None if earlier is None else earlier.path
+        self._evaluations = self._build_evaluations(folder)
         stack.callback(self._evaluations.stop)
         self._saver = Saver(
             folder,
             self._capture_for_checkpoint,
-            interval_s=self._config.run.checkpoint_interval_s,
-            every_updates=self._config.run.checkpoint_updates
-            if self._config.run.deterministic
-            else None,
-            last=self._written,
+            interval_s=run.checkpoint_interval_s,
+            every_updates=run.checkpoint_updates if run.deterministic else None,
+            last=self._announced_checkpoint,
+        )
+
+    def _build_connection(
+        self, hosts: HostList, topology: Topology, hosts_file: Path | None, history: History
+    ) -> Connection:
+        built = self._built
+        config = self._config
+        parts = built.parts
+        shared_settings = agreement(config, built.spec, parts, hosts, topology)
+        versions = ", ".join(
+            f"{package} {version}" for package, version in built.record.versions.items()
+        )
+        targets = [target.measure.merit(target.value) for target in config.run.targets]
+        terminate = partial(_terminate, built.claim.listener.fileno())
+        return Connection(
+            built.claim,
+            Cluster(hosts, topology, config.gossip, shared_settings, shortened(versions)),
+            Goal(config.run.total_env_steps, targets),
+            replace(history, starts_anew=built.starts_anew),
+            LiveModel(parts.schema, parts.vectors, parts.flat.averaged),
+            ProcessControl(self._supervisor, self._interrupted, terminate),
+            hosts_file=hosts_file,
+        )
+
+    def _build_evaluations(self, folder: CheckpointFolder) -> Evaluations:
+        built = self._built
+        instances = evaluation_instances(
+            self._config.with_num_envs(built.run_envs),
+            built.claim.rank,
+            self._directory.instances_path,
+        )
+        return Evaluations(
+            self._config.run,
+            self._directory.path,
+            folder,
+            self._capture_for_evaluation,
+            step_s=self._config.environment.timeout_s,
+            instances=instances,
+            env_steps=0 if built.earlier is None else int(built.earlier.state["cluster_env_steps"]),
+            # The workers' fork server has already imported PyTorch.
+            start_method=start_fork_server() if built.record.workers else "spawn",
         )
 
     def _interrupted(self) -> bool:
         return self._ending.signal is not None or self._built.memory.exceeded(time.monotonic())
 
-    # ---- environments -----------------------------------------------------------------------------------------------------------------
+    # ---- environments ----------------------------------------------------------------------------
 
     def _start_environments(self, updates: int) -> None:
         built = self._built
@@ -461,21 +477,24 @@ class _Node:
             self._callbacks.env_args,
         )
         start_actors(self._actors)
-        restore_loggers()  # many simulators start in their first reset
+        restore_loggers()  # Many simulators start in their first reset, and configure logging.
 
     def _stop_environments(self) -> None:
-        self._ending.abandoned |= not stop_actors(self._actors)
+        if not stop_actors(self._actors):
+            self._ending.abandoned = True
 
-    # ---- training ---------------------------------------------------------------------------------------------------------------------
+    # ---- training --------------------------------------------------------------------------------
 
     def train(self) -> EndReason:
-        """Trains to the end of the run and sets the exit status. Returns why it ended, for the checkpoint."""
-        built, ending, connection = self._built, self._ending, self._connection
+        """Trains to the end of the run, sets the exit status, and returns why training ended."""
+        built = self._built
+        ending = self._ending
+        connection = self._connection
         reason: EndReason | None = None
         failure: Exception | None = None
         try:
             with connection:
-                if self._others and self._config.gossip.wait_for != 1:
+                if self._peer_count and self._config.gossip.wait_for != 1:
                     _log.info(
                         "%s: waiting for the other nodes, at most %g s",
                         built.host.name,
@@ -485,11 +504,14 @@ class _Node:
                 if built.weights is not None and are_others(
                     built.parts.flat.named_parameters(), built.initial
                 ):
-                    text = "this run had begun with other parameters, which replace those of %s. To use those, start all nodes together"
+                    text = (
+                        "this run had begun with other parameters, which replace those of %s. To "
+                        "use those, start all nodes together"
+                    )
                     _log.warning(text, built.weights.source)
                 self._report.start(time.monotonic())
                 self._callbacks.start(self._share_of_budget(connection.view.other_env_steps))
-                reason, last = train(
+                reason, last_progress = train(
                     self._config,
                     self._collector,
                     self._actors,
@@ -498,18 +520,19 @@ class _Node:
                     log=self._log_row,
                     faults=self._directory.faults_path,
                     environment_share=self._config.environment.num_envs / built.run_envs,
-                    updated=self._updated,
+                    updated=self._after_update,
                 )
-                connection.drain(reason, last, DRAIN_S + 5.0)
+                connection.drain(reason, last_progress, DRAIN_S + 5.0)
         except Interrupted:
             pass
-        except Exception as error:  # of any thread; the checkpoint is written below
+        except Exception as error:  # It may come from any thread. ``finish`` still saves the state.
             if not (isinstance(error, EnvironmentFailed) and ending.wait_for_signal(SAME_SIGNAL_S)):
                 failure = error
         restore_loggers()
-        if missed := bool(self._config.run.targets) and reason is EndReason.BUDGET:
+        missed = bool(self._config.run.targets) and reason is EndReason.BUDGET
+        if missed:
             self._report.check_targets()
-        # the run is finished; a batch system would restart it after SIGTERM's status
+        # A finished run doesn't exit with SIGTERM's status, or a batch system would restart it.
         if reason and ending.signal != signal.SIGINT:
             ending.exit_code = int(ExitCode.TARGET_MISSED if missed else ExitCode.FINISHED)
         else:
@@ -518,46 +541,52 @@ class _Node:
             log_error(failure)
             ending.exit_code = exit_code_of(failure)
             return EndReason.FAILURE
-        if not reason:
-            cause = f"received {signal_name(ending.signal)}" if ending.signal else "memory limit"
-            _log.warning("%s: %s; stopping", built.host.name, cause)
-        return reason or (EndReason.SIGNAL if ending.signal else EndReason.MEMORY)
+        if reason:
+            return reason
+        cause = f"received {signal_name(ending.signal)}" if ending.signal else "memory limit"
+        _log.warning("%s: %s; stopping", built.host.name, cause)
+        return EndReason.SIGNAL if ending.signal else EndReason.MEMORY
 
     def _log_row(self, row: Row) -> None:
-        restore_loggers()  # an environment may configure logging in any step
-        now, of_process = time.monotonic(), int(row["env_steps"]) - self._report.env_steps(0)
-        gossip = gossip_row(self._connection, self._report.elapsed_s(now), of_process)
-        # the nodes of a run end one after the other
+        restore_loggers()  # An environment may configure logging in any step.
+        elapsed_s = self._report.elapsed_s(time.monotonic())
+        process_env_steps = int(row["env_steps"]) - self._report.env_steps(0)
+        gossip = gossip_row(self._connection, elapsed_s, process_env_steps)
+        # The nodes of a run end one after the other, but the last row should cover all of them.
         if (complete := self._connection.view_before_leave) is not None:
             gossip |= cluster_return_row(complete)
         elif not self._connection.view.live and "charts/episodic_return" in row:
-            # the other is one update old
+            # The node is alone, and the connection's copy of its return is one update old.
             gossip["charts/cluster_return"] = row["charts/episodic_return"]
             gossip["charts/cluster_crashed_share"] = row["charts/crashed_share"]
-        row = dict(
-            self._callbacks.row(
-                {"node": self._built.host.name, **row, **gossip, **self._evaluations.news()}
-            )
-        )
-        # evaluations are less frequent than rows
+        row = {"node": self._built.host.name, **row, **gossip, **self._evaluations.news()}
+        row = dict(self._callbacks.row(row))
+        # The monitor keeps older values, because evaluations are less frequent than rows.
         self._built.monitor.row = {**self._built.monitor.row, **row}
         self._metrics.log(row)
         self._console.row(row)
 
-    def _updated(self, progress: Progress) -> EndReason | None:
-        """After every update. Returns why training ends now; None: it continues."""
-        self._progress, self._trained_until = progress, time.monotonic()
+    def _after_update(self, progress: Progress) -> EndReason | None:
+        """Runs callbacks, evaluations and checkpoints after an update.
+
+        Returns a reason to end training now, or None to continue.
+        """
+        self._progress = progress
+        self._trained_until = time.monotonic()
         self._built.monitor.updated()
-        episodes, self._report.ended = self._report.ended, []
+        episodes = self._report.ended
+        self._report.ended = []
         cluster_env_steps = self._connection.view.other_env_steps + progress.env_steps
         self._callbacks.updated(episodes, self._share_of_budget(cluster_env_steps))
         if self._compiler is not None:
             self._compiler.updated(self._share_of_budget(cluster_env_steps), time.monotonic())
-        if self._saver.last != self._written:  # in another thread
-            self._written = self._saver.last
-            self._callbacks.call("on_checkpoint", self._written)
+        if (
+            self._saver.last != self._announced_checkpoint
+        ):  # The writer thread has finished a checkpoint.
+            self._announced_checkpoint = self._saver.last
+            self._callbacks.call("on_checkpoint", self._announced_checkpoint)
         self._evaluations.updated(cluster_env_steps, self._connection.view.first)
-        # a row holds one evaluation, so they would queue up if rows were less frequent
+        # A row holds one evaluation, so results would queue up if rows were less frequent.
         if self._evaluations.has_news:
             self._report.request_row()
         if self._evaluations.out_of_patience:
@@ -573,7 +602,7 @@ class _Node:
         return min(cluster_env_steps / self._config.run.total_env_steps, 1.0)
 
     def _restart_environments(self, updates: int) -> None:
-        """As a resumed run would do at this update."""
+        """Restarts the environments, exactly as a run that resumes at this update would."""
         if not stop_actors(self._actors):
             raise EnvironmentFailed("an environment did not stop for the checkpoint")
         self._start_environments(updates)
@@ -589,41 +618,44 @@ class _Node:
 
     def _capture_for_evaluation(self) -> Content:
         if edited := self._record.edited_files():
-            text = "%s changed during this run: this evaluation imports the current version, while training continues with the earlier one"
+            text = (
+                "%s changed during this run: this evaluation imports the current version, while "
+                "training continues with the earlier one"
+            )
             _log.warning(text, ", ".join(edited))
         return self._capture(None, complete=False)
 
     def _capture(self, reason: EndReason | None, complete: bool = True) -> Content:
-        """The state for a checkpoint. ``reason`` is None while training continues."""
-        self._learned = learned_by(
-            self._actors, self._config.environment.timeout_s if reason is None else STOP_LIMIT_S
-        )
-        parts, callbacks = self._built.parts, self._callbacks.state
+        """Copies the state for a checkpoint. ``reason`` is None while training continues."""
+        limit_s = self._config.environment.timeout_s if reason is None else STOP_LIMIT_S
+        self._learned = learned_by(self._actors, limit_s)
         return content_of(
             self._record,
-            parts,
+            self._built.parts,
             self._connection,
             self._report,
             self._progress,
             reason,
             self._learned,
-            callbacks,
+            self._callbacks.state,
             complete=complete,
         )
 
-    # ---- the end ----------------------------------------------------------------------------------------------------------------------
+    # ---- the end ---------------------------------------------------------------------------------
 
     def finish(self, reason: EndReason) -> None:
-        """Writes the last metrics and the checkpoint, and waits for the last evaluation. ``reason``: see ``train``."""
-        progress, ending = self._progress, self._ending
-        # The speed of the last row is that of training, not of the drain.
-        at = self._trained_until or time.monotonic()
+        """Writes the last metrics and the checkpoint, and waits for the last evaluation."""
+        progress = self._progress
+        ending = self._ending
+        # The last row shows the speed of training, without the final averaging.
+        ended_at = self._trained_until or time.monotonic()
         if progress.updates:
             self._log_row(
-                self._report.row(at, env_steps=progress.env_steps, updates=progress.updates)
+                self._report.row(ended_at, env_steps=progress.env_steps, updates=progress.updates)
             )
         self._call_back(self._callbacks.keep_state)
-        # Before its first update, a node has nothing to save, and a resumed one doesn't know its run yet.
+        # Before its first update, a node has nothing to save, and a resumed one doesn't know its
+        # run yet.
         checkpoint = self._saver.finish(reason) if progress.updates else self._saver.last
         if progress.updates and not self._saver.failed:
             self._call_back(self._callbacks.call, "on_checkpoint", checkpoint)
@@ -640,18 +672,18 @@ class _Node:
                 }
                 self._built.monitor.row = {**training, **news}
                 self._metrics.log(self._built.monitor.row)
-        if self._saver.failed and ending.exit_code in (
-            ExitCode.FINISHED,
-            ExitCode.TARGET_MISSED,
-            ExitCode.MEMORY,
-        ):
-            # a script must not take the run for complete
+        saved_exit_codes = (ExitCode.FINISHED, ExitCode.TARGET_MISSED, ExitCode.MEMORY)
+        if self._saver.failed and ending.exit_code in saved_exit_codes:
+            # Without the checkpoint, a script must not take the run for complete.
             ending.exit_code = int(ExitCode.UNEXPECTED)
         self._directory.record_training(reason, checkpoint)
         self._console.summary(self._built.host.name, reason, checkpoint)
 
     def _call_back(self, call: Callable[..., None], *arguments: object) -> None:
-        """Calls the callbacks after training. An exception changes the exit status; the checkpoint is written anyway."""
+        """Calls the callbacks after training.
+
+        An exception changes the exit status, but the checkpoint is still written.
+        """
         try:
             if self._callbacks.started:
                 call(*arguments)
@@ -661,7 +693,11 @@ class _Node:
 
 
 def _terminate(listener: int) -> None:
-    """Ends this process as SIGTERM does. ``zpala stop`` waits until its port is closed, so that stays open until the process has ended."""
+    """Ends this process as SIGTERM does.
+
+    ``zpala stop`` waits until the port is closed. So a duplicate of ``listener`` keeps the port
+    open until the process has ended.
+    """
     os.dup(listener)
     os.kill(os.getpid(), signal.SIGTERM)
 
@@ -674,7 +710,8 @@ def _claim(
     machine: Machine,
     resumed: list[str],
 ) -> Claim:
-    node, keys = config.node, secret_keys(config.node.key) if hosts.keyed else ()
+    node = config.node
+    keys = secret_keys(node.key) if hosts.keyed else ()
     try:
         return claim_line(
             hosts,

@@ -1,7 +1,8 @@
-"""Creates an environment once before a run, to learn its spaces and to decide ``environment.workers = "auto"``.
+"""Creates an environment once before a run, to find its spaces and whether it needs workers.
 
-The user's environment is probed in a child process, unless it is known to run without workers. When the child ends, so does everything
-that the simulator has left behind: its programs, ports, licences and global state.
+The user's environment is probed in a child process, unless it is known to run without workers. When
+the child ends, so does everything that the simulator has left behind: its programs, ports, licences
+and global state.
 """
 
 from __future__ import annotations
@@ -36,18 +37,23 @@ from zpala.system.child_process import START_LIMIT_S, ChildProcess, has_children
 from zpala.system.threads import LOOK_S, call_in_thread
 from zpala.system.user_code.imports import describe, install_advice, raised_at
 
-SLOW_START_S = 10.0  # without workers, the environments of a node start one after the other
-CLOSE_S = 10.0  # after the child's result, until it is killed
+# A slower start calls for workers: without them, a node's environments start one after the other.
+SLOW_START_S = 10.0
+CLOSE_S = 10.0  # time that the child has to end after its result, before it is killed
 WORKERS_MAX = 128
-WORKERS_ALWAYS = 16  # the memory never limits the workers to fewer
+WORKERS_ALWAYS = 16  # Lack of memory never limits the workers to fewer than this.
 WORKER_BYTES = 100_000_000  # memory of a worker without its simulator, with a margin
 
 
 @dataclass(frozen=True, slots=True)
 class Probe:
-    """The spec of an environment, whether "auto" gives it workers, and the reason for the log.
+    """The result of probing an environment.
 
-    ``failed`` tells that the environment crashed or hung before the probe could decide.
+    Attributes:
+        spec: The environment's spaces and limits.
+        needs_workers: Whether ``environment.workers = "auto"`` runs it in worker processes.
+        reason: The reason for that decision, for the log.
+        failed: Whether the environment crashed or hung before the probe could decide.
     """
 
     spec: EnvironmentSpec
@@ -56,7 +62,10 @@ class Probe:
     failed: bool = False
 
     def workers(self, num_envs: int, free_bytes: int) -> int:
-        """The number of workers for "auto": none, or one for each environment as far as ``WORKERS_MAX`` and the memory allow."""
+        """Returns the number of workers for "auto".
+
+        That is none, or one for each environment as far as ``WORKERS_MAX`` and the memory allow.
+        """
         if not self.needs_workers:
             return 0
         return min(num_envs, WORKERS_MAX, max(WORKERS_ALWAYS, free_bytes // WORKER_BYTES))
@@ -64,10 +73,17 @@ class Probe:
 
 @dataclass(frozen=True, slots=True)
 class _Task:
-    """What a probe does. It only finds the spec unless it ``decides``; the clock takes part only if it ``measures``."""
+    """The instructions for a probe.
+
+    Attributes:
+        config: The settings of the environment.
+        instances: The identities of the one or two environments that the probe may create.
+        decides: Whether the probe decides about workers. Otherwise it only finds the spec.
+        measures: Whether measured times may influence the decision.
+    """
 
     config: EnvironmentConfig
-    instances: list[Instance]  # one or two
+    instances: list[Instance]
     decides: bool = False
     measures: bool = False
 
@@ -77,16 +93,20 @@ def specification(
     instance: Instance | None = None,
     call: Callable[..., EnvironmentSpec] = call_in_thread,
 ) -> EnvironmentSpec:
-    """Spaces and limits of the environment that ``config`` names.
+    """Returns the spaces and limits of the environment that ``config`` names.
 
     Args:
-        instance: The identity of the environment that is created. The default is that of a command outside a run.
-        call: Creates an environment that has no workers, by default in a new thread, as a run does.
+        instance: The identity of the environment that is created. The default is that of a command
+            outside a run.
+        call: Runs the function that creates an environment without workers. The default runs it in
+            a new thread, as training does.
+
     Raises:
-        ConfigError: the name is unknown, zpala doesn't support the environment, or its constructor raised or hangs.
+        ConfigError: The name is unknown, zpala doesn't support the environment, or its constructor
+            raises an exception or hangs.
     """
     with creation_errors(config):
-        resolve(config.id)  # imports its module: some expect the main thread
+        resolve(config.id)  # This imports its module here, because some expect the main thread.
         in_child = config.worker_count > 0 and not _is_shipped(config)
     with temporary_instances(1) as (temporary,):
         if in_child:
@@ -101,10 +121,13 @@ def specification(
 
 
 def probe_environment(config: Config, first: int) -> Probe:
-    """Probes the environment of a node, with at most ``num_envs`` instances at once, from the index ``first`` on.
+    """Probes a node's environment, with at most ``num_envs`` instances at once.
+
+    Args:
+        first: The index of the first instance.
 
     Raises:
-        ConfigError: See ``specification``. Or the node has more instances than indices.
+        ConfigError: ``specification`` raises it, or the node has more instances than indices.
     """
     settings = config.environment
     with creation_errors(settings):
@@ -112,8 +135,9 @@ def probe_environment(config: Config, first: int) -> Probe:
         is_numbered = takes_instance(settings.id)
     if is_numbered and settings.num_envs > TRAINING_MAX:
         raise ConfigError(
-            f"environment.num_envs: {settings.num_envs} is too many for an environment with the parameter {PARAMETER}, because a node has "
-            f"{TRAINING_MAX} of its {BLOCK} indices for training. Use at most {TRAINING_MAX}, and more nodes."
+            f"environment.num_envs: {settings.num_envs} is too many for an environment with the "
+            f"parameter {PARAMETER}, because a node has {TRAINING_MAX} of its {BLOCK} indices for "
+            f"training. Use at most {TRAINING_MAX}, and more nodes."
         )
     with temporary_instances(min(2, settings.num_envs), first) as instances:
         if settings.workers != "auto":
@@ -125,7 +149,10 @@ def probe_environment(config: Config, first: int) -> Probe:
 
 
 def _is_shipped(config: EnvironmentConfig) -> bool:
-    """Whether the environment and its wrappers are Gymnasium's own or an Atari game. These leave nothing behind in a process."""
+    """Returns whether the environment and its wrappers are Gymnasium's own or an Atari game.
+
+    These leave nothing behind in a process.
+    """
     named = resolve(config.id)
     if any(":" in wrapper.partition("(")[0] for wrapper in config.wrappers):
         return False
@@ -136,7 +163,7 @@ def _is_shipped(config: EnvironmentConfig) -> bool:
 
 @contextmanager
 def creation_errors(config: EnvironmentConfig) -> Iterator[None]:
-    """Turns the exceptions of importing and creating an environment into a ConfigError with advice."""
+    """Turns exceptions from importing or creating an environment into a ConfigError with advice."""
     try:
         yield
     except ConfigError as error:
@@ -145,17 +172,17 @@ def creation_errors(config: EnvironmentConfig) -> Iterator[None]:
         raise ConfigError(f"environment.id: {config.id!r}: {error}") from error
     except (Exception, SystemExit) as error:
         given = ", ".join(f"{name}={value!r}" for name, value in config.args.items())
-        advice = (
-            install_advice(error)
-            or "If it needs other arguments, set them with --env-arg, or write a function that creates it"
+        advice = install_advice(error) or (
+            "If it needs other arguments, set them with --env-arg, or write a function that "
+            "creates it"
         )
         raise ConfigError(
-            f"environment.id: {config.id!r} can't be created with {given or 'no arguments'}: {type(error).__name__}: {error}"
-            f"{raised_at(error)}. {advice}."
+            f"environment.id: {config.id!r} can't be created with {given or 'no arguments'}: "
+            f"{type(error).__name__}: {error}{raised_at(error)}. {advice}."
         ) from error
 
 
-# ---- the decision ---------------------------------------------------------------------------------------------------------------------
+# ---- the decision --------------------------------------------------------------------------------
 
 
 def _open(
@@ -177,7 +204,7 @@ def _is_vector(task: _Task, environments: Environments) -> bool:
 
 
 def _decide_by_speed(task: _Task, environments: Environments) -> Probe:
-    """The decision for an environment that works with and without workers."""
+    """Decides about workers for an environment that works both with and without them."""
     spec = environments.spec
     if _is_vector(task, environments):
         return Probe(spec, False, "a vector environment steps all its environments itself")
@@ -185,7 +212,8 @@ def _decide_by_speed(task: _Task, environments: Environments) -> Probe:
         return Probe(
             spec,
             False,
-            "a deterministic run doesn't depend on a measured speed; --workers N helps if steps are slow",
+            "a deterministic run doesn't depend on a measured speed; --workers N helps if steps "
+            "are slow",
         )
     try:
         step_s = slow_step_s(environments)
@@ -193,7 +221,7 @@ def _decide_by_speed(task: _Task, environments: Environments) -> Probe:
         return Probe(
             spec, True, f"the probe crashed before it knew the speed: {error}", failed=True
         )
-    except UnsupportedEnvironment:  # the run reports it
+    except UnsupportedEnvironment:  # The run will report it.
         return Probe(spec, False, "the environment's results are not supported")
     if step_s is None:
         return Probe(spec, False, f"a step takes less than {1000 * SLOW_STEP_S:g} ms")
@@ -203,7 +231,10 @@ def _decide_by_speed(task: _Task, environments: Environments) -> Probe:
 def _decide(
     task: _Task, environments: Environments, start_s: float, alive: Callable[[], None]
 ) -> Probe:
-    """The decision for the user's environment, which took ``start_s`` seconds to create. Call it in the main thread of the child."""
+    """Decides about workers for the user's environment, which took ``start_s`` seconds to create.
+
+    Call it in the main thread of the child process.
+    """
     spec = environments.spec
     if _is_vector(task, environments):
         return _decide_by_speed(task, environments)
@@ -232,13 +263,16 @@ def _decide(
 
 
 def _reset_another(task: _Task, alive: Callable[[], None]) -> None:
-    """Creates and resets an environment as an actor without workers would. Some need the main thread, or a process of their own."""
+    """Creates and resets a second environment, as an actor without workers would.
+
+    This fails for environments that need the main thread, or a process of their own.
+    """
     with _open(task, task.instances[-1], alive) as environments:
         columns = environments.spec.columns(1)
         environments.reset(Rollout(environments.spec, 1, columns).observation(0, 0, columns))
 
 
-# ---- where the probe runs -------------------------------------------------------------------------------------------------------------
+# ---- where the probe runs ------------------------------------------------------------------------
 
 
 def _probe_in_thread(task: _Task) -> Probe:
@@ -264,14 +298,21 @@ class _Alive:
 
 @dataclass(frozen=True, slots=True)
 class _Rejected:
-    """The child's message that the environment can't be created. A pickle of ``error`` lacks its ``cause``."""
+    """The child's message that the environment can't be created.
+
+    ``cause`` is a separate field, because pickling ``error`` drops it.
+    """
 
     error: ConfigError
     cause: BaseException | None
 
 
 def _probe_in_child(task: _Task) -> Probe:
-    """An environment that crashes or hangs after its spec is known gets workers, because only they survive that."""
+    """Probes the environment in a child process.
+
+    An environment that crashes or hangs after its spec is known gets workers, because only with
+    workers does a node survive that.
+    """
     config = task.config
     spec: EnvironmentSpec | None = None
     with ChildProcess(_probe_for_parent, task, start_method=start_fork_server(__name__)) as child:
@@ -294,7 +335,8 @@ def _probe_in_child(task: _Task) -> Probe:
         with creation_errors(config):
             raise TimeoutError(f"{failure}. If it is just slow, increase environment.timeout_s")
     raise ConfigError(
-        f"environment.id: {config.id!r} can't be created: {failure}. Examine it with zpala env check."
+        f"environment.id: {config.id!r} can't be created: {failure}. Examine it with zpala env "
+        "check."
     )
 
 
@@ -303,7 +345,8 @@ def _messages(child: ChildProcess, limit_s: float) -> Iterator[object]:
     deadline = time.monotonic() + START_LIMIT_S
     try:
         while time.monotonic() < deadline:
-            has_ended = child.poll() is not None  # its programs may keep the connection open
+            # The child's own programs may keep the connection open after the child has ended.
+            has_ended = child.poll() is not None
             if child.connection.poll(LOOK_S):
                 yield child.connection.recv()
                 deadline = time.monotonic() + limit_s
@@ -314,14 +357,17 @@ def _messages(child: ChildProcess, limit_s: float) -> Iterator[object]:
 
 
 def _probe_for_parent(parent: Connection, task: _Task) -> None:
-    """Runs in the child. Sends the spec, then the ``Probe``, and only then closes the environment, which may hang."""
-    told_at = -math.inf
+    """Runs in the child. Sends the spec, then the ``Probe``, and only then closes the environment.
+
+    Closing comes last because it may hang.
+    """
+    sent_at = -math.inf
 
     def alive() -> None:
-        nonlocal told_at
-        # a full connection would delay the steps that are measured
-        if time.monotonic() - told_at > LOOK_S:
-            told_at = time.monotonic()
+        nonlocal sent_at
+        # Messages are rare, because a full connection would delay the measured steps.
+        if time.monotonic() - sent_at > LOOK_S:
+            sent_at = time.monotonic()
             parent.send(_Alive())
 
     try:
@@ -342,17 +388,20 @@ def _probe_for_parent(parent: Connection, task: _Task) -> None:
         parent.send(_Rejected(error, error.__cause__ if is_portable else None))
 
 
-# ---- from zpala launch to its nodes ---------------------------------------------------------------------------------------------------
+# ---- from zpala launch to its nodes --------------------------------------------------------------
 
 _launchers_probe: Probe | None = None
 
 
 def inherit_probe(probe: Probe) -> None:
-    """Gives the node in this process the probe of ``zpala launch``, so that it creates no environment beyond those that it trains with."""
+    """Gives the node in this process the probe of ``zpala launch``.
+
+    The node then creates no environments other than those that it trains with.
+    """
     global _launchers_probe
     _launchers_probe = probe
 
 
 def inherited_probe() -> Probe | None:
-    """The argument of ``inherit_probe``, or None in a node that ``zpala launch`` has not started."""
+    """Returns the probe of ``zpala launch``, or None if that has not started this node."""
     return _launchers_probe

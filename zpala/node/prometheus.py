@@ -1,7 +1,8 @@
-"""A node's HTTP port, opened by ``node.metrics_port``: /metrics for Prometheus, /healthz and /readyz for Kubernetes.
+"""Serves /metrics for Prometheus, and /healthz and /readyz for Kubernetes.
 
-The learner stores its newest row of metrics here, and other threads answer from it, so requests don't delay the learner. The port stays
-open until the process ends.
+``node.metrics_port`` opens this HTTP port, which stays open until the process ends. The learner
+stores its newest row of metrics here. Other threads answer from that row, so requests don't delay
+the learner.
 """
 
 from __future__ import annotations
@@ -18,15 +19,18 @@ from zpala.errors import NetworkError
 from zpala.network.sockets import listening_socket
 from zpala.runs.metrics_log import Row
 
-# without an update, a node counts as hanging after this time, or after PATIENCE times its longest update
+# A node counts as hanging after this time without an update, or after PATIENCE times its longest
+# update if that is longer.
 HANGS_S = 300.0
 PATIENCE = 10.0
 REQUEST_S = 5.0  # timeout of a connection that sends nothing
-CONNECTIONS_MAX = 32  # at once; each takes a thread and a file descriptor of the node
+CONNECTIONS_MAX = 32  # limit of open connections; each takes a thread and a file descriptor
 COUNTERS = re.compile(
-    "gossip/(exchanges|unconfirmed|rejected|deltas_applied|gate_forced|gate_wait_s|keys_denied|handshakes_failed)"
+    ""
+    "gossip/(exchanges|unconfirmed|rejected|deltas_applied|gate_forced|gate_wait_s"
+    "|keys_denied|handshakes_failed)"
 )
-# Python's, and those of Prometheus
+# Prometheus spells these values differently from Python.
 _SPELLINGS = {"True": "1", "False": "0", "nan": "NaN", "inf": "+Inf", "-inf": "-Inf"}
 
 
@@ -34,10 +38,12 @@ class Monitor:
     """The HTTP port of this node. The learner sets ``row`` and calls ``updated``.
 
     Args:
-        port: None: no port is opened.
-        address: numeric; that of the node's own port, so that the same machines can connect to both.
+        port: The port to listen on. If it is None, no port is opened.
+        address: The numeric address on which the node listens for peers, so that the same machines
+            can connect to both ports.
+
     Raises:
-        NetworkError: the port is in use or not allowed.
+        NetworkError: The port is in use or not allowed.
     """
 
     def __init__(self, port: int | None, address: str) -> None:
@@ -50,78 +56,78 @@ class Monitor:
             listener = listening_socket(address, port)
         except OSError as error:
             raise NetworkError(
-                f"node.metrics_port = {port}: can't listen on it ({error.strerror}). Choose another port."
+                f"node.metrics_port = {port}: can't listen on it ({error.strerror}). Choose "
+                "another port."
             ) from None
-        threading.Thread(
-            target=_Server(listener, self).serve_forever, name="metrics", daemon=True
-        ).start()
+        server = _Server(listener, self)
+        threading.Thread(target=server.serve_forever, name="metrics", daemon=True).start()
 
     def updated(self) -> None:
-        """Call after every update."""
+        """Records that the node has made an update, for /healthz and /readyz."""
         now = time.monotonic()
         self._longest_s = max(self._longest_s, now - (self._updated_at or now))
         self._updated_at = now
 
     def answer(self, path: str) -> tuple[HTTPStatus, str]:
-        """Status and text for a GET of ``path``."""
+        """Returns the status and the body for a GET request of ``path``."""
         match path:
             case "/metrics":
                 return HTTPStatus.OK, exposition(self.row)
             case "/healthz":
                 silent_s = time.monotonic() - (self._updated_at or time.monotonic())
-                hangs = silent_s > max(HANGS_S, PATIENCE * self._longest_s)
-                return (
-                    (HTTPStatus.SERVICE_UNAVAILABLE, f"no update for {silent_s:.0f} s\n")
-                    if hangs
-                    else (HTTPStatus.OK, "ok\n")
-                )
+                if silent_s > max(HANGS_S, PATIENCE * self._longest_s):
+                    return HTTPStatus.SERVICE_UNAVAILABLE, f"no update for {silent_s:.0f} s\n"
+                return HTTPStatus.OK, "ok\n"
             case "/readyz":
-                return (
-                    (HTTPStatus.OK, "ok\n")
-                    if self._updated_at
-                    else (HTTPStatus.SERVICE_UNAVAILABLE, "not training yet\n")
-                )
+                if not self._updated_at:
+                    return HTTPStatus.SERVICE_UNAVAILABLE, "not training yet\n"
+                return HTTPStatus.OK, "ok\n"
             case _:
                 return HTTPStatus.NOT_FOUND, "/metrics, /healthz or /readyz\n"
 
 
 def exposition(row: Row) -> str:
-    """A row of metrics in Prometheus' text format: ``charts/SPS`` becomes ``zpala_sps``; counters end in ``_total``.
+    """Returns a row of metrics in Prometheus' text format.
 
-    env_steps are a gauge: they fall when a killed node resumes, and Prometheus would take a falling counter for one that began at 0 again.
+    ``charts/SPS`` becomes ``zpala_sps``, and counters end in ``_total``. env_steps are a gauge:
+    they fall when a killed node resumes, and Prometheus would take a falling counter for one that
+    has restarted at 0.
     """
     samples: dict[str, str] = {}
     for key, value in row.items():
         if not isinstance(value, int | float):
             continue
         name = "zpala_" + re.sub(r"[^a-z0-9_]", "_", key.removeprefix("charts/").lower())
-        name, kind = (f"{name}_total", "counter") if COUNTERS.fullmatch(key) else (name, "gauge")
-        while name in samples:  # such as env/Cost and env/cost
+        metric_type = "gauge"
+        if COUNTERS.fullmatch(key):
+            name += "_total"
+            metric_type = "counter"
+        while name in samples:  # Two keys, such as env/Cost and env/cost, may give the same name.
             name += "_"
         number = _SPELLINGS.get(str(value), value)
-        samples[name] = f"# TYPE {name} {kind}\n{name} {number}\n"
-    return (
-        "".join(samples.values())
-        + f'# TYPE zpala_phase gauge\nzpala_phase{{phase="{row.get("phase", "waiting")}"}} 1\n'
-    )
+        samples[name] = f"# TYPE {name} {metric_type}\n{name} {number}\n"
+    phase = row.get("phase", "waiting")
+    phase_sample = f'# TYPE zpala_phase gauge\nzpala_phase{{phase="{phase}"}} 1\n'
+    return "".join(samples.values()) + phase_sample
 
 
 class _Server(ThreadingHTTPServer):
     def __init__(self, listener: socket.socket, monitor: Monitor) -> None:
         super().__init__(("", 0), _Handler, bind_and_activate=False)
         self.socket.close()
-        self.socket, self.monitor = listener, monitor
-        self._free = threading.Semaphore(CONNECTIONS_MAX)
+        self.socket = listener
+        self.monitor = monitor
+        self._free_slots = threading.Semaphore(CONNECTIONS_MAX)
 
     def verify_request(self, request: object, client_address: object) -> bool:
-        """False closes the connection."""
-        return self._free.acquire(blocking=False)
+        """Returns false if too many connections are open. The server then closes this one."""
+        return self._free_slots.acquire(blocking=False)
 
     def process_request_thread(self, request: Any, client_address: Any) -> None:
         try:
             super().process_request_thread(request, client_address)
         finally:
-            self._free.release()
+            self._free_slots.release()
 
     def handle_error(self, request: object, client_address: object) -> None:
         """Ignores clients that disconnect."""

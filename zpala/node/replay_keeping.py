@@ -1,7 +1,8 @@
-"""Decides which checkpoints get the replay buffer, and loads it when a node resumes. Used by the main thread.
+"""Decides which checkpoints get the replay buffer, and loads it when a node resumes.
 
-The learner waits while the buffer is written. With ``keep_replay = "auto"``, that may take only a small share of the time in which the
-node has collected the steps since the last write. So a small buffer is in every checkpoint, and a large one in some.
+The learner waits while the buffer is written. With ``keep_replay = "auto"``, that may take only a
+small share of the time since the last write. So a small buffer is in every checkpoint, and a large
+one in some. Only the main thread uses this module.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from zpala.rl.learning.replay_buffer import bytes_needed
 from zpala.runs.checkpoints import checkpoint_with_replay, task_of, verified_replay
 
 BYTES_PER_S = 100e6  # assumed speed of the disk
-SHORT_S = 1.0  # a buffer that is written within this time is in every checkpoint
+SHORT_S = 1.0  # A buffer that is written within this time is in every checkpoint.
 TIME_SHARE = 0.02  # longest time for writing, as a share of the time for collecting
 DISK_SHARE = 0.5  # largest share of the free disk space that a buffer may take
 
@@ -32,11 +33,13 @@ _log = logging.getLogger(__name__)
 
 
 class ReplayKeeping:
-    """Applies ``algorithm.keep_replay`` to the checkpoints of one node. Algorithms without that setting decide themselves.
+    """Applies ``algorithm.keep_replay`` to the checkpoints of one node.
+
+    Algorithms without that setting decide for themselves.
 
     Args:
-        node: the node's directory.
-        now: monotonic seconds.
+        node: The node's directory.
+        now: The current time, in monotonic seconds.
     """
 
     def __init__(self, config: Config, node: Path, now: float) -> None:
@@ -50,12 +53,14 @@ class ReplayKeeping:
 
     def announce(self, spec: EnvironmentSpec) -> None:
         """Logs a line if checkpoints may lack the replay buffer."""
-        settings, run = self._config.algorithm, self._config.run
+        settings = self._config.algorithm
+        run = self._config.run
         if not isinstance(settings, ReplaySettings) or self._setting is True:
             return
         if self._setting is False:
             _log.info(
-                "checkpoints don't contain the replay buffer, because algorithm.keep_replay is false"
+                "checkpoints don't contain the replay buffer, because algorithm.keep_replay is "
+                "false"
             )
             return
         columns = spec.node_columns(self._config.environment.num_envs)
@@ -63,15 +68,18 @@ class ReplayKeeping:
         if self._fits_on_disk(size) and (pause_s := self._pause_s(size)):
             _log.log(
                 logging.WARNING if pause_s > run.checkpoint_interval_s else logging.INFO,
-                "the replay buffer grows to %.1f GB. To save time, a checkpoint then contains it only every %.0f minutes. "
-                "With %s, all checkpoints do",
+                "the replay buffer grows to %.1f GB. To save time, a checkpoint then contains it "
+                "only every %.0f minutes. With %s, all checkpoints do",
                 size / 1e9,
                 pause_s / 60,
                 _ALWAYS,
             )
 
     def admit(self, size: int, now: float) -> bool:
-        """Decides whether the checkpoint of this moment gets a buffer of ``size`` bytes. If so, the next pause begins."""
+        """Decides whether the current checkpoint gets a replay buffer of ``size`` bytes.
+
+        If it does, the pause until the next write begins.
+        """
         if self._setting != "auto":
             return True
         if now - self._written_at < self._pause_s(size) or not self._fits_on_disk(size):
@@ -80,11 +88,13 @@ class ReplayKeeping:
         return True
 
     def load(self, checkpoint: Path, task: str) -> Mapping[str, Tensor]:
-        """The node's newest replay buffer, mapped into memory. Logs a warning if it isn't that of ``checkpoint``, or there is none.
+        """Returns the node's newest replay buffer, mapped into memory.
+
+        Logs a warning if the buffer comes from another checkpoint, or if there is none.
 
         Args:
-            checkpoint: the checkpoint that the node resumes from.
-            task: ``Record.task`` of this process.
+            checkpoint: The checkpoint that the node resumes from.
+            task: The ``Record.task`` of this process, which identifies its environment.
         """
         source = checkpoint_with_replay(self._node / "checkpoints")
         if source is None and self._setting is None:
@@ -95,7 +105,8 @@ class ReplayKeeping:
             return _empty(f"no checkpoint contains one. With {_ALWAYS}, all checkpoints do")
         if self._setting == "auto" and task_of(source) != task:
             return _empty(
-                f"the environment has changed, so the saved rewards may be wrong. To use them, resume with {_ALWAYS}"
+                "the environment has changed, so the saved rewards may be wrong. To use them, "
+                f"resume with {_ALWAYS}"
             )
         try:
             state = load_file(verified_replay(source))
@@ -110,22 +121,28 @@ class ReplayKeeping:
         return state
 
     def _pause_s(self, size: int) -> float:
-        """The shortest time between two writes of ``size`` bytes. A deterministic run needs the buffer in every checkpoint."""
+        """Returns the shortest time between two writes of ``size`` bytes.
+
+        It is 0 in a deterministic run, which needs the buffer in every checkpoint.
+        """
         write_s = size / BYTES_PER_S
         if write_s <= SHORT_S or self._config.run.deterministic:
             return 0.0
         return write_s / TIME_SHARE
 
     def _fits_on_disk(self, size: int) -> bool:
-        """Whether the disk has room for ``size`` bytes. Warns the first time that it hasn't."""
+        """Returns whether the disk has room for ``size`` bytes. Warns the first time it hasn't."""
         try:
             free = shutil.disk_usage(self._node).free
-        except OSError:  # writing will report it
+        except OSError:  # Writing the checkpoint will report the error.
             return True
         fits = size <= DISK_SHARE * free
         if not fits and not self._warned_of_disk:
             self._warned_of_disk = True
-            text = "checkpoints don't contain a replay buffer of %.3g GB, because the disk has only %.3g GB free. To try anyway, use %s"
+            text = (
+                "checkpoints don't contain a replay buffer of %.3g GB, because the disk has only "
+                "%.3g GB free. To try anyway, use %s"
+            )
             _log.warning(text, size / 1e9, free / 1e9, _ALWAYS)
         return fits
 

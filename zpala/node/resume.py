@@ -1,12 +1,16 @@
 """Decides which run a command belongs to, for ``zpala node``, ``zpala launch`` and ``zpala.train``.
 
-A command continues the last run with the same settings, code and nodes, unless that run has finished or is still running. Otherwise it
-starts a new run; only ``--resume`` with the directory continues a run that has finished or has other settings.
+A command continues the last run with the same settings, code and nodes, unless that run has
+finished or is still running. Otherwise it starts a new run; only ``--resume`` with the directory
+continues a run that has finished or has other settings.
 
-``zpala launch --peers`` also returns to a run that is still running, or whose results are still on its machines.
+``zpala launch --peers`` also returns to a run that is still running, or whose results are still on
+its machines.
 
-Runs without ``--run-dir`` are numbered: ``runs/<environment>__<preset>__s<seed>__<origin>__<number>``. The origin is the first node of
-hosts.txt, or the machine of ``zpala launch``. So nodes that share a folder arrive at the same name, without clocks or locks.
+Runs without ``--run-dir`` are numbered:
+``runs/<environment>__<preset>__s<seed>__<origin>__<number>``. The origin is the first node of
+hosts.txt, or the machine of ``zpala launch``. So nodes that share a folder arrive at the same name,
+without clocks or locks.
 """
 
 from __future__ import annotations
@@ -31,10 +35,11 @@ from zpala.runs.record import Differences, Record, describe_differences, newest_
 from zpala.runs.trust import settings_for_resuming
 
 RUNS = Path("runs")
-# the first line of its hosts.txt
+# The hosts.txt of a launched run begins with one of these lines.
 LAUNCH_HEADER = "# Written by zpala launch: all nodes on this machine.\n"
-PEERS_HEADER = "# Written by zpala launch --peers.\n"  # the same for nodes on other machines
-# this file is in such a run until a launcher has seen all nodes end, and has their files
+PEERS_HEADER = "# Written by zpala launch --peers.\n"
+# A run on other machines contains this file until a launcher has seen all its nodes end, and has
+# fetched their files.
 UNFETCHED = "unfetched"
 
 _log = logging.getLogger(__name__)
@@ -46,7 +51,8 @@ class Command:
 
     Attributes:
         hosts_text: The content of its hosts.txt.
-        node: The name of the node that it runs. None stands for ``zpala launch``, which runs all nodes.
+        node: The name of the node that it runs. None stands for ``zpala launch``, which runs all
+            nodes.
     """
 
     config: Config
@@ -64,8 +70,8 @@ class Command:
         return self.node is None and self.hosts_text.startswith(PEERS_HEADER)
 
     def own_directories(self, run: Path) -> list[Path]:
-        """The directories with the records that this command already has in ``run``."""
-        # the files of its nodes may not have arrived yet
+        """Returns the directories in ``run`` that already hold records of this command."""
+        # The files of remote nodes may not have arrived yet.
         if self.is_remote and (run / "records").is_dir():
             return [run]
         if self.node is None:
@@ -74,10 +80,13 @@ class Command:
         return [path] if path.exists() else []
 
     def advice(self, run: Path) -> str:
-        """The sentence that tells how to continue ``run`` in any case."""
+        """Returns a sentence that tells the user how to continue ``run`` anyway."""
         quoted = shlex.quote(str(run))
         if self.node is None:
-            return f"To continue it anyway, use zpala launch {quoted} --resume, or zpala.train({str(run)!r}, resume=True)"
+            return (
+                f"To continue it anyway, use zpala launch {quoted} --resume, or "
+                f"zpala.train({str(run)!r}, resume=True)"
+            )
         return f"To continue it anyway, add --run-dir {quoted} --resume auto"
 
 
@@ -85,17 +94,16 @@ def choose_run(command: Command, resume: Resume) -> Path:
     """Returns the run directory of ``command``. A new numbered one is created.
 
     Raises:
-        RunDirectoryError: The command names a directory whose run it can't continue, or a new directory can't be written.
+        RunDirectoryError: The command names a directory whose run it can't continue, or a new
+            directory can't be written.
     """
     named = command.config.run.directory
     if named is not None:
         if resume is Resume.UNFINISHED and command.own_directories(named):
             _check_named(command, named)
         return named
-    stem = _stem(
-        command.config,
-        platform.node().partition(".")[0] if command.node is None else command.hosts[0].name,
-    )
+    origin = platform.node().partition(".")[0] if command.node is None else command.hosts[0].name
+    stem = _stem(command.config, origin)
     runs = _numbered_runs(stem)
     if resume is Resume.UNFINISHED and (unfinished := _unfinished_run(command, runs)):
         return unfinished
@@ -109,11 +117,13 @@ def resumed_launch(
     *,
     trust: bool,
 ) -> tuple[Config, int]:
-    """The settings and the number of nodes of the run that ``zpala launch --resume`` names, as its argument or as ``--run-dir``.
+    """Returns the settings and the number of nodes of the run that ``zpala launch --resume`` names.
+
+    The command names the run as its ``argument`` or with ``--run-dir``.
 
     Raises:
         ConfigError: The command names no run of ``zpala launch``, or the settings are invalid.
-        RunDirectoryError: The settings need trust.
+        RunDirectoryError: The run's stored settings may be loaded only with ``trust``.
     """
     if "run.init_from" in overrides:
         raise ConfigError(
@@ -126,24 +136,30 @@ def resumed_launch(
     run = argument or Path(str(overrides["run.directory"]))
     if not (run / "config.toml").is_file():
         raise ConfigError(
-            f"{run}: this is no run directory: it has no config.toml. Name the directory that zpala launch printed, or start a new run "
-            "with --no-resume."
+            f"{run}: this is no run directory: it has no config.toml. Name the directory that "
+            "zpala launch printed, or start a new run with --no-resume."
         )
     text, hosts = read_hosts(run / "hosts.txt")
     if not text.startswith((LAUNCH_HEADER, PEERS_HEADER)):
         raise ConfigError(
-            f"{run}: zpala launch did not start this run. Repeat the command zpala node of {hosts[0].name}."
+            f"{run}: zpala launch did not start this run. Repeat the command zpala node of "
+            f"{hosts[0].name}."
         )
-    run = run.resolve()  # runs/latest may change
+    run = run.resolve()  # The link runs/latest may change.
     if run.is_relative_to(Path.cwd()):
         run = run.relative_to(Path.cwd())
-    return settings_for_resuming(
+    config = settings_for_resuming(
         run, {**overrides, "run.directory": str(run)}, environ, trust=trust
-    ), len(hosts)
+    )
+    return config, len(hosts)
 
 
 def starts_anew(run: Path, node: str, resume: Resume) -> bool:
-    """Whether ``node`` is meant to start a new run in ``run``. A node that has no files of any run may only have lost them."""
+    """Returns whether ``node`` is meant to start a new run in the directory ``run``.
+
+    A node without files of any run doesn't count as starting anew, because it may only have lost
+    its files.
+    """
     if resume is not Resume.UNFINISHED:
         return resume is Resume.NEVER
     metrics = node_path(run, node) / "metrics.jsonl"
@@ -155,22 +171,24 @@ def starts_anew(run: Path, node: str, resume: Resume) -> bool:
         for other in folder.glob("*")
         if other.resolve() != run.resolve()
     ]
-    # Path.exists raises for the folders of other users
+    # ``Path.exists`` would raise an exception for the folders of other users.
     return any(os.path.exists(node_path(other, node)) for other in others)
 
 
 def known_nodes(config: Config, hosts: HostList) -> list[str]:
-    """The nodes that have a directory in the last run here. A node without ``--name`` tries their lines first."""
-    runs = (
-        [config.run.directory]
-        if config.run.directory
-        else _numbered_runs(_stem(config, hosts[0].name))[:1]
-    )
+    """Returns the names of the nodes that have a directory in the last run on this machine.
+
+    A node without ``--name`` tries to claim their ranks first.
+    """
+    if config.run.directory:
+        runs = [config.run.directory]
+    else:
+        runs = _numbered_runs(_stem(config, hosts[0].name))[:1]
     return [host.name for host in hosts for run in runs if node_path(run, host.name).exists()]
 
 
 def _check_named(command: Command, run: Path) -> None:
-    """Raises RunDirectoryError unless ``command`` continues ``run``, in which it has a directory."""
+    """Raises RunDirectoryError unless ``command`` can continue the ``run`` that it names."""
     directory = command.own_directories(run)[0]
     differences = _differences(command, directory)
     if differences is None:
@@ -183,15 +201,16 @@ def _check_named(command: Command, run: Path) -> None:
         obstacle = _obstacle(command, run)
     if obstacle:
         raise RunDirectoryError(
-            f"{run}: this run {obstacle}. Start a new one with another --run-dir. {command.advice(run)}."
+            f"{run}: this run {obstacle}. Start a new one with another --run-dir. "
+            f"{command.advice(run)}."
         )
 
 
 def _unfinished_run(command: Command, runs: list[Path]) -> Path | None:
-    """The last of ``runs`` with the same settings, code and nodes, if it can be continued."""
+    """Returns the newest of ``runs`` with the same settings, code and nodes, if it can continue."""
     for run in runs:
         directories = command.own_directories(run)
-        if not directories and _has_same_addresses(command, run):  # this node comes late
+        if not directories and _has_same_addresses(command, run):  # This node joins late.
             directories = _node_directories(run)
         if not directories or not _has_same_nodes(command, run):
             continue
@@ -203,11 +222,8 @@ def _unfinished_run(command: Command, runs: list[Path]) -> Path | None:
             if obstacle and not _has_finished(run):
                 _log.info("%s %s, so this is a new run. %s", run, obstacle, command.advice(run))
             return None if obstacle else run
-        if (
-            run == runs[0]
-            and differences.keys() <= command.record.sources.keys()
-            and not _has_finished(run)
-        ):
+        only_code_differs = differences.keys() <= command.record.sources.keys()
+        if run == runs[0] and only_code_differs and not _has_finished(run):
             _log.warning(
                 "%s is not continued, because %s has changed. %s",
                 run,
@@ -218,7 +234,7 @@ def _unfinished_run(command: Command, runs: list[Path]) -> Path | None:
 
 
 def _new_run(command: Command, stem: str, runs: list[Path]) -> Path:
-    """The directory that the other nodes have just taken for a new run, or else the next free one."""
+    """Returns the directory that other nodes have just taken for a new run, or a free one."""
     last = next((run for run in runs if _has_same_addresses(command, run)), None)
     if last is not None and _awaits_node(command, last):
         return last
@@ -227,12 +243,12 @@ def _new_run(command: Command, stem: str, runs: list[Path]) -> Path:
         number += 1
         run = RUNS / f"{stem}__{number:03d}"
         reserve_run(run, command.hosts_text)
-        if _has_same_addresses(command, run):  # else another command was faster
+        if _has_same_addresses(command, run):  # Otherwise another command took it first.
             return run
 
 
 def _awaits_node(command: Command, run: Path) -> bool:
-    """Whether ``run`` is starting or running without the node of ``command``."""
+    """Returns whether ``run`` is starting or running without the node of ``command``."""
     if command.node is None or command.own_directories(run) or _has_finished(run):
         return False
     others = _node_directories(run)
@@ -240,7 +256,10 @@ def _awaits_node(command: Command, run: Path) -> bool:
 
 
 def _obstacle(command: Command, run: Path) -> str:
-    """Why ``command`` can't continue ``run``, as the predicate of a sentence; empty if it can."""
+    """Returns why ``command`` can't continue ``run``, or "" if it can.
+
+    The text completes a sentence that begins with "this run".
+    """
     if command.is_remote and (run / UNFETCHED).exists():
         return ""
     if _has_finished(run):
@@ -249,12 +268,18 @@ def _obstacle(command: Command, run: Path) -> str:
         return ""
     for directory in command.own_directories(run):
         if _may_be_running(directory):
-            return f"is still running, or was killed on another machine ({directory.name} has no exit status)"
+            return (
+                f"is still running, or was killed on another machine ({directory.name} has no exit "
+                "status)"
+            )
     return ""
 
 
 def _has_finished(run: Path) -> bool:
-    """Whether no node has trained beyond an end of the run. A node that was killed before the end doesn't know of it."""
+    """Returns whether a node that has seen the most env_steps has saved the run as finished.
+
+    The other nodes don't count: one that was killed before the end doesn't know of it.
+    """
     states = [state for state in map(newest_state, _node_directories(run)) if state is not None]
     furthest = max((state["cluster_env_steps"] for state in states), default=0)
     return any(
@@ -265,15 +290,18 @@ def _has_finished(run: Path) -> bool:
 
 
 def _may_be_running(node: Path) -> bool:
-    """Whether a process may be running in the directory of a node. Locks tell that only for this machine."""
+    """Returns whether a process may be running in the directory of a node.
+
+    File locks tell that for certain only on this machine.
+    """
     process = read_process_facts(node)
-    if process is None:  # it is creating its directory
+    if process is None:  # The node is still creating its directory.
         return True
     return process.alive or (process.exit_code is None and process.host != platform.node())
 
 
 def _differences(command: Command, node: Path) -> Differences | None:
-    """How ``command`` differs from the record in the directory of a node; None if that has no record that can be read."""
+    """Returns how ``command`` differs from a node's record, or None if no record can be read."""
     try:
         record = newest_record(node)
     except RunDirectoryError:
@@ -284,22 +312,24 @@ def _differences(command: Command, node: Path) -> Differences | None:
 
 
 def _has_same_nodes(command: Command, run: Path) -> bool:
-    """Whether ``run`` has the nodes of ``command``, at any addresses. ``zpala node`` may have more lines by now."""
+    """Returns whether ``run`` has the nodes of ``command``, at any addresses.
+
+    For ``zpala node``, more nodes may have been appended to hosts.txt since then.
+    """
     try:
         text, before = read_hosts(run / "hosts.txt")
     except ConfigError:
         return False
     if command.is_remote:
-        return text.startswith(PEERS_HEADER) and [host.line for host in before] == [
-            host.line for host in command.hosts
-        ]
+        same_entries = [host.line for host in before] == [host.line for host in command.hosts]
+        return text.startswith(PEERS_HEADER) and same_entries
     if command.node is None:
         return text.startswith(LAUNCH_HEADER) and len(before) == len(command.hosts)
     return before.discontinued(command.hosts, "") is None
 
 
 def _has_same_addresses(command: Command, run: Path) -> bool:
-    """Whether the lines that both ``run`` and ``command`` have in their hosts.txt are equal."""
+    """Returns whether ``run`` and ``command`` list the same hosts at their common ranks."""
     try:
         _, before = read_hosts(run / "hosts.txt")
     except ConfigError:
@@ -315,13 +345,16 @@ def _node_directories(run: Path) -> list[Path]:
 
 
 def _stem(config: Config, origin: str) -> str:
-    """The name of a numbered run without its number."""
+    """Returns the name of a numbered run without its number."""
     parts = (config.environment.label, config.preset or "default", f"s{config.run.seed}", origin)
     return "__".join(map(directory_name, parts))
 
 
 def _numbered_runs(stem: str) -> list[Path]:
-    """The runs of ``stem``, the last one first. A directory without hosts.txt doesn't count: another node is just creating it."""
+    """Returns the runs whose names begin with ``stem``, the newest one first.
+
+    A directory without hosts.txt doesn't count, because another node is just creating it.
+    """
     runs = [file.parent for file in RUNS.glob(f"{stem}__*/hosts.txt")]
     return sorted(
         (run for run in runs if run.name.removeprefix(f"{stem}__").isdecimal()),

@@ -1,7 +1,8 @@
 """Saves checkpoints and resumes from them. Used by the main thread.
 
-The state is copied in memory and written by another thread, so that the learner doesn't wait. A replay buffer is too large for a copy:
-while it is saved, the learner waits, however long that takes.
+The state is copied in memory and written by another thread, so that the learner doesn't wait. A
+replay buffer is too large for a copy: while it is saved, the learner waits, however long that
+takes.
 """
 
 from __future__ import annotations
@@ -56,10 +57,12 @@ class Saver:
     """Writes the checkpoints of one node.
 
     Args:
-        capture: copies the state; its argument is why training has ended, or None while it continues.
-        interval_s: between two checkpoints.
-        every_updates: updates between two checkpoints, instead of ``interval_s``; the learner then waits until each is written.
-        last: the checkpoint that the node resumed from.
+        capture: Returns a copy of the state. Its argument is the reason why training has ended, or
+            None while training continues.
+        interval_s: The time between two checkpoints.
+        every_updates: The number of updates between two checkpoints. If it is set, it replaces
+            ``interval_s``, and the learner waits until each checkpoint is written.
+        last: The checkpoint that the node resumed from.
     """
 
     def __init__(
@@ -76,50 +79,60 @@ class Saver:
         self._interval_s = interval_s
         self._every_updates = every_updates
         self._tried_at = time.monotonic()
-        self.last = last  # the newest checkpoint; another thread sets it
-        self.failed = False  # the newest checkpoint is not written, or not yet
+        self.last = last  # The writer thread sets this to the newest checkpoint.
+        self.failed = False  # whether the newest checkpoint is not written, or not yet
         self._writer: threading.Thread | None = None
 
     def due(self, updates: int) -> bool:
-        """Whether it is time for a checkpoint; ``updates``: of the node, resumed ones included."""
+        """Returns whether a checkpoint is due. ``updates`` includes those before a resume."""
         if self._every_updates is not None:
             return updates % self._every_updates == 0
         return time.monotonic() - self._tried_at >= self._interval_s and not self._busy()
 
     def save(self) -> None:
-        """Copies the state and writes it in the background. A failure is logged, and training continues."""
+        """Copies the state and writes it in the background. A failure is only logged."""
         content = self._start(None)
         if content is not None and (self._every_updates is not None or content.replay):
             self._wait(None)
 
     def finish(self, reason: EndReason) -> Path | None:
-        """Writes the last checkpoint; returns the newest one. Never raises: ``failed`` tells whether it is lost."""
+        """Writes the last checkpoint, and returns the newest one that exists.
+
+        It never raises: ``failed`` tells whether the last checkpoint is lost.
+        """
         self._wait(WRITE_LIMIT_S)
         if not self._busy():
             content = self._start(reason)
             self._wait(None if content is not None and content.replay else WRITE_LIMIT_S)
         if self._busy():
             _log.error(
-                "writing a checkpoint takes longer than %g s: %s", WRITE_LIMIT_S, self._kept()
+                "writing a checkpoint takes longer than %g s: %s",
+                WRITE_LIMIT_S,
+                self._describe_last(),
             )
         return self.last
 
     def _start(self, reason: EndReason | None) -> Content | None:
-        """Starts to write a copy of the state. None if it can't be read or is not finite; the reason is logged."""
-        self._tried_at, self.failed = time.monotonic(), True
+        """Copies the state, starts to write the copy, and returns it.
+
+        If the state can't be read or is not finite, it logs the reason and returns None.
+        """
+        self._tried_at = time.monotonic()
+        self.failed = True
         try:
             content = self._capture(reason)
-        except Exception as error:  # a lost GPU can't be read any more
+        except Exception as error:  # For example, a lost GPU can't be read any more.
             _log.error(
                 "can't read the learner's state (%s: %s): %s",
                 type(error).__name__,
                 error,
-                self._kept(),
+                self._describe_last(),
             )
             return None
         if not all(np.isfinite(array).all() for array in content.model.values()):
             _log.error(
-                "the parameters are not finite, so no checkpoint is written: %s", self._kept()
+                "the parameters are not finite, so no checkpoint is written: %s",
+                self._describe_last(),
             )
             return None
         final = reason is not None
@@ -131,14 +144,15 @@ class Saver:
 
     def _write(self, content: Content, final: bool) -> None:
         try:
-            self.last, self.failed = self._folder.write(content, final=final), False
-        except Exception as error:  # a checkpoint that can't be written never ends a run
+            self.last = self._folder.write(content, final=final)
+            self.failed = False
+        except Exception as error:  # A checkpoint that can't be written never ends a run.
             with suppress(OSError):
-                # the final one of an earlier process may have moved
+                # The final checkpoint of an earlier process may have been moved.
                 self.last = self._folder.newest()
-            _log.warning("can't write a checkpoint (%s): %s", error, self._kept())
+            _log.warning("can't write a checkpoint (%s): %s", error, self._describe_last())
 
-    def _kept(self) -> str:
+    def _describe_last(self) -> str:
         return f"the last checkpoint is {self.last}" if self.last else "there is no checkpoint yet"
 
     def _busy(self) -> bool:
@@ -161,23 +175,25 @@ def content_of(
     *,
     complete: bool = True,
 ) -> Content:
-    """Copies the state of a node: parameters, optimiser, local state of the algorithm, counters, and the cluster's count of env_steps.
+    """Copies the state of a node for a checkpoint.
+
+    The copy has the parameters, the optimiser, the algorithm's local state, the node's counters,
+    and the cluster's count of env_steps.
 
     Args:
-        progress: of this process; ``report`` has that of earlier ones.
-        learned: by the wrappers of the environments.
-        callbacks: their states, as JSON.
-        complete: false: without what only resuming needs.
+        progress: The progress of this process. ``report`` has that of earlier processes.
+        learned: The state of the environments' wrappers.
+        callbacks: The states of the callbacks, as JSON.
+        complete: Whether to include the parts that only resuming needs.
     """
     run = connection.record
-    counts = (
-        []
-        if run is None
-        else [list(count) for count in run.counts if count[:2] != (run.rank, run.incarnation)]
-    )
-    # the proxy knows this process's env_steps as of the last snapshot; here they are exact
+    counts = []
     if run is not None:
-        counts.append([run.rank, run.incarnation, progress.env_steps])
+        # The proxy's count for this process is from the last snapshot, so the exact one replaces
+        # it.
+        this_process = (run.rank, run.incarnation)
+        counts = [list(count) for count in run.counts if count[:2] != this_process]
+        counts.append([*this_process, progress.env_steps])
     state = {
         "finish_reason": reason or "running",
         "env_steps": report.env_steps(progress.env_steps),
@@ -219,43 +235,52 @@ def _copied(tensor: Tensor) -> Any:
 
 
 def find_checkpoint(run: Path, node: str, resume: Resume) -> Checkpoint | None:
-    """The checkpoint from which ``node`` resumes; None without one.
+    """Loads the checkpoint from which ``node`` resumes. Returns None if it doesn't resume.
 
     Raises:
-        RunDirectoryError: there is no checkpoint and ``resume`` is ``MUST``, or none can be read.
+        RunDirectoryError: There is no checkpoint although ``resume`` is ``MUST``, or none can be
+            read.
     """
     path = node_path(run, node)
-    if resume is Resume.NEVER or (
-        resume is Resume.AUTO and not checkpoint_paths(path / "checkpoints")
-    ):
+    if resume is Resume.NEVER:
+        return None
+    if resume is Resume.AUTO and not checkpoint_paths(path / "checkpoints"):
         return None
     return load_checkpoint(path, complete=True)
 
 
 def check_resumable(checkpoint: Checkpoint, record: Record, network: Network) -> None:
-    """Raises ConfigError if ``checkpoint`` has another algorithm, optimiser, network or kind of observation than ``record``."""
+    """Raises ConfigError if a run with ``record`` and ``network`` can't resume ``checkpoint``.
+
+    Algorithm, optimiser, network and kind of observation must be the same.
+    """
     trained = record_of(checkpoint)
     refuse_other_parts(trained, record, str(checkpoint.path))
     for name in ("algorithm.name", "algorithm.optimizer"):
-        before, now = file_label(trained.settings[name]), file_label(record.settings[name])
+        before = file_label(trained.settings[name])
+        now = file_label(record.settings[name])
         if before != now:
             raise ConfigError(
-                f"{checkpoint.path}: {name} can't change when resuming: it was {before!r} and is now {now!r}."
+                f"{checkpoint.path}: {name} can't change when resuming: it was {before!r} and is "
+                f"now {now!r}."
             )
     shapes = {name: tuple(parameter.shape) for name, parameter in network.named_parameters()}
     if shapes != {name: array.shape for name, array in checkpoint.model.items()}:
+        changes = _describe_changes(trained.differences(record))
         raise ConfigError(
-            f"{checkpoint.path}: the checkpoint doesn't match the network's parameters. {_list(trained.differences(record))}"
+            f"{checkpoint.path}: the checkpoint doesn't match the network's parameters. {changes}"
         )
 
 
 def restore(
     checkpoint: Checkpoint, config: Config, record: Record, parts: Parts, report: Report
 ) -> History:
-    """Loads ``checkpoint`` into a new node, without the replay buffer, and logs the settings that have changed.
+    """Loads ``checkpoint`` into a new node, and logs the settings that have changed.
+
+    It doesn't load the replay buffer.
 
     Raises:
-        ConfigError: the checkpoint is of another network or algorithm.
+        ConfigError: The checkpoint belongs to another network or algorithm.
     """
     check_resumable(checkpoint, record, parts.algorithm.network)
     trained = record_of(checkpoint)
@@ -277,8 +302,9 @@ def restore(
         if trained.task != record.task:
             report.forget_episodes()
         run = checkpoint.state["run"]
-        counts = tuple((a, b, c) for a, b, c in run["counts"])
-        # Only callbacks set these arguments of the environments. Without this condition, a run that needs no trust could pass some.
+        counts = tuple((rank, incarnation, steps) for rank, incarnation, steps in run["counts"])
+        # Only callbacks set these arguments of the environments. Without this condition, a run that
+        # needs no trust could pass some.
         decision = Decision(*run.get("decision", ())) if config.run.callbacks else Decision()
         resumed = RunRecord(
             nonce=bytes.fromhex(run["nonce"]),
@@ -292,7 +318,8 @@ def restore(
         )
     except (ValueError, KeyError, TypeError, RuntimeError) as error:
         raise ConfigError(
-            f"{checkpoint.path}: the checkpoint doesn't match the settings ({error}). {_list(changed)}"
+            f"{checkpoint.path}: the checkpoint doesn't match the settings ({error}). "
+            f"{_describe_changes(changed)}"
         ) from error
     _log.info(
         "resuming from %s: %s env_steps, %s updates",
@@ -301,7 +328,7 @@ def restore(
         checkpoint.state["updates"],
     )
     if changed:
-        _log.info("%s", _list(changed))
+        _log.info("%s", _describe_changes(changed))
     if "run.total_env_steps" in changed:
         budget_before, _ = changed["run.total_env_steps"]
         warn_of_jumps(config, int(str(budget_before)), int(checkpoint.state["cluster_env_steps"]))
@@ -309,9 +336,11 @@ def restore(
 
 
 def warn_of_jumps(config: Config, budget_before: int, cluster_env_steps: int) -> None:
-    """Logs the schedules that get another value, because ``cluster_env_steps`` are another fraction of the new budget.
+    """Warns of schedules whose values jump because the budget has changed.
 
-    The progress is not held at its old value: a finished run would train on with the last learning rate, which is often 0.
+    ``cluster_env_steps`` are now another fraction of the budget. The progress is not held at its
+    old value, because a finished run would then train on with its last learning rate, which is
+    often 0.
     """
     budget = config.run.total_env_steps
     before = min(cluster_env_steps / budget_before, 1.0)
@@ -325,8 +354,9 @@ def warn_of_jumps(config: Config, budget_before: int, cluster_env_steps: int) ->
         jumps.append("callbacks see the new progress")
     if jumps:
         _log.warning(
-            "the budget is now %s env_steps instead of %s, so the progress of the run changes from %.0f %% to %.0f %%: %s. "
-            "To keep a value, set it to that number: --set algorithm.NAME=VALUE",
+            "the budget is now %s env_steps instead of %s, so the progress of the run changes "
+            "from %.0f %% to %.0f %%: %s. To keep a value, set it to that number: --set "
+            "algorithm.NAME=VALUE",
             f"{budget:,}",
             f"{budget_before:,}",
             100 * before,
@@ -335,10 +365,8 @@ def warn_of_jumps(config: Config, budget_before: int, cluster_env_steps: int) ->
         )
 
 
-def _list(changed: Differences) -> str:
-    """One sentence."""
-    return (
-        f"Changed since the checkpoint: {describe_differences(changed)}."
-        if changed
-        else "No setting has changed since the checkpoint."
-    )
+def _describe_changes(changed: Differences) -> str:
+    """Returns a sentence that lists the changed settings."""
+    if not changed:
+        return "No setting has changed since the checkpoint."
+    return f"Changed since the checkpoint: {describe_differences(changed)}."

@@ -25,18 +25,22 @@ _log = logging.getLogger(__name__)
 
 
 class Ending:
-    """Use as a context manager around the life of a node, in the main thread. Handles signals and logs the exception that ends the node.
+    """Handles the signals of a node, and logs the exception that ends it.
 
-    SIGINT, SIGTERM, SIGUSR1 and, unless nohup ignores it, SIGHUP set ``signal``, which every wait polls. A second Ctrl-C ends the process
-    at once, unless it comes within ``SAME_SIGNAL_S``. Other signals may be repeated, because
-    schedulers do so while the checkpoint is written.
+    Use it as a context manager around the life of a node, in the main thread.
+
+    SIGINT, SIGTERM, SIGUSR1 and, unless nohup ignores it, SIGHUP set ``signal``, which every wait
+    polls. A second Ctrl-C ends the process at once, unless it comes within ``SAME_SIGNAL_S``. Other
+    signals may be repeated, because schedulers repeat them while the checkpoint is written.
 
     Attributes:
-        signal: the first signal received.
-        preparing: true before training starts. A signal then raises ``KeyboardInterrupt``, because the main thread may be in the
-            constructor of an environment, and the process ends within ``PREPARATION_LIMIT_S`` seconds.
-        exit_code: as known so far.
-        abandoned: a thread hangs in an environment, so the interpreter can't end in order.
+        signal: The first signal that was received, or None.
+        preparing: Whether the node is still being built. A signal then raises
+            ``KeyboardInterrupt``, because the main thread may be in the constructor of an
+            environment, and the process ends within ``PREPARATION_LIMIT_S`` seconds.
+        exit_code: The exit status, as far as it is known.
+        abandoned: Whether a thread hangs in an environment, so that the interpreter can't shut down
+            normally.
     """
 
     def __init__(self) -> None:
@@ -56,11 +60,11 @@ class Ending:
 
     def __exit__(
         self,
-        kind: type[BaseException] | None,
+        error_type: type[BaseException] | None,
         error: BaseException | None,
-        trace: TracebackType | None,
+        traceback: TracebackType | None,
     ) -> bool:
-        self.take(kind, error, trace)
+        self.take(error_type, error, traceback)
         if isinstance(error, Exception) and not isinstance(error, RunDirectoryError | Interrupted):
             log_error(error)
         elif error is not None and self.signal is not None:
@@ -78,11 +82,11 @@ class Ending:
 
     def take(
         self,
-        kind: type[BaseException] | None,
+        error_type: type[BaseException] | None,
         error: BaseException | None,
-        trace: TracebackType | None,
+        traceback: TracebackType | None,
     ) -> None:
-        """Takes the exit status from an exception, if there is one."""
+        """Sets ``exit_code`` from the exception ``error``, if there is one."""
         if isinstance(error, KeyboardInterrupt | Interrupted):
             self.exit_code = self.signal_status or int(ExitCode.MEMORY)
         elif error is not None:
@@ -90,12 +94,15 @@ class Ending:
 
     @property
     def signal_status(self) -> int:
-        """Exit status of a process that ends because of the signal; 0 without one."""
+        """The exit status for the signal that was received, or 0 without one."""
         return 0 if self.signal is None else status_after(self.signal)
 
     def wait_for_signal(self, limit_s: float) -> bool:
-        """Whether a signal has come, or comes within ``limit_s`` seconds. Ctrl-C also reaches the processes that environments have started,
-        and their failure may be noticed first."""
+        """Returns whether a signal has come, or comes within ``limit_s`` seconds.
+
+        Ctrl-C also reaches the processes that environments have started, and their failure may be
+        noticed before the signal.
+        """
         deadline = time.monotonic() + limit_s
         while self.signal is None and time.monotonic() < deadline:
             time.sleep(0.02)
@@ -110,7 +117,8 @@ class Ending:
     def _handle(self, number: int, frame: FrameType | None) -> None:
         now = time.monotonic()
         if self.signal is None:
-            self.signal, self._signalled_at = number, now
+            self.signal = number
+            self._signalled_at = now
             if self.preparing:
                 self.exit_code = self.signal_status
                 self.end_within(PREPARATION_LIMIT_S)
@@ -120,7 +128,7 @@ class Ending:
 
 
 def exit_code_of(error: BaseException) -> int:
-    """The exit status for ``error``."""
+    """Returns the exit status for ``error``."""
     match error:
         case Error():
             return error.exit_code
@@ -131,7 +139,7 @@ def exit_code_of(error: BaseException) -> int:
 
 
 def log_error(error: Exception) -> None:
-    """Logs one paragraph for errors that the user can correct, and a traceback for errors in code."""
+    """Logs one paragraph for an error that the user can correct, and a traceback for a bug."""
     restore_loggers()
     match error:
         case Error():
@@ -145,7 +153,10 @@ def log_error(error: Exception) -> None:
 
 
 def _error_in_code(error: Error) -> BaseException | None:
-    """The exception of an environment, a callback or a thread that caused ``error``. None for invalid input, which needs no traceback."""
+    """Returns the exception of an environment, a callback or a thread that caused ``error``.
+
+    Returns None for invalid input, which needs no traceback.
+    """
     if isinstance(error, ConfigError):
         return None
     cause = error.__cause__

@@ -27,32 +27,34 @@ def start_node(
     resume: Resume = Resume.NEVER,
     environ: Mapping[str, str] = os.environ,
 ) -> int:
-    """Runs one node of the hosts in ``peers`` to its end; returns the exit status.
+    """Runs one node of the hosts in ``peers`` to its end, and returns the exit status.
 
-    Raises: ConfigError, RunDirectoryError for invalid input (exit status 2), NetworkError (3).
+    Raises:
+        ConfigError: The input is invalid (exit status 2).
+        RunDirectoryError: The run directory can't be used (exit status 2).
+        NetworkError: The network has failed (exit status 3).
     """
     end_on_signals()
     if resume in (Resume.AUTO, Resume.MUST) and config.run.directory is None:
         raise ConfigError(
-            f"--resume {resume}: give the run's directory with --run-dir, so that its checkpoints are found."
+            f"--resume {resume}: give the run's directory with --run-dir, so that its checkpoints "
+            "are found."
         )
     check_wandb(config)
-    if (
-        ":" in config.environment.id
-        and config.environment.workers != 0
-        and FOLLOWED_VARIABLE not in os.environ
-    ):
-        # it imports PyTorch for the probe while this process does
+    is_user_code = ":" in config.environment.id
+    is_launched = FOLLOWED_VARIABLE in os.environ
+    if is_user_code and config.environment.workers != 0 and not is_launched:
+        # The server imports PyTorch for the probe while this process imports it, too.
         start_fork_server("zpala.node.probe")
     text, hosts = hosts_at_start(
         peers, config.gossip.wait_for, config.gossip.start_timeout_s, environ
     )
-    # a job has no file that could hold the public keys
+    # A Slurm job has no hosts file that could hold the public keys.
     if str(peers).startswith(SLURM) and config.node.key is not None:
         text = with_keys(hosts, config.node.key)
         hosts = parse_hosts(text, str(peers))
     load_topology(config.gossip.topology, len(hosts))
-    from zpala.node.node import run_node  # slow to import, so only after the checks
+    from zpala.node.node import run_node  # This import is slow, so it comes after the checks.
 
     read_weights = None
     if config.run.init_from is not None:
@@ -60,7 +62,7 @@ def start_node(
 
         read_weights = partial(weights, config.run.init_from)
     name = config.node.name or own_name(peers, environ)
-    # an environment may change the working directory
+    # The path is absolute, because an environment may change the working directory.
     file = peers.absolute() if is_file(peers) else None
     return run_node(
         config,
@@ -75,6 +77,6 @@ def start_node(
 
 
 def check_wandb(config: Config) -> None:
-    """Raises ConfigError where ``run.wandb`` can't work."""
+    """Raises ConfigError if ``run.wandb`` is set but the package wandb is not installed."""
     if config.run.wandb is not None and importlib.util.find_spec("wandb") is None:
         raise ConfigError("run.wandb needs wandb. Install it: pip install 'zpala[wandb]'.")

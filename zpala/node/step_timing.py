@@ -1,4 +1,4 @@
-"""Measures with random actions whether the steps of an environment are slow enough to gain from workers."""
+"""Measures with random actions whether an environment is slow enough to gain from workers."""
 
 from __future__ import annotations
 
@@ -17,17 +17,20 @@ from zpala.rl.environments.observations import unpack
 from zpala.rl.environments.stepping import MASK, Environments
 from zpala.rl.rollout import Rollout
 
-SLOW_STEP_S = 0.002  # well above MuJoCo's steps, and above the cost of the messages to a worker
+# This limit is well above MuJoCo's steps, and above the cost of the messages to a worker.
+SLOW_STEP_S = 0.002
 STEPS = 200
-# only Linux counts for each thread
+# Only Linux counts the resource usage of a single thread.
 _THIS_THREAD = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)
 
 
 def slow_step_s(environments: Environments) -> float | None:
-    """Returns the mean seconds of a step with its share of resets, or None if that is at most ``SLOW_STEP_S``.
+    """Returns the mean seconds per step, resets included, or None if the steps are fast.
 
-    The longest call doesn't count, because an environment may load or compile something once. The measurement ends as soon as the other
-    calls have taken longer than ``STEPS`` fast steps may, so it needs only two expensive steps. A crash ends it, too.
+    Steps are fast if they take at most ``SLOW_STEP_S``. The longest call doesn't count, because an
+    environment may load or compile something once. The measurement ends as soon as the other calls
+    have taken longer than ``STEPS`` fast steps may, so it needs only two expensive steps. A crash
+    ends it, too.
 
     Raises:
         EnvironmentFailed: The environment crashed before two steps were measured.
@@ -47,7 +50,10 @@ def slow_step_s(environments: Environments) -> float | None:
 
 
 def _random_steps(environments: Environments) -> Iterator[bool]:
-    """Resets the environments and steps them with random legal actions without end. Yields whether the step has ended an episode."""
+    """Resets the environments, and steps them with random legal actions without end.
+
+    Yields whether the step has ended an episode.
+    """
     spec = environments.spec
     columns = spec.columns(environments.num_envs)
     rollout = Rollout(spec, 1, columns)
@@ -70,19 +76,22 @@ def _random_steps(environments: Environments) -> Iterator[bool]:
 
 
 def legal_action(action: NDArray[Any], mask: NDArray[np.uint8], space: ActionSpace) -> NDArray[Any]:
-    """``action`` i64[...] with the next legal one for every choice that ``mask`` forbids."""
+    """Returns ``action``, i64[...], with the next legal choice for each that ``mask`` forbids."""
     if isinstance(space, Box):
         return action
     choices = np.ravel(action).copy()
     for k, legal in enumerate(np.split(mask, np.cumsum(space.sizes)[:-1])):
         allowed = np.flatnonzero(legal)
-        if len(allowed):  # an absent agent may have none
+        if len(allowed):  # An absent agent may have no legal action.
             choices[k] = allowed[np.searchsorted(allowed, choices[k]) % len(allowed)]
     return choices.reshape(np.shape(action))
 
 
 def _durations(environments: Environments) -> Iterator[float]:
-    """Yields the seconds of ``STEPS`` steps; the first one includes the reset. If no episode has ended, a second reset follows."""
+    """Yields the seconds of each of ``STEPS`` steps. The first one includes the reset.
+
+    If no episode has ended by then, it also measures a second reset.
+    """
     steps = _random_steps(environments)
     ended: list[bool] = []
     for _ in range(STEPS):
@@ -92,7 +101,11 @@ def _durations(environments: Environments) -> Iterator[float]:
 
 
 def _seconds_of(call: Callable[[], object]) -> float:
-    """The duration of ``call``. Unless it has waited for something, this is its CPU time, which other busy processes don't increase."""
+    """Returns the duration of ``call``.
+
+    Unless the call has waited for something, this is its CPU time, which other busy processes don't
+    increase.
+    """
     waits = resource.getrusage(_THIS_THREAD).ru_nvcsw
     began = time.perf_counter()
     cpu_began = time.thread_time()
