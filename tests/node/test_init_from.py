@@ -9,7 +9,7 @@ import pytest
 
 from tests.rl.rollouts import spec
 from zpala.errors import ConfigError
-from zpala.node.init_from import Weights, are_others
+from zpala.node.init_from import Weights, were_replaced_by_peer
 from zpala.rl.models.networks import Network, build_network
 from zpala.runs.record import Record
 
@@ -35,8 +35,8 @@ def test_parameters_of_another_start_are_told_from_learned_ones() -> None:
     initial = weights(network()).chosen(network(), ())
     learned = {name: tensor + 0.05 for name, tensor in initial.items()}
     other = build_network(spec(), "mlp", (4, 4), "tanh", False, 2)
-    assert not are_others(learned, initial)
-    assert are_others(dict(other.named_parameters()), initial)
+    assert not were_replaced_by_peer(learned, initial)
+    assert were_replaced_by_peer(dict(other.named_parameters()), initial)
 
 
 @pytest.mark.parametrize(

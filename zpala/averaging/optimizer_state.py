@@ -209,12 +209,11 @@ def _state_layout(
     except Exception:  # For example, Adagrad creates its state before the first step.
         state = optimizer.state.get(parameter, {"unknown": ...})
         shape = tuple(parameter.shape)
-    if any(
-        (value == group.get(name)) is not True
-        for name, value in trial_group.items()
-        if name != "params" and value is not group.get(name)
-    ):
-        return None  # The step has changed the group, so a part of the state is there.
+    for name, value in trial_group.items():
+        if name == "params" or value is group.get(name):
+            continue
+        if (value == group.get(name)) is not True:  # Comparing tensors doesn't return a bool.
+            return None  # The step has changed the group, so a part of the state is there.
     tensors = {
         name: value
         for name, value in sorted(state.items())

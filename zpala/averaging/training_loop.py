@@ -120,7 +120,7 @@ class Gossip:
         key: The file or folder with the secret key, if ``peers`` lists public keys.
         insecure: Whether to connect to other machines without keys.
         **settings: Any settings of the section ``[gossip]``, such as ``topology="ring"`` or
-        ``wait_for=2``. By default, ``max_staleness`` is off.
+            ``wait_for=2``. By default, ``max_staleness`` is off.
 
     Attributes:
         rank: The position of this process in ``peers``, from 0. ``zpala.rank`` returns it before
@@ -292,7 +292,7 @@ def rank(
 
     Raises:
         ConfigError: ``peers`` is invalid.
-        NetworkError: The port is in use.
+        NetworkError: The port is in use, or ``dns:NAME:PORT`` has too few addresses.
         SecurityError: A key is missing or unsafe, or other machines could connect without keys
             although ``insecure`` is false.
     """

@@ -98,7 +98,9 @@ class Weights:
 
 
 @torch.no_grad()
-def are_others(current: Mapping[str, torch.Tensor], initial: Mapping[str, torch.Tensor]) -> bool:
+def were_replaced_by_peer(
+    current: Mapping[str, torch.Tensor], initial: Mapping[str, torch.Tensor]
+) -> bool:
     """Returns whether ``current`` is too far from ``initial`` to be the result of some updates.
 
     In that case, the parameters come from a peer that has started with other ones.

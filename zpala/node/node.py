@@ -57,7 +57,7 @@ from zpala.node.compiler import build_compiler
 from zpala.node.console import FOLLOWED_VARIABLE, Console
 from zpala.node.evaluation import Evaluations
 from zpala.node.ignored_settings import warn_of_ignored_settings
-from zpala.node.init_from import Weights, are_others
+from zpala.node.init_from import Weights, were_replaced_by_peer
 from zpala.node.learner import train
 from zpala.node.metrics import Report, Row, cluster_return_row, gossip_row
 from zpala.node.probe import inherited_probe
@@ -390,9 +390,8 @@ class _Node:
         if weights is not None:
             parts.flat.load({**parts.flat.named_parameters(), **built.initial})
             parts.algorithm.adopted()
-            history = History(
-                version=1
-            )  # Nodes without these weights have version 0 and take them.
+            # Nodes without these weights have version 0, so they take them from this one.
+            history = History(version=1)
             _log.info("starting with the weights of %s", weights.source)
 
         self._connection = self._build_connection(hosts, topology, hosts_file, history)
@@ -501,7 +500,7 @@ class _Node:
                         self._config.gossip.start_timeout_s,
                     )
                 connection.join(self._config.gossip.start_timeout_s + JOIN_MARGIN_S)
-                if built.weights is not None and are_others(
+                if built.weights is not None and were_replaced_by_peer(
                     built.parts.flat.named_parameters(), built.initial
                 ):
                     text = (
@@ -580,9 +579,8 @@ class _Node:
         self._callbacks.updated(episodes, self._share_of_budget(cluster_env_steps))
         if self._compiler is not None:
             self._compiler.updated(self._share_of_budget(cluster_env_steps), time.monotonic())
-        if (
-            self._saver.last != self._announced_checkpoint
-        ):  # The writer thread has finished a checkpoint.
+        # The writer thread may have finished a checkpoint since the last update.
+        if self._saver.last != self._announced_checkpoint:
             self._announced_checkpoint = self._saver.last
             self._callbacks.call("on_checkpoint", self._announced_checkpoint)
         self._evaluations.updated(cluster_env_steps, self._connection.view.first)
