@@ -130,7 +130,7 @@ def test_one_observation_at_a_time_counts_as_much_as_many() -> None:
         normalizer.weight.fill_(1.0)
         normalizer.total.fill_(0.9)
         normalizer.squares.fill_(0.9**2 + 0.025**2)
-    normalizer._folded = 1_000_000
+    normalizer._added_count = 1_000_000
     sums = np.array([1.0, 0.9, 0.9**2 + 0.025**2])
     x = 0.8 + 0.025 * np.random.default_rng(1).standard_normal(10_000).astype(np.float32)
     one = torch.ones(1, dtype=torch.bool)

@@ -1,12 +1,13 @@
-"""Action spaces, named as in Gymnasium, and the conversion of actions from the rollout for the simulator.
+"""Action spaces, named as in Gymnasium, and the conversion of actions for the simulator.
 
-=================  ==============================  ==============================================================================
-space              one action in the rollout       what the simulator receives
-=================  ==============================  ==============================================================================
-``Discrete``       i64[], 0 .. n - 1               the same, plus the space's ``start``
-``MultiDiscrete``  i64[K], each 0 .. sizes[k] - 1  plus ``start``, in its shape and type. MultiBinary is this with sizes of 2
-``Box``            f32[D], as the policy drew it   clipped to [low, high], whole numbers rounded, in its shape and type
-=================  ==============================  ==============================================================================
+| space             | one action in the rollout       | what the simulator receives          |
+|-------------------|---------------------------------|--------------------------------------|
+| ``Discrete``      | i64[], 0 .. n - 1               | the action plus the space's start    |
+| ``MultiDiscrete`` | i64[K], each 0 .. sizes[k] - 1  | the action plus the space's start    |
+| ``Box``           | f32[D], as the policy drew it   | the action clipped to [low, high]    |
+
+The simulator always receives the shape and dtype of its own space. Actions for a Box of integers
+are rounded. MultiBinary is treated as a MultiDiscrete whose sizes are all 2.
 """
 
 from __future__ import annotations
@@ -20,20 +21,22 @@ import torch
 from gymnasium import spaces
 from numpy.typing import ArrayLike, NDArray
 
-Actions = NDArray[Any]  # [N, *space.shape] of the space's dtype
+Actions = NDArray[Any]  # A batch of actions [N, *space.shape] in the dtype of the space.
 
-CHOICES_MAX = 1_000_000  # the network has an output for each
-# bounds from here on stand for missing ones, such as the largest float32; also of observations
+# Limit on the number of discrete choices, because the network has one output for each.
+CHOICES_MAX = 1_000_000
+# A bound of actions or observations that is at least this large counts as infinite. Spaces often
+# use a huge number, such as the largest float32, to mean "no bound".
 NO_BOUND = 2.0**30
-_WHOLE_MAX = 2.0**53  # float64 can't represent all whole numbers above it
+_EXACT_INTEGER_MAX = 2.0**53  # float64 can't represent all integers above this value.
 
 
 @dataclass(frozen=True, slots=True)
 class Discrete:
-    """One of ``n`` choices."""
+    """An action space in which an action is one of ``n`` choices."""
 
     n: int
-    shape: ClassVar[tuple[int, ...]] = ()  # of one action in the rollout
+    shape: ClassVar[tuple[int, ...]] = ()  # The shape of one action in the rollout.
     dtype: ClassVar[torch.dtype] = torch.int64
 
     @property
@@ -44,13 +47,13 @@ class Discrete:
         return f"discrete {self.n}"
 
     def sample(self, rng: np.random.Generator, *size: int) -> Actions:
-        """Random actions [*size], uniformly distributed."""
+        """Returns uniformly distributed random actions of the shape [*size]."""
         return rng.integers(0, self.n, size)
 
 
 @dataclass(frozen=True, slots=True)
 class MultiDiscrete:
-    """Several choices at once: the k-th is one of ``sizes[k]``."""
+    """An action space with K simultaneous choices. Choice k has ``sizes[k]`` possible values."""
 
     sizes: tuple[int, ...]
     dtype: ClassVar[torch.dtype] = torch.int64
@@ -63,13 +66,16 @@ class MultiDiscrete:
         return f"multi_discrete {','.join(map(str, self.sizes))}"
 
     def sample(self, rng: np.random.Generator, *size: int) -> Actions:
-        """Random actions [*size, K], uniformly distributed."""
+        """Returns uniformly distributed random actions of the shape [*size, K]."""
         return rng.integers(0, self.sizes, (*size, *self.shape))
 
 
 @dataclass(frozen=True, slots=True)
 class Box:
-    """D numbers, flattened from the simulator's shape. ``low`` and ``high`` are infinite where there is no bound."""
+    """A continuous action space of D numbers, flattened from the simulator's shape.
+
+    ``low`` and ``high`` are infinite where there is no bound.
+    """
 
     low: tuple[float, ...]
     high: tuple[float, ...]
@@ -80,14 +86,13 @@ class Box:
         return (len(self.low),)
 
     def describe(self) -> str:
-        return f"box {len(self.low)}: {in_words(self.low)} to {in_words(self.high)}"
+        return f"box {len(self.low)}: {format_numbers(self.low)} to {format_numbers(self.high)}"
 
     def sample(self, rng: np.random.Generator, *size: int) -> Actions:
-        """Random actions [*size, D], distributed as in Gymnasium."""
-        low, high = (
-            np.broadcast_to(np.array(bounds, np.float32), (*size, *self.shape))
-            for bounds in (self.low, self.high)
-        )
+        """Returns random actions [*size, D], distributed like those of Gymnasium's ``Box``."""
+        shape = (*size, *self.shape)
+        low = np.broadcast_to(np.array(self.low, np.float32), shape)
+        high = np.broadcast_to(np.array(self.high, np.float32), shape)
         return spaces.Box(low, high, seed=rng).sample()
 
 
@@ -95,50 +100,59 @@ ActionSpace = Discrete | MultiDiscrete | Box
 
 
 def action_space(space: spaces.Space[Any]) -> ActionSpace | None:
-    """The agent's action space for a simulator with actions of ``space``; None: unsupported."""
+    """Converts a Gymnasium action space to zpala's. Returns None if zpala doesn't support it."""
     if isinstance(space, spaces.Discrete | spaces.MultiDiscrete | spaces.MultiBinary):
         if not 0 < sum(sizes(space)) <= CHOICES_MAX:
             return None
-        return (
-            Discrete(int(space.n))
-            if isinstance(space, spaces.Discrete)
-            else MultiDiscrete(sizes(space))
-        )
+        if isinstance(space, spaces.Discrete):
+            return Discrete(int(space.n))
+        return MultiDiscrete(sizes(space))
     if not isinstance(space, spaces.Box) or 0 in space.shape:
         return None
-    low, high = (tuple(map(float, bounds.reshape(-1))) for bounds in (space.low, space.high))
-    if np.issubdtype(space.dtype, np.integer) and max(map(abs, (*low, *high))) > _WHOLE_MAX:
+    low = tuple(map(float, space.low.reshape(-1)))
+    high = tuple(map(float, space.high.reshape(-1)))
+    if np.issubdtype(space.dtype, np.integer) and max(map(abs, (*low, *high))) > _EXACT_INTEGER_MAX:
         return None
     return Box(low, high)
 
 
 def for_simulator(space: spaces.Space[Any]) -> Callable[[Actions], Actions]:
-    """A function that converts N actions of the rollout for a simulator with the action space ``space``.
+    """Returns a function that converts N actions of the rollout to the simulator's ``space``.
 
-    The result is a copy, because a simulator may write into its actions.
+    The function returns a copy, because a simulator may write into its actions.
     """
-    shape, dtype = tuple(space.shape or ()), np.dtype(space.dtype)
+    shape = tuple(space.shape or ())
+    dtype = np.dtype(space.dtype)
     if not isinstance(space, spaces.Box):
         start = starts(space)
-        return lambda actions: (
-            (actions.reshape(-1, len(start)) + start).astype(dtype, copy=False).reshape(-1, *shape)
-        )
-    # In the type of the space, because conversion changes bounds: 0.1 as a float32 is above 0.1.
-    between = np.result_type(np.float32, space.dtype)
-    low, high = space.low.reshape(-1).astype(between), space.high.reshape(-1).astype(between)
-    whole = bool(np.issubdtype(space.dtype, np.integer))
+
+        def add_start(actions: Actions) -> Actions:
+            shifted: Actions = actions.reshape(-1, len(start)) + start
+            return shifted.astype(dtype, copy=False).reshape(-1, *shape)
+
+        return add_start
+
+    # Clip with at least the precision of the space, because a conversion changes the bounds: 0.1 as
+    # a float32 is above 0.1.
+    clip_dtype = np.result_type(np.float32, space.dtype)
+    low = space.low.reshape(-1).astype(clip_dtype)
+    high = space.high.reshape(-1).astype(clip_dtype)
+    is_integer = bool(np.issubdtype(space.dtype, np.integer))
 
     def clip(actions: Actions) -> Actions:
-        clipped: Actions = np.clip(actions.astype(between), low, high)
-        return (
-            (np.rint(clipped) if whole else clipped).astype(dtype, copy=False).reshape(-1, *shape)
-        )
+        clipped: Actions = np.clip(actions.astype(clip_dtype), low, high)
+        if is_integer:
+            clipped = np.rint(clipped)
+        return clipped.astype(dtype, copy=False).reshape(-1, *shape)
 
     return clip
 
 
 def sizes(space: spaces.Space[Any]) -> tuple[int, ...]:
-    """The number of values of each component of a Discrete, MultiDiscrete or MultiBinary ``space``, flattened."""
+    """Returns the number of possible values of each component of ``space``, flattened.
+
+    ``space`` is a Discrete, MultiDiscrete or MultiBinary space of Gymnasium.
+    """
     if isinstance(space, spaces.MultiBinary):
         return (2,) * int(np.prod(space.shape))
     counts: Any = space.n if isinstance(space, spaces.Discrete) else space.nvec  # type: ignore[attr-defined]
@@ -146,12 +160,16 @@ def sizes(space: spaces.Space[Any]) -> tuple[int, ...]:
 
 
 def starts(space: spaces.Space[Any]) -> NDArray[np.int64]:
-    """The lowest value of each of these components."""
+    """Returns the lowest value of each component of a discrete ``space``, flattened."""
     return np.zeros(len(sizes(space)), np.int64) + np.ravel(getattr(space, "start", 0))
 
 
-def in_words(numbers: ArrayLike) -> str:
-    """``numbers`` as text that nodes compare; only one if all are equal."""
-    distinct = np.unique(numbers)  # the bounds of an image are many
-    found = [f"{number:.7g}" for number in (distinct if len(distinct) == 1 else np.ravel(numbers))]
-    return found[0] if len(set(found)) == 1 else f"({', '.join(found)})"
+def format_numbers(numbers: ArrayLike) -> str:
+    """Formats ``numbers`` as a string that nodes compare. If all are equal, it shows only one."""
+    distinct = np.unique(numbers)
+    # An image has a bound for every pixel, so don't format all numbers if they are equal.
+    shown = distinct if len(distinct) == 1 else np.ravel(numbers)
+    strings = [f"{number:.7g}" for number in shown]
+    if len(set(strings)) == 1:
+        return strings[0]
+    return f"({', '.join(strings)})"

@@ -1,4 +1,7 @@
-"""Records the rewards of a ``ParallelEnv`` below its wrappers. Import it only for such an environment, because it needs PettingZoo."""
+"""Records the raw rewards of a ``ParallelEnv``, before its wrappers change them.
+
+This module needs the optional package PettingZoo, so import it only for such an environment.
+"""
 
 from __future__ import annotations
 
@@ -13,25 +16,35 @@ from zpala.rl.environments.returned_values import single_number, values_of
 
 
 class InnerAgentRewards(BaseParallelWrapper):  # type: ignore[misc]
-    """The innermost wrapper: sums the rewards of each agent, as ``InnerRewards`` does for a single one."""
+    """The innermost wrapper of a ``ParallelEnv``. It sums the raw rewards of each agent.
+
+    ``InnerRewards`` does the same for an environment with a single agent.
+    """
 
     def __init__(self, env: Any) -> None:
         super().__init__(env)
         self._totals: dict[Hashable, float] = {}
-        self._several = False
+        self._has_non_scalar_rewards = False
 
     def step(self, actions: Any) -> Any:
         returned = values_of("step", self.env.step(actions), "as a ParallelEnv, ")
         try:
             for agent, reward in returned[1].items():
-                self._totals[agent] = self._totals.get(agent, 0.0) + single_number(
-                    reward, "the step"
-                )
-        except UnsupportedEnvironment:  # a wrapper may make one number of several
-            self._several = True
+                total = self._totals.get(agent, 0.0)
+                self._totals[agent] = total + single_number(reward, "the step")
+        except UnsupportedEnvironment:  # An outer wrapper may combine several rewards into one.
+            self._has_non_scalar_rewards = True
         return returned
 
-    def taken(self, rewards: Mapping[Hashable, Any]) -> Mapping[Hashable, Any]:
-        """The sums since the last call; if the environment's rewards aren't finite numbers, ``rewards``, which the wrappers returned."""
-        totals, self._totals = self._totals, {}
-        return totals if math.isfinite(sum(totals.values())) and not self._several else rewards
+    def pop_raw_rewards(self, rewards: Mapping[Hashable, Any]) -> Mapping[Hashable, Any]:
+        """Returns each agent's sum of raw rewards since the last call, and resets the sums.
+
+        Args:
+            rewards: The rewards that the wrappers returned. They are the result if the raw rewards
+                are not single, finite numbers.
+        """
+        totals = self._totals
+        self._totals = {}
+        if self._has_non_scalar_rewards or not math.isfinite(sum(totals.values())):
+            return rewards
+        return totals

@@ -1,7 +1,10 @@
-"""Steps simulations with many agents, PettingZoo's ``ParallelEnv``. All agents share the policy, and each is a column of the rollout.
+"""Steps simulations with many agents (PettingZoo's ``ParallelEnv``).
 
-``Simulation`` presents one of them as a Gymnasium environment, so that episodes, errors, replacements and attributes are handled as for
-any other. ``AgentEnvironments`` spreads its results over the columns. The section "Many agents" of ``zpala/rl/README.md`` has the rules.
+All agents share the policy, and each agent has its own column in the rollout.
+
+``Simulation`` makes a ``ParallelEnv`` look like one Gymnasium environment, so that episodes,
+errors, replacements and attributes are handled as for any other environment. ``AgentEnvironments``
+spreads its results over the columns.
 """
 
 from __future__ import annotations
@@ -19,13 +22,16 @@ from zpala.rl.environments.plain import PlainEnvironments
 from zpala.rl.environments.returned_values import single_number, values_of
 from zpala.rl.environments.stepping import MASK, NOT_FINITE, Episode, StepRow
 
-# SuperSuit's wrappers
+# The SuperSuit wrapper that gives all agents the same space, for error messages.
 _PADDING = {"observation_space": "pad_observations_v0", "action_space": "pad_action_space_v0"}
 _REWARD_MAX = float(np.finfo(np.float32).max)
 
 
 class Outcome(NamedTuple):
-    """The results of one step for the A possible agents. They are 0 and False for agents that were absent before the step."""
+    """The results of one step for each of the A possible agents.
+
+    The entries are 0 and False for agents that were not active before the step.
+    """
 
     reward: NDArray[np.float32]  # [A]
     terminated: NDArray[np.bool_]  # [A]
@@ -33,24 +39,37 @@ class Outcome(NamedTuple):
 
 
 class Scene(NamedTuple):
-    """The observation of a ``Simulation``. Agents are numbered by their position in ``possible_agents``."""
+    """The observation of a ``Simulation``: what all its agents see after a reset or step.
 
-    # of the agents that are present or have just left; the latter may be missing
+    Agents are numbered by their position in ``possible_agents``.
+
+    Attributes:
+        observations: The observation of each agent that is active or has just left. An agent that
+            has left may have none.
+        masks: The action mask that belongs to each observation, or None.
+        active: bool[A], True for the agents that choose an action in the next step.
+        outcome: The results of the step, or None after a reset.
+    """
+
     observations: dict[int, Any]
-    masks: dict[int, Any]  # the action mask of each observation, or None
-    present: NDArray[np.bool_]  # [A] the agents that decide in the next step
-    outcome: Outcome | None  # None after a reset
+    masks: dict[int, Any]
+    active: NDArray[np.bool_]
+    outcome: Outcome | None
 
 
 class Simulation(gymnasium.Env[Any, Any]):
-    """A ``ParallelEnv`` as one Gymnasium environment. The spaces are those of one agent.
+    """Wraps a ``ParallelEnv`` as one Gymnasium environment with the spaces of one agent.
 
-    ``step`` takes the actions [A, ...] of all possible agents. It returns a ``Scene``, the change of the episode's return, and, once no
-    agent is left, ``truncated`` with the episode's metrics as ``info``.
+    ``step`` takes the actions [A, ...] of all possible agents. It returns a ``Scene`` as the
+    observation, and the change of the episode's return as the reward. When no agent is left, it
+    sets ``truncated`` and returns the episode's metrics as ``info``.
 
     Args:
+        env: The ``ParallelEnv``, including its wrappers.
         max_episode_steps: All agents are truncated after this many steps.
-        inner: The ``InnerAgentRewards`` below the wrappers of ``env``, if it has any. Returns consist of its rewards.
+        inner: The ``InnerAgentRewards`` below the wrappers of ``env``, if it has wrappers. The
+            episode's return is computed from its raw rewards.
+
     Raises:
         UnsupportedEnvironment: ``env`` has no ``possible_agents``, or their spaces differ.
     """
@@ -60,19 +79,20 @@ class Simulation(gymnasium.Env[Any, Any]):
         self.possible_agents: list[Hashable] = list(getattr(env, "possible_agents", None) or ())
         if not self.possible_agents:
             raise UnsupportedEnvironment(
-                f"{type(env.unwrapped).__name__} has no possible_agents. Set it in __init__ to a list of all agents that can ever appear"
+                f"{type(env.unwrapped).__name__} has no possible_agents. "
+                "Set it in __init__ to a list of all agents that can ever appear"
             )
         self.observation_space = self._shared_space("observation_space")
         self.action_space = self._shared_space("action_space")
         self.metadata = getattr(env, "metadata", {})
         self._max_episode_steps = max_episode_steps
-        self._numbers = {agent: number for number, agent in enumerate(self.possible_agents)}
-        self._inner = inner
-        self._present: list[Hashable] = []
-        # of the agents that have been present in this episode
+        self._agent_numbers = {agent: number for number, agent in enumerate(self.possible_agents)}
+        self._inner_rewards = inner
+        self._active: list[Hashable] = []
+        # The return of every agent that has been active in this episode.
         self._returns: dict[Hashable, float] = {}
-        self._last_infos: dict[Hashable, Any] = {}  # of the agents that have left
-        self._return = 0.0
+        self._last_infos: dict[Hashable, Any] = {}  # The last info of every agent that has left.
+        self._return = 0.0  # The episode's return, which is the mean of ``_returns``.
         self._steps = 0
 
     @property
@@ -83,55 +103,67 @@ class Simulation(gymnasium.Env[Any, Any]):
         self, *, seed: int | None = None, options: dict[str, Any] | None = None
     ) -> tuple[Scene, dict[str, Any]]:
         observations, infos = _dictionaries("reset", self.env.reset(seed=seed))
-        self._present = [agent for agent in self._listed() if agent in observations]
-        if not self._present:
+        self._active = [agent for agent in self._listed_agents() if agent in observations]
+        if not self._active:
             raise UnsupportedEnvironment(
-                "the reset returned no observation for any agent in env.agents. An episode needs at least one"
+                "the reset returned no observation for any agent in env.agents. "
+                "An episode needs at least one"
             )
-        if self._inner is not None:
-            self._inner.taken({})  # rewards of steps that a wrapper has made in the reset
-        self._returns = dict.fromkeys(self._present, 0.0)
+        if self._inner_rewards is not None:
+            # Discard the rewards of steps that a wrapper made in the reset.
+            self._inner_rewards.pop_raw_rewards({})
+        self._returns = dict.fromkeys(self._active, 0.0)
         self._last_infos = {}
         self._return = 0.0
         self._steps = 0
-        return self._scene(self._present, observations, infos, None), {}
+        return self._scene(self._active, observations, infos, None), {}
 
     def step(self, action: NDArray[Any]) -> tuple[Scene, float, bool, bool, dict[str, Any]]:
-        returned = self.env.step({agent: action[self._numbers[agent]] for agent in self._listed()})
+        returned = self.env.step(
+            {agent: action[self._agent_numbers[agent]] for agent in self._listed_agents()}
+        )
         observations, rewards, terminations, truncations, infos = _dictionaries("step", returned)
         self._steps += 1
-        acted = self._present
+        acted = self._active
         staying = [
             agent
-            for agent in self._listed()
+            for agent in self._listed_agents()
             if not terminations.get(agent) and not truncations.get(agent)
         ]
         if self._steps == self._max_episode_steps:
             staying = []
-        self._present = [agent for agent in staying if agent in observations]
+        self._active = [agent for agent in staying if agent in observations]
 
         count = len(self.possible_agents)
         outcome = Outcome(
-            np.zeros(count, np.float32), np.zeros(count, np.bool_), np.zeros(count, np.bool_)
+            reward=np.zeros(count, np.float32),
+            terminated=np.zeros(count, np.bool_),
+            truncated=np.zeros(count, np.bool_),
         )
         for agent in acted:
-            number = self._numbers[agent]
+            number = self._agent_numbers[agent]
             outcome.reward[number] = _reward_of(agent, rewards)
             if agent not in staying:
                 outcome.terminated[number] = bool(terminations.get(agent))
                 outcome.truncated[number] = not terminations.get(agent)
-                self._last_infos[agent] = _copied(infos.get(agent))
+                self._last_infos[agent] = _copy_of_info(infos.get(agent))
             elif agent not in observations:
                 raise UnsupportedEnvironment(
-                    f"the step returned no observation for the agent {agent!r}, which is still in env.agents"
+                    f"the step returned no observation for the agent {agent!r}, "
+                    "which is still in env.agents"
                 )
 
-        gain = self._add_to_return(rewards if self._inner is None else self._inner.taken(rewards))
-        scene = self._scene([*acted, *self._present], observations, infos, outcome)
-        if self._present:
-            return scene, gain, False, False, {}
-        shared = {name: value for name, value in infos.items() if name not in self._numbers}
-        return scene, gain, False, True, mean_info(self._last_infos.values()) | shared
+        raw_rewards = (
+            rewards if self._inner_rewards is None else self._inner_rewards.pop_raw_rewards(rewards)
+        )
+        return_change = self._add_to_return(raw_rewards)
+        scene = self._scene([*acted, *self._active], observations, infos, outcome)
+        if self._active:
+            return scene, return_change, False, False, {}
+        shared_info = {
+            name: value for name, value in infos.items() if name not in self._agent_numbers
+        }
+        return scene, return_change, False, True, mean_info(self._last_infos.values()) | shared_info
 
     def render(self) -> Any:
         return self.env.render()
@@ -140,35 +172,43 @@ class Simulation(gymnasium.Env[Any, Any]):
         self.env.close()
 
     def _shared_space(self, method: str) -> gymnasium.Space[Any]:
-        """The space that ``method`` returns for every agent."""
+        """Returns the space that the environment's ``method`` gives, if all agents share it."""
         first, *others = self.possible_agents
         space_of = getattr(self.env, method)
         space = space_of(first) if callable(space_of) else None
         if not isinstance(space, gymnasium.Space):
             raise UnsupportedEnvironment(
-                f"{method} must be a method that takes an agent and returns a space of gymnasium.spaces"
+                f"{method} must be a method that takes an agent and returns a space of "
+                "gymnasium.spaces"
             )
         for agent in others:
             if space_of(agent) != space:
                 raise UnsupportedEnvironment(
-                    f"all agents share one policy, but the {method} of {first!r} is {space}, and that of {agent!r} is {space_of(agent)}. "
-                    f"Pad them with SuperSuit: pip install supersuit, and add --wrapper supersuit:{_PADDING[method]}"
+                    f"all agents share one policy, but the {method} of {first!r} is {space}, "
+                    f"and that of {agent!r} is {space_of(agent)}. "
+                    "Pad them with SuperSuit: pip install supersuit, "
+                    f"and add --wrapper supersuit:{_PADDING[method]}"
                 )
         return space
 
-    def _listed(self) -> list[Hashable]:
-        """The environment's ``agents``. Some environments leave agents there that have ended, and expect actions for them."""
+    def _listed_agents(self) -> list[Hashable]:
+        """Returns ``env.agents``, after checking that all of them are possible agents.
+
+        Some environments keep agents in this list after they have ended, and expect actions for
+        them.
+        """
         agents = list(self.env.agents)
         for agent in agents:
-            if agent not in self._numbers:
+            if agent not in self._agent_numbers:
                 raise UnsupportedEnvironment(
-                    f"the agent {agent!r} is not in possible_agents. List all agents that can ever appear there"
+                    f"the agent {agent!r} is not in possible_agents. "
+                    "List all agents that can ever appear there"
                 )
         return agents
 
     def _add_to_return(self, rewards: Mapping[Hashable, Any]) -> float:
         """Adds ``rewards`` to the agents' returns, and returns the change of their mean."""
-        for agent in self._present:
+        for agent in self._active:
             self._returns.setdefault(agent, 0.0)
         for agent in self._returns:
             self._returns[agent] += _reward_of(agent, rewards)
@@ -184,33 +224,37 @@ class Simulation(gymnasium.Env[Any, Any]):
         outcome: Outcome | None,
     ) -> Scene:
         scene = Scene({}, {}, np.zeros(len(self.possible_agents), np.bool_), outcome)
-        scene.present[[self._numbers[agent] for agent in self._present]] = True
+        scene.active[[self._agent_numbers[agent] for agent in self._active]] = True
         for agent in agents:
             if observations.get(agent) is not None:
-                scene.observations[self._numbers[agent]] = observations[agent]
-                scene.masks[self._numbers[agent]] = agent_mask(
-                    observations[agent], infos.get(agent)
-                )
+                number = self._agent_numbers[agent]
+                scene.observations[number] = observations[agent]
+                scene.masks[number] = agent_mask(observations[agent], infos.get(agent))
         return scene
 
 
 class AgentEnvironments(PlainEnvironments):
-    """n ``Simulation`` objects. Actions, observations and rows have n x A columns, those of a simulation next to each other.
+    """Steps n ``Simulation`` objects with A possible agents each.
 
-    The column of an absent agent is not valid. It repeats the observation of an agent that is present, so that networks and running
-    statistics see only observations that the simulator has made.
+    Actions, observations and rows have n x A columns. The columns of one simulation are adjacent.
+
+    The column of an inactive agent is marked as not valid. It repeats the observation of an active
+    agent, so that networks and running statistics see only observations that the simulator made.
     """
 
     def reset(self, observation_out: NDArray[Any]) -> None:
         cells = (self.num_envs, self.spec.agents)
-        self._present = np.zeros(cells, np.bool_)
-        # observation of each agent
-        self._newest = np.zeros((*cells, *self.spec.observation_shape), self.spec.observation_dtype)
+        self._active = np.zeros(cells, np.bool_)
+        # The latest observation of each agent.
+        self._latest_observations = np.zeros(
+            (*cells, *self.spec.observation_shape), self.spec.observation_dtype
+        )
         super().reset(self._by_simulation(observation_out))
 
     def step(self, actions: NDArray[Any], row: StepRow) -> list[Episode]:
-        self._agents = agents = StepRow(*map(self._by_simulation, row))
-        agents.valid[...] = self._present
+        agents = StepRow(*map(self._by_simulation, row))
+        self._agent_row = agents
+        agents.valid[...] = self._active
         simulations = StepRow(
             next_observation=agents.next_observation,
             reward=np.zeros(self.num_envs, np.float32),
@@ -225,12 +269,12 @@ class AgentEnvironments(PlainEnvironments):
         super().renew(environment, seed, self._by_simulation(observation_out))
 
     def acting(self) -> NDArray[np.bool_]:
-        return self._present.flatten()
+        return self._active.flatten()
 
     def offers_masks(self, seed: Any) -> bool:
         try:
             scene, _ = self._simulators[0].reset(seed=seed)
-        except Exception:  # of any type: the next reset reports it
+        except Exception:  # The next reset reports the error.
             return False
         sizes = getattr(self.spec.actions, "sizes", ())
         return bool(sizes) and any(mask is not None for mask in scene.masks.values())
@@ -242,60 +286,67 @@ class AgentEnvironments(PlainEnvironments):
         self, i: int, observation: Scene, info: Any, rows: NDArray[Any], terminated: bool = False
     ) -> None:
         scene = observation
-        if len(scene.present) != self.spec.agents:
+        if len(scene.active) != self.spec.agents:
             raise UnsupportedEnvironment(
-                f"it has {len(scene.present)} possible_agents, but another has {self.spec.agents}. Use one list for all"
+                f"it has {len(scene.active)} possible_agents, but another has {self.spec.agents}. "
+                "Use one list for all"
             )
         for number in scene.observations:
             try:
                 self._store_agent(i, number, scene)
             except UnsupportedEnvironment as error:
                 raise UnsupportedEnvironment(f"{self._name(i, number)}: {error}") from None
-        rows[i] = self._newest[i]
+        rows[i] = self._latest_observations[i]
         if scene.outcome is not None:
-            self._agents.reward[i], self._agents.terminated[i], self._agents.truncated[i] = (
-                scene.outcome
-            )
-            self._agents.final_observation[i] = self._newest[i]
-        self._present[i] = scene.present
-        if scene.present.any():
-            rows[i, ~scene.present] = rows[i, scene.present.argmax()]
+            self._agent_row.reward[i] = scene.outcome.reward
+            self._agent_row.terminated[i] = scene.outcome.terminated
+            self._agent_row.truncated[i] = scene.outcome.truncated
+            self._agent_row.final_observation[i] = self._latest_observations[i]
+        self._active[i] = scene.active
+        if scene.active.any():
+            rows[i, ~scene.active] = rows[i, scene.active.argmax()]
 
     def _store_agent(self, i: int, number: int, scene: Scene) -> None:
-        """Keeps the observation and the action mask of one agent of simulation ``i``."""
-        row = self._newest[i, number : number + 1]
+        """Stores the observation and the action mask of agent ``number`` of simulation ``i``."""
+        row = self._latest_observations[i, number : number + 1]
         terminated = scene.outcome is not None and bool(scene.outcome.terminated[number])
         mask = scene.masks[number]
         self.pack(scene.observations[number], row)
-        self.pack_mask(row[0], mask, terminated or (mask is None and not scene.present[number]))
-        if problem := self._packing.not_finite(self._seen(row)):
-            self._seen(row)[...] = 0
-            if not terminated:  # see ``_check_observations``
+        needs_no_mask = terminated or (mask is None and not scene.active[number])
+        self.pack_mask(row[0], mask, needs_no_mask)
+        if problem := self._packing.not_finite(self._without_masks(row)):
+            self._without_masks(row)[...] = 0
+            if not terminated:  # ``_check_observations`` explains why a terminal one is allowed.
                 raise ValueError(f"{self._name(i, number)}: {problem}, {NOT_FINITE}")
 
     def _name(self, i: int, number: int) -> str:
         return f"agent {self._simulators[i].possible_agents[number]!r}"
 
     def _by_simulation(self, columns: NDArray[Any]) -> NDArray[Any]:
-        """A view [n, A, ...] of ``columns`` [n x A, ...]."""
+        """Returns a view [n, A, ...] of ``columns`` [n x A, ...]."""
         return columns.reshape(self.num_envs, self.spec.agents, *columns.shape[1:])
 
 
 def agent_mask(observation: Any, info: Any) -> Any:
-    """The action mask in the ``info`` or the ``observation`` of one agent; None without one."""
+    """Returns the action mask from one agent's ``info`` or ``observation``, or None."""
     if isinstance(info, Mapping) and info.get(MASK) is not None:
         return info[MASK]
     return observation.get(MASK) if isinstance(observation, Mapping) else None
 
 
 def _dictionaries(call: str, returned: Any) -> list[Mapping[Any, Any]]:
-    """The values that ``call``, "reset" or "step", returned. Raises UnsupportedEnvironment unless each is a dictionary."""
+    """Returns the values that ``call`` ("reset" or "step") of a ``ParallelEnv`` returned.
+
+    Raises:
+        UnsupportedEnvironment: One of the values is not a dictionary.
+    """
     values = list(values_of(call, returned, "as a ParallelEnv, "))
-    values[-1] = values[-1] or {}  # infos may be None
+    values[-1] = values[-1] or {}  # The infos may be None.
     for value in values:
         if not isinstance(value, Mapping):
             raise UnsupportedEnvironment(
-                f"the {call} returned {value!r}. A ParallelEnv returns dictionaries with the agents as keys"
+                f"the {call} returned {value!r}. "
+                "A ParallelEnv returns dictionaries with the agents as keys"
             )
     return values
 
@@ -307,6 +358,6 @@ def _reward_of(agent: Hashable, rewards: Mapping[Hashable, Any]) -> float:
     return reward
 
 
-def _copied(info: Any) -> dict[str, Any]:
-    """A copy, because an environment may use the dictionary again."""
+def _copy_of_info(info: Any) -> dict[str, Any]:
+    """Returns a copy of ``info``, because an environment may reuse the dictionary."""
     return dict(info) if isinstance(info, Mapping) else {}

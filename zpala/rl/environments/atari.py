@@ -1,4 +1,4 @@
-"""Atari games: settings of the protocol, lost lives and time limits."""
+"""Atari games: the settings of the emulator, lost lives and time limits."""
 
 from __future__ import annotations
 
@@ -19,10 +19,17 @@ from zpala.rl.environments.vector import VectorEnvironments
 
 @dataclass(frozen=True, slots=True)
 class AtariSettings:
-    """Settings of the protocol for all Atari games (Machado et al. 2018, arXiv 1709.06009, compare them).
+    """The settings of Atari games. Machado et al. 2018 (arXiv 1709.06009) compare the choices.
 
-    ``life_loss``: a lost life is ``terminated`` for learning, but the episode and its return continue (as in Mnih et al. 2015; Machado et
-    al. advise against it). The episode ends with the last life. Some games have no lives.
+    Attributes:
+        frame_skip: The number of emulator frames per env_step.
+        sticky_action_probability: The probability that the emulator repeats the previous action.
+        noop_max: The largest number of no-op actions at the start of an episode.
+        max_episode_frames: An episode is truncated after this many frames.
+        full_action_space: Whether to offer all actions of the console, not only those of the game.
+        life_loss: Whether a lost life counts as ``terminated`` for learning (as in Mnih et al.
+            2015; Machado et al. advise against it). The episode and its return continue until the
+            last life is lost. Some games have no lives.
     """
 
     frame_skip: int = 4
@@ -36,10 +43,14 @@ class AtariSettings:
 def atari_vector(
     rom: str, num_envs: int, num_threads: int, atari: AtariSettings, *, colour: bool = False
 ) -> VectorEnv[Any, Any, Any]:
-    """ALE's vector environment. ``colour``: observations u8[1, 210, 160, 3] for films, instead of the last four small grey frames."""
-    pictures: dict[str, Any] = (
-        {"img_height": 210, "img_width": 160, "grayscale": False, "stack_num": 1} if colour else {}
-    )
+    """Creates ALE's vector environment for the game ``rom``.
+
+    With ``colour``, an observation is one full-size frame u8[1, 210, 160, 3] for videos. Otherwise
+    it is a stack of the last four small grey frames.
+    """
+    frame_options: dict[str, Any] = {}
+    if colour:
+        frame_options = {"img_height": 210, "img_width": 160, "grayscale": False, "stack_num": 1}
     env: VectorEnv[Any, Any, Any] = AtariVectorEnv(
         rom,
         num_envs,
@@ -50,23 +61,25 @@ def atari_vector(
         autoreset_mode=AutoresetMode.SAME_STEP,
         frameskip=atari.frame_skip,
         noop_max=atari.noop_max,
-        episodic_life=False,  # would reset the game at every lost life
-        reward_clipping=False,  # returns need the raw rewards
-        **pictures,
+        episodic_life=False,  # True would reset the game at every lost life.
+        reward_clipping=False,  # Episode returns need the raw rewards.
+        **frame_options,
     )
     return env
 
 
 class AtariEnvironments(VectorEnvironments):
-    """Atari games, with two features that ALE's vector environment lacks: lost lives without a reset, and time limits in env_steps.
+    """Steps Atari games, and adds lost lives without a reset and time limits in env_steps.
 
-    ALE's ``episodic_life`` resets the game at every lost life, its ``life_loss_info`` doesn't distinguish lost lives from ended episodes,
-    and its time limit includes the initial no-ops.
+    ALE's vector environment lacks both. Its ``episodic_life`` resets the game at every lost life,
+    its ``life_loss_info`` doesn't distinguish lost lives from ended episodes, and its time limit
+    includes the initial no-ops.
 
     Args:
-        env: resets with ``AutoresetMode.SAME_STEP``.
-        life_loss: see ``AtariSettings``.
-        max_episode_steps: an episode is truncated after so many env_steps; None: only after ALE's own limit.
+        env: ALE's vector environment, with ``AutoresetMode.SAME_STEP``.
+        life_loss: Whether a lost life counts as ``terminated``; see ``AtariSettings``.
+        max_episode_steps: An episode is truncated after this many env_steps. With None, only ALE's
+            own limit applies.
     """
 
     def __init__(
@@ -94,24 +107,21 @@ class AtariEnvironments(VectorEnvironments):
 
     def step(self, actions: NDArray[Any], row: StepRow) -> list[Episode]:
         episodes = super().step(actions, row)
-        # After the end of an episode, the lives are those of the next one. Some games (Qbert) have 0 lives for some frames before the
-        # episode ends; this counts as one end, as in OpenAI baselines' EpisodicLifeEnv.
+        # When an episode has ended, ``lives`` already belongs to the next one. Some games (Qbert)
+        # have 0 lives for a few frames before the episode ends. That counts as one end, not two, as
+        # in OpenAI baselines' EpisodicLifeEnv.
         lives = self._info["lives"]
-        lost = (
-            (lives < self._lives)
-            & (lives > 0)
-            & ~(row.terminated | row.truncated)
-            & self._life_loss
-        )
-        # the length is 0 where an episode has just ended
-        cut = self._lengths >= self._max_episode_steps
-        row.terminated[lost] = True
-        row.truncated[cut] = True
-        row.final_observation[lost | cut] = row.next_observation[lost | cut]
+        ended = row.terminated | row.truncated
+        lost_life = (lives < self._lives) & (lives > 0) & ~ended & self._life_loss
+        # An episode that has just ended is not truncated again, because its length is 0 by now.
+        too_long = self._lengths >= self._max_episode_steps
+        row.terminated[lost_life] = True
+        row.truncated[too_long] = True
+        row.final_observation[lost_life | too_long] = row.next_observation[lost_life | too_long]
         self._lives = lives
-        if cut.any():
-            observation, info = self._simulators[0].reset(options={"reset_mask": cut})
-            row.next_observation[cut] = observation[cut]
+        if too_long.any():
+            observation, info = self._simulators[0].reset(options={"reset_mask": too_long})
+            row.next_observation[too_long] = observation[too_long]
             self._lives = info["lives"]
-            episodes += self._finish(cut)
+            episodes += self._finish(too_long)
         return episodes

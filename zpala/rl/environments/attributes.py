@@ -10,37 +10,45 @@ from zpala.rl.environments.inner_rewards import InnerRewards
 from zpala.rl.environments.layers import wrapped_by
 from zpala.rl.environments.stepping import EnvironmentSpec
 
-MISSING = object()  # stands for an attribute that doesn't exist
+MISSING = object()  # The placeholder for an attribute that doesn't exist.
 
 
 def owner_of(env: Any, name: str) -> Any:
-    """The outermost wrapper that stores the attribute ``name``, or the environment itself."""
-    while (inner := wrapped_by(env)) is not None and (
-        isinstance(env, InnerRewards) or not _stores(env, name)
-    ):
+    """Returns the outermost wrapper that stores the attribute ``name``, else the environment."""
+    while (inner := wrapped_by(env)) is not None:
+        if not isinstance(env, InnerRewards) and _stores(env, name):
+            break
         env = inner
     return env
 
 
 def _stores(holder: Any, name: str) -> bool:
-    """Whether ``holder`` has the attribute ``name`` and can change it. It may only show it, with a property or with ``__getattr__``."""
+    """Returns whether ``holder`` has the attribute ``name`` and can change it.
+
+    The result is False if ``holder`` only exposes the attribute, through a read-only property or
+    through ``__getattr__``.
+    """
     attribute = getattr_static(holder, name, MISSING)
     if isinstance(attribute, property):
         return attribute.fset is not None
     if attribute is MISSING:
-        return getattr_static(holder, "__setattr__") is not object.__setattr__ and hasattr(
-            holder, name
-        )
+        has_custom_setattr = getattr_static(holder, "__setattr__") is not object.__setattr__
+        return has_custom_setattr and hasattr(holder, name)
     return True
 
 
 def attribute_of(spec: EnvironmentSpec, env: Any, name: str) -> Any:
-    """The value of the attribute ``name`` of ``env`` or its wrappers. Raises UnsupportedEnvironment if it can't be changed."""
+    """Returns the value of the attribute ``name`` of ``env`` or its wrappers.
+
+    Raises:
+        UnsupportedEnvironment: The attribute doesn't exist or can't be changed.
+    """
     owner = owner_of(env, name)
-    value = changeable(spec, name, getattr(owner, name, MISSING))
+    value = check_changeable(spec, name, getattr(owner, name, MISSING))
     if not _stores(owner, name):
         raise UnsupportedEnvironment(
-            f"environment {spec.id!r}: {name!r} can only be read, through a property or __getattr__ of {type(owner).__name__}. "
+            f"environment {spec.id!r}: {name!r} can only be read, "
+            f"through a property or __getattr__ of {type(owner).__name__}. "
             "Write a property with a setter"
         )
     return value
@@ -53,11 +61,16 @@ def set_attributes(env: Any, pending: dict[str, Any]) -> None:
     pending.clear()
 
 
-def changeable(spec: EnvironmentSpec, name: str, value: Any) -> Any:
-    """``value`` of the attribute ``name``. Raises UnsupportedEnvironment if it is missing or a method."""
+def check_changeable(spec: EnvironmentSpec, name: str, value: Any) -> Any:
+    """Returns ``value``, the value of the attribute ``name``, after checking it.
+
+    Raises:
+        UnsupportedEnvironment: ``value`` is ``MISSING`` or a method.
+    """
     if value is MISSING or callable(value):
         problem = "has no attribute" if value is MISSING else "has a method, not an attribute,"
         raise UnsupportedEnvironment(
-            f"environment {spec.id!r} {problem} {name!r}. Set it in __init__ of the environment or a wrapper"
+            f"environment {spec.id!r} {problem} {name!r}. "
+            "Set it in __init__ of the environment or a wrapper"
         )
     return value

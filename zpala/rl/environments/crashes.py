@@ -1,10 +1,13 @@
-"""Tells a simulator that fails now and then from a mistake in the user's code, and logs the crashes of a node.
+"""Logs the crashes of a node's simulators, and decides when they end the run.
 
-A crash is an exception of a simulator, a value that is not finite, a timeout, or the end of a worker's process. Crashes end the run if
+A simulator that fails now and then is replaced, but a mistake in the user's code must end the run.
+A crash is an exception of a simulator, a value that is not finite, a timeout, or the end of a
+worker's process. Crashes end the run if
 
 * ``REPLACEMENTS_MAX`` replacements of one instance in a row fail before their first step,
 * all episodes so far have crashed in the same step, and no instance has got further, or
-* clearly more than half of the recent episodes crash. A crash that the policy is penalised for doesn't count here.
+* clearly more than half of the recent episodes crash. A crash that the policy is penalised for
+  doesn't count here.
 """
 
 from __future__ import annotations
@@ -23,14 +26,17 @@ from zpala.system.locks import ForkSafeLock
 from zpala.system.user_code.imports import raised_at
 
 REPLACEMENTS_MAX = 6
-_TOLERATED = 5  # crashes, beyond one for each environment, that both rules about episodes ignore
-_TOLERATED_WITH_PENALTY = 200  # with a penalty, the policy must first find a safe action by chance
-# no safe action is to be expected after these
-_TYPOS = (NameError, AttributeError, TypeError, ImportError)
+# The two rules about episodes ignore one crash per environment, and this many more.
+_TOLERATED = 5
+# With a crash penalty, random exploration needs time to find a safe action.
+_TOLERATED_WITH_PENALTY = 200
+# These exceptions suggest a mistake in the code, which no safe action would avoid.
+_TYPO_ERRORS = (NameError, AttributeError, TypeError, ImportError)
 _RECENT_EPISODES = 1000
-_DEVIATIONS = 3.0  # by which crashes must outnumber other episodes
-_FIRST_LINES = 20  # crashes that are all logged
-_LINE_INTERVAL_S = 30.0  # between the log lines of later crashes
+# Crashes must outnumber the other episodes by this many standard deviations to end the run.
+_DEVIATIONS = 3.0
+_ALWAYS_LOGGED = 20  # Each of the first N crashes is logged.
+_LOG_INTERVAL_S = 30.0  # Later crashes are logged at most once in this interval.
 
 _log = logging.getLogger(__name__)
 _lock = ForkSafeLock()
@@ -38,15 +44,21 @@ _lock = ForkSafeLock()
 
 @dataclass(frozen=True, slots=True)
 class Crash:
-    """The failure of one simulator. It has only text, so a worker can send it to a node that can't import the exception's class.
+    """The failure of one simulator.
+
+    It describes the exception with strings only, so that a worker can send it to a node that can't
+    import the exception's class.
 
     Attributes:
-        environment: The index in [0, n) of the environment that failed; None if it is unknown, as in a vector environment.
-        text: One line with the instance, its step and the problem.
-        traceback: The formatted exception; empty if there was none.
+        environment: The index in [0, n) of the environment that failed. It is None if that is
+            unknown, as in a vector environment.
+        text: One line that names the instance, its step and the problem.
+        traceback: The formatted exception, or an empty string if there was none.
         in_step: Whether a step failed. Only then can an action be the cause.
-        fatal: Whether the other environments of the same process or vector environment are lost, too.
-        is_typo: Whether the type of the exception suggests a mistake in the code rather than a failure of the simulation.
+        fatal: Whether the other environments of the same process or vector environment are lost,
+            too.
+        is_typo: Whether the type of the exception suggests a mistake in the code rather than a
+            failure of the simulation.
     """
 
     environment: int | None
@@ -66,15 +78,14 @@ class Crash:
         in_step: bool = False,
         fatal: bool = False,
     ) -> Crash:
-        """Describes the exception ``error``. ``where`` begins the text."""
-        text = f"{where} {type(error).__name__}: {error}{raised_at(error)}"
+        """Returns the crash for the exception ``error``. Its text starts with ``where``."""
         return cls(
             environment,
-            text,
-            "".join(traceback.format_exception(error)).rstrip(),
-            in_step,
-            fatal,
-            isinstance(error, _TYPOS),
+            text=f"{where} {type(error).__name__}: {error}{raised_at(error)}",
+            traceback="".join(traceback.format_exception(error)).rstrip(),
+            in_step=in_step,
+            fatal=fatal,
+            is_typo=isinstance(error, _TYPO_ERRORS),
         )
 
     def cause(self) -> SimulatorTraceback | None:
@@ -83,15 +94,17 @@ class Crash:
 
 
 class SimulatorTraceback(Exception):
-    """Carries the traceback of a simulator as text, because the exception may have been raised in another process."""
+    """Carries a simulator's traceback as a string, because it may come from another process."""
 
 
 class CrashMonitor:
-    """The crashes of all environments of one node or evaluation. Any thread may use it. See the top of this file for the rules.
+    """Counts and logs the crashes of all environments of one node or evaluation.
+
+    The module's docstring says when crashes end the run. Any thread may use the monitor.
 
     Args:
-        num_envs: The number of these environments.
-        penalty: With a penalty, a crash in a step is a terminal step with the reward ``-penalty``.
+        num_envs: The number of environments that report to this monitor.
+        penalty: If given, a crash in a step becomes a terminal step with the reward ``-penalty``.
 
     Attributes:
         has_finished: Whether any episode has ended without a crash.
@@ -101,16 +114,17 @@ class CrashMonitor:
         self.penalty = penalty
         self.has_finished = False
         self._num_envs = num_envs
-        # of the recent episodes, the newest first
+        # Whether each of the recent episodes crashed, the newest first.
         self._crashed: deque[bool] = deque(maxlen=_RECENT_EPISODES + 2 * num_envs)
         self._count = 0
-        self._longest = 0  # steps of the longest episode, finished or not
-        self._shortest_crashed = math.inf  # steps of the shortest episode that has crashed
+        self._longest_length = 0  # The length of the longest episode, finished or not.
+        # The length of the shortest episode that has crashed.
+        self._shortest_crashed_length = math.inf
         self._logged_places: set[tuple[str, ...]] = set()
         self._logged_at = -math.inf
 
     def penalises(self, crash: Crash) -> bool:
-        """Whether ``crash`` becomes a terminal step with the penalty."""
+        """Returns whether ``crash`` becomes a terminal step with the penalty."""
         return self.penalty is not None and crash.in_step and crash.environment is not None
 
     def episodes_finished(self, count: int) -> None:
@@ -120,22 +134,24 @@ class CrashMonitor:
             self.has_finished = True
 
     def episode_reached(self, length: int) -> None:
-        """Notes that a running episode has ``length`` steps. This matters only until ``has_finished``."""
+        """Records the length of a running episode. It matters only until one has finished."""
         with _lock:
-            self._longest = max(self._longest, length)
+            self._longest_length = max(self._longest_length, length)
 
     def crashed(self, crash: Crash, length: int) -> None:
-        """Logs and counts a crash after ``length`` steps of an episode. Raises EnvironmentFailed if the run must end."""
+        """Logs and counts a crash that happened after ``length`` steps of an episode.
+
+        Raises:
+            EnvironmentFailed: The crashes are so frequent that the run must end.
+        """
         with _lock:
             self._log(crash)
             self._crashed.appendleft(not self.penalises(crash))
-            self._shortest_crashed = min(self._shortest_crashed, length)
-            stuck = not self.has_finished and self._longest <= self._shortest_crashed
-            tolerated = (
-                _TOLERATED_WITH_PENALTY
-                if self.penalises(crash) and not crash.is_typo
-                else _TOLERATED
-            )
+            self._shortest_crashed_length = min(self._shortest_crashed_length, length)
+            stuck = not self.has_finished and self._longest_length <= self._shortest_crashed_length
+            tolerated = _TOLERATED
+            if self.penalises(crash) and not crash.is_typo:
+                tolerated = _TOLERATED_WITH_PENALTY
             if stuck and len(self._crashed) > self._num_envs + tolerated:
                 problem = f"All {len(self._crashed)} episodes so far have crashed in this step"
                 raise EnvironmentFailed(
@@ -147,16 +163,24 @@ class CrashMonitor:
                 ) from crash.cause()
 
     def replacement_failed(self, crash: Crash, attempts: int) -> None:
-        """Logs that a new instance could not be created or reset. Raises EnvironmentFailed after too many ``attempts`` in a row."""
+        """Logs that a new instance could not be created or reset.
+
+        Raises:
+            EnvironmentFailed: ``attempts``, the number of failures in a row, has reached the limit.
+        """
         if attempts >= REPLACEMENTS_MAX:
             raise EnvironmentFailed(
-                f"{crash.text}. {attempts} replacements in a row have failed before their first step"
+                f"{crash.text}. {attempts} replacements in a row have failed before "
+                "their first step"
             ) from crash.cause()
         with _lock:
             self._log(crash)
 
     def _most_episodes_crash(self) -> bool:
-        """A sign test of the last N episodes, for every N. Crashed episodes end first, so the running ones count as good ones."""
+        """Returns whether a sign test finds mostly crashes in the last N episodes, for any N.
+
+        Episodes that crash end sooner than others, so every running episode counts as a good one.
+        """
         lead = np.cumsum(np.where(self._crashed, 1, -1)) - self._num_envs - _TOLERATED
         episodes = np.arange(1, len(lead) + 1)
         return bool((lead > _DEVIATIONS * np.sqrt(episodes)).any())
@@ -164,16 +188,22 @@ class CrashMonitor:
     def _advice(self, crash: Crash) -> str:
         if self.penalty is not None or not crash.in_step:
             return ""
-        return ". If actions cause this, set environment.crash_penalty; if episodes never end, environment.max_episode_steps"
+        return (
+            ". If actions cause this, set environment.crash_penalty; "
+            "if episodes never end, environment.max_episode_steps"
+        )
 
     def _log(self, crash: Crash) -> None:
-        """Logs each traceback once. Messages often contain numbers, so only the places in the code are compared."""
+        """Logs a crash, with its traceback if that is new.
+
+        Tracebacks are compared by their places in the code, because messages often contain numbers.
+        """
         self._count += 1
         places = tuple(line for line in crash.traceback.splitlines() if line.startswith('  File "'))
         line = f"{crash.text}. Replacing it (crash {self._count:,})"
         if places and places not in self._logged_places:
             self._logged_places.add(places)
             _log.warning("%s\n%s", line, crash.traceback)
-        elif self._count <= _FIRST_LINES or time.monotonic() - self._logged_at > _LINE_INTERVAL_S:
+        elif self._count <= _ALWAYS_LOGGED or time.monotonic() - self._logged_at > _LOG_INTERVAL_S:
             self._logged_at = time.monotonic()
             _log.warning("%s", line)

@@ -1,6 +1,6 @@
-"""Metrics of the environment itself: numbers and booleans in ``info`` at the end of an episode.
+"""Metrics that the environment reports: numbers and booleans in ``info`` at an episode's end.
 
-``info["is_success"]`` becomes ``env/is_success``.
+For example, ``info["is_success"]`` becomes the metric ``env/is_success``.
 """
 
 from __future__ import annotations
@@ -11,12 +11,15 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-NAMES_MAX = 32  # of one run
-_LENGTH_MAX = 80  # characters of a name
-_VALUE_MAX = 3e38  # of a 32-bit float, as TensorBoard has them; sums of such values are finite
-WHOLE = "info of each environment"  # by its index, in the info of a vector environment
-# Written by Gymnasium, its wrappers, Stable-Baselines3, ALE, EnvPool and ManiSkill.
-_OTHERS = frozenset(
+NAMES_MAX = 32  # The largest number of different metrics in one run.
+_LENGTH_MAX = 80  # The largest number of characters in a metric's name.
+# The largest value that is reported. It fits TensorBoard's float32, and sums of it stay finite.
+_VALUE_MAX = 3e38
+# The key in a vector environment's info that holds each environment's complete info, by index.
+INFOS_BY_INDEX = "info of each environment"
+# Gymnasium, its wrappers, Stable-Baselines3, ALE, EnvPool and ManiSkill write these keys into
+# ``info``. They are not metrics.
+_IGNORED_KEYS = frozenset(
     {
         "episode",
         "final_info",
@@ -25,34 +28,35 @@ _OTHERS = frozenset(
         "terminal_observation",
         "TimeLimit.truncated",
         "action_mask",
+        "lives",
+        "frame_number",
+        "episode_frame_number",
+        "env_id",
+        "elapsed_step",
+        "elapsed_steps",
     }
 )
-_OTHERS |= {
-    "lives",
-    "frame_number",
-    "episode_frame_number",
-    "env_id",
-    "elapsed_step",
-    "elapsed_steps",
-}
 
 _log = logging.getLogger(__name__)
 
 
 def metrics_of(info: Any) -> dict[str, float]:
-    """The numbers in ``info`` of an episode's last step by metric, NaN and infinity included.
+    """Returns the numbers in the ``info`` of an episode's last step, by the name of their metric.
 
-    Characters that TensorBoard doesn't allow in a name become "_".
+    NaN and infinity are included. Characters that TensorBoard doesn't allow in a name become "_".
     """
-    found: dict[str, float] = {}
-    for name, value in info.items() if isinstance(info, Mapping) else ():
-        if name not in _OTHERS and (number := _number(value)) is not None:
-            found["env/" + (re.sub(r"[^-/\w.]+", "_", str(name))[:_LENGTH_MAX] or "_")] = number
-    return found
+    if not isinstance(info, Mapping):
+        return {}
+    metrics: dict[str, float] = {}
+    for key, value in info.items():
+        if key not in _IGNORED_KEYS and (number := _number(value)) is not None:
+            name = re.sub(r"[^-/\w.]+", "_", str(key))[:_LENGTH_MAX] or "_"
+            metrics[f"env/{name}"] = number
+    return metrics
 
 
 def mean_info(infos: Iterable[Mapping[str, Any]]) -> dict[str, float]:
-    """The mean of every number in the ``infos`` of several agents, over the agents that have it."""
+    """Returns the mean of every number in several agents' ``infos``, over those that have it."""
     return metric_means(
         {name: number for name, value in info.items() if (number := _number(value)) is not None}
         for info in infos
@@ -60,17 +64,22 @@ def mean_info(infos: Iterable[Mapping[str, Any]]) -> dict[str, float]:
 
 
 def last_info(infos: Any, environment: int, num_envs: int) -> Any:
-    """The info of the step that ended an episode of ``environment``, from ``infos`` of a vector environment.
+    """Returns the info of the step that ended an episode of ``environment``.
 
-    ``infos`` has an array for each name, and perhaps a mask ``_name``, or is a list with one dictionary for each environment.
+    Args:
+        infos: The info of a vector environment. It is either a list with one dictionary for each
+            environment, or it has an array for each name and perhaps a mask ``_name``.
+        environment: The index of the environment in the vector environment.
+        num_envs: The size of the vector environment.
     """
     if not isinstance(infos, Mapping):
-        own = _element(infos, environment, num_envs)
-        return own.get("final_info", own) if isinstance(own, Mapping) else {}
-    if infos.get("final_info") is not None:  # autoreset mode SAME_STEP: the others are of the reset
+        info = _element(infos, environment, num_envs)
+        return info.get("final_info", info) if isinstance(info, Mapping) else {}
+    # In the autoreset mode SAME_STEP, the entries outside "final_info" belong to the reset.
+    if infos.get("final_info") is not None:
         return last_info(infos["final_info"], environment, num_envs)
-    if WHOLE in infos:
-        return infos[WHOLE].get(environment)
+    if INFOS_BY_INDEX in infos:
+        return infos[INFOS_BY_INDEX].get(environment)
     masks = {f"_{name}" for name in infos}
     return {
         name: _element(values, environment, num_envs)
@@ -81,10 +90,15 @@ def last_info(infos: Any, environment: int, num_envs: int) -> Any:
 
 
 class MetricFilter:
-    """Keeps finite numbers of at most ``NAMES_MAX`` names, and warns once of each name or limit that drops others."""
+    """Drops metrics that are not finite, and metrics beyond the first ``NAMES_MAX`` names.
+
+    It warns once for each metric that is not finite, and once when there are too many names.
+
+    Args:
+        wanted: Names of metrics that are kept even if there are too many names.
+    """
 
     def __init__(self, wanted: Iterable[str] = ()) -> None:
-        """``wanted``: names that are always kept."""
         self._names = set(wanted)
         self._warned: set[str] = set()
 
@@ -94,7 +108,8 @@ class MetricFilter:
             if name not in self._names and len(self._names) >= NAMES_MAX:
                 self._warn(
                     "",
-                    f"info has more than {NAMES_MAX} numbers: {name} and further ones are not reported",
+                    f"info has more than {NAMES_MAX} numbers: {name} and further ones "
+                    "are not reported",
                 )
             elif abs(value) <= _VALUE_MAX:
                 self._names.add(name)
@@ -113,28 +128,28 @@ class MetricFilter:
 
 
 def metric_means(episodes: Iterable[Mapping[str, float]]) -> dict[str, float]:
-    """The mean of every metric over the episodes that have it."""
+    """Returns the mean of every metric over the episodes that have it."""
     values: dict[str, list[float]] = {}
     for metrics in episodes:
         for name, value in metrics.items():
             values.setdefault(name, []).append(value)
-    return {name: sum(found) / len(found) for name, found in values.items()}
+    return {name: sum(numbers) / len(numbers) for name, numbers in values.items()}
 
 
 def _number(value: Any) -> float | None:
-    """A number or boolean of Python, NumPy or torch; None for anything else."""
+    """Converts a number or boolean of Python, NumPy or PyTorch to a float; else returns None."""
     if not isinstance(value, int | float):
         if getattr(value, "shape", None) != () or not hasattr(value, "item"):
             return None
         value = value.item()
     try:
         return float(value) if isinstance(value, int | float) else None
-    except OverflowError:  # a whole number of Python
+    except OverflowError:  # A Python integer can be too large for a float.
         return math.inf
 
 
 def _element(values: Any, index: int, length: int) -> Any:
-    """``values[index]`` of an array or list of this length; None of anything else."""
+    """Returns ``values[index]`` if ``values`` is an array or list of ``length``, else None."""
     try:
         return values[index] if len(values) == length else None
     except (IndexError, KeyError, TypeError):

@@ -1,4 +1,4 @@
-"""Records an environment's own rewards below its wrappers, so that reported returns stay raw."""
+"""Records an environment's raw rewards below its wrappers, so that reported returns stay raw."""
 
 from __future__ import annotations
 
@@ -13,25 +13,35 @@ from zpala.rl.environments.returned_values import single_number, values_of
 
 
 class InnerRewards(gymnasium.Wrapper[Any, Any, Any, Any]):
-    """The innermost wrapper: sums the rewards of the environment itself, if each is a single number."""
+    """The innermost wrapper. It sums the environment's raw rewards, if they are single numbers."""
 
-    total, several = 0.0, False
+    total = 0.0
+    has_non_scalar_rewards = False
 
     def step(self, action: Any) -> Any:
         returned = values_of("step", self.env.step(action))
         try:
             self.total += single_number(returned[1], "the step")
-        except UnsupportedEnvironment:  # a wrapper may make one number of several
-            self.several = True
+        except UnsupportedEnvironment:  # An outer wrapper may combine several rewards into one.
+            self.has_non_scalar_rewards = True
         return returned
 
-    def taken(self, reward: float = 0.0) -> float:
-        """The sum since the last call; if the environment's rewards aren't finite numbers, ``reward``, which the wrappers returned."""
-        total, self.total = self.total, 0.0
-        return total if np.isfinite(total) and not self.several else reward
+    def pop_raw_reward(self, reward: float = 0.0) -> float:
+        """Returns the sum of the raw rewards since the last call, and resets the sum.
+
+        Args:
+            reward: The reward that the wrappers returned. It is the result if the raw rewards are
+                not single, finite numbers.
+        """
+        total = self.total
+        self.total = 0.0
+        if self.has_non_scalar_rewards or not np.isfinite(total):
+            return reward
+        return total
 
 
 def all_inner_rewards(envs: Sequence[gymnasium.Env[Any, Any]]) -> list[InnerRewards]:
+    """Returns the ``InnerRewards`` wrapper of every environment that has one."""
     return [wrapper for env in envs if (wrapper := _inner_rewards(env)) is not None]
 
 

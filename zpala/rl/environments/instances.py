@@ -1,12 +1,13 @@
 """The identity of a simulator: an index for its port or licence, and a folder for its files.
 
-Each node has a block of ``BLOCK`` indices, so an index doesn't depend on the settings or the number of other nodes:
+Each node has a block of ``BLOCK`` indices, so an index doesn't depend on the settings or on the
+number of other nodes:
 
-=========================  ==========================================================================
-``256 * rank + 0..223``    the node's environments in training
-``256 * rank + 224..239``  its evaluations during training
-``240..255``               commands outside a run, such as ``zpala eval`` and ``zpala env check``
-=========================  ==========================================================================
+| indices                   | used by                                                          |
+|---------------------------|------------------------------------------------------------------|
+| ``256 * rank + 0..223``   | the node's environments in training                              |
+| ``256 * rank + 224..239`` | the node's evaluations during training                           |
+| ``240..255``              | commands outside a run, such as ``zpala eval`` and ``env check`` |
 """
 
 from __future__ import annotations
@@ -19,25 +20,37 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-# of a factory; scheduling and routing environments have a parameter "instance" of their own
+# The parameter through which a factory receives its ``Instance``. It has a prefix because
+# scheduling and routing environments often have their own parameter "instance".
 PARAMETER = "zpala_instance"
 BLOCK = 256
-EVALUATION_MAX = 16  # instances of one evaluation
-TRAINING_MAX = BLOCK - 2 * EVALUATION_MAX  # instances of one node
-FIRST_OF_COMMANDS = BLOCK - EVALUATION_MAX
+EVALUATION_MAX = 16  # The largest number of instances in one evaluation.
+TRAINING_MAX = BLOCK - 2 * EVALUATION_MAX  # The largest number of training instances of one node.
+FIRST_OF_COMMANDS = BLOCK - EVALUATION_MAX  # The first index for commands outside a run.
 
 
 @dataclass(frozen=True, slots=True)
 class Instance:
-    """The identity of one simulator. A factory or class gets it if it has a parameter named ``zpala_instance``.
+    """The identity of one simulator, from which it can derive its own port and files.
 
-    The replacement of a crashed simulator gets the same identity. A factory of a vector environment gets the identity of its first
-    environment, and may use ``num_envs`` indices from there on.
+    An environment's factory or class receives it if it has a parameter named ``zpala_instance``.
+    The replacement of a crashed simulator gets the same identity. A factory of a vector environment
+    gets the identity of its first environment, and may use ``num_envs`` indices from there on.
 
     Attributes:
-        index: A small integer that no other live simulator of the cluster has. Add it to a base port.
-        directory: An existing folder for this simulator alone. It is in the run directory during training, and temporary otherwise.
-        evaluation: Whether the simulator plays episodes for an evaluation or a video, and not for training.
+        index: A small integer that no other live simulator of the cluster has. Add it to a base
+            port.
+        directory: An existing folder for this simulator alone. It is in the run directory during
+            training, and temporary otherwise.
+        evaluation: Whether the simulator plays episodes for an evaluation or a video, and not for
+            training.
+
+    Example:
+        ```python
+        def make(zpala_instance: zpala.Instance) -> gymnasium.Env:
+            port = 9000 + zpala_instance.index
+            return MySimulator(port=port, log_directory=zpala_instance.directory)
+        ```
     """
 
     index: int
@@ -48,7 +61,10 @@ class Instance:
 def numbered_instances(
     first: int, count: int, folder: Path, *, evaluation: bool = False
 ) -> list[Instance]:
-    """Returns ``count`` instances from the index ``first`` on. A directory below ``folder`` is created only when a factory asks for it."""
+    """Returns ``count`` instances with consecutive indices, starting at ``first``.
+
+    Their directories are in ``folder``. Each is created only when a factory asks for its instance.
+    """
     return [
         Instance(index, folder.absolute() / str(index), evaluation)
         for index in range(first, first + count)
@@ -68,7 +84,10 @@ def temporary_instances(
 
 
 def temporary_folder() -> Path:
-    """Returns an unused path among the temporary files. It isn't created, because most environments also work without such files."""
+    """Returns an unused path in the system's temporary directory, without creating it.
+
+    Most environments need no files, and must also work where no temporary directory is writable.
+    """
     name = f"zpala-instances-{secrets.token_hex(8)}"
     try:
         return Path(tempfile.gettempdir(), name)

@@ -1,11 +1,11 @@
-"""Names of environments: an Atari game, a Gymnasium id, or the user's factory.
+"""Resolves the name of an environment to an Atari game, a Gymnasium id, or the user's factory.
 
-=============================================  ==============================================================================
-``ALE/Pong-v5``, ``PongNoFrameskip-v4``,       the Atari game. The versions differ only in settings, and settings come from
-``pong``                                       ``AtariSettings`` alone: all of these names mean the same
-``CartPole-v1``, ``package:Id-v0``             registered in Gymnasium, the second after importing ``package``
-``module:factory``, ``path/to/file.py:factory``  a callable that returns a ``gymnasium.Env``, a ``VectorEnv`` or a ``ParallelEnv``
-=============================================  ==============================================================================
+* ``ALE/Pong-v5``, ``PongNoFrameskip-v4`` and ``pong`` all name the same Atari game. The versions
+  differ only in their settings, and zpala takes these from ``AtariSettings`` alone.
+* ``CartPole-v1`` is an id in Gymnasium's registry. So is ``package:Id-v0``, after ``package`` has
+  been imported.
+* ``module:factory`` and ``path/to/file.py:factory`` name a callable that returns a
+  ``gymnasium.Env``, a ``VectorEnv`` or a ``ParallelEnv``.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from importlib import metadata
 from types import ModuleType
 from typing import Any
 
-import ale_py  # registers the Atari ids
+import ale_py  # The import also registers the Atari ids.
 import gymnasium
 from ale_py import roms
 
@@ -34,21 +34,32 @@ OLD_GYM = "use --env examples/old_gym.py:make --env-arg id=PACKAGE:NAME"
 
 @dataclass(frozen=True, slots=True)
 class AtariGame:
-    rom: str  # such as "pong"
+    """An Atari game. ``rom`` is ALE's name for it, such as "pong"."""
+
+    rom: str
 
 
 @dataclass(frozen=True, slots=True)
 class Factory:
-    name: str  # as agreed with the other nodes: no path of this machine
+    """A callable that creates environments.
+
+    Attributes:
+        name: The name that nodes compare. It contains no path of this machine.
+        make: The function or class.
+    """
+
+    name: str
     make: Callable[..., Any]
 
 
 def resolve(env_id: str) -> AtariGame | Factory | str:
-    """Resolves ``env_id``; a string is an id of Gymnasium's registry. Imports the module of a ``module:...`` name.
+    """Returns the Atari game, the factory or the Gymnasium id (a string) that ``env_id`` names.
+
+    For a name of the form ``module:...``, it imports the module.
 
     Raises:
-        ConfigError: nothing has this name.
-        UnsupportedEnvironment: an Atari id whose observations are RAM.
+        ConfigError: No environment has this name.
+        UnsupportedEnvironment: The name is an Atari id with RAM observations.
     """
     if ":" in env_id:
         return _resolve_in_module(env_id)
@@ -57,7 +68,7 @@ def resolve(env_id: str) -> AtariGame | Factory | str:
     _register_plugin(env_id)
     registered = gymnasium.registry.get(env_id)
     if registered is None:
-        raise ConfigError(_unknown(env_id))
+        raise ConfigError(_unknown_name_message(env_id))
     if str(registered.entry_point).startswith(ale_py.__name__):
         if registered.kwargs.get("obs_type", "rgb") == "ram":
             raise UnsupportedEnvironment(
@@ -77,11 +88,12 @@ def _resolve_in_module(env_id: str) -> Factory | str:
         raise ConfigError(f"environment {env_id!r}: {error}") from error
     if callable(loaded):
         return Factory(file_label(env_id), loaded)
-    # a program can store an id with its registration
+    # The loaded value is itself an id if the user's program stored it with its registration.
     registered = loaded if is_stored_object(env_id) else attribute
     if registered not in gymnasium.registry:
         raise ConfigError(
-            f"environment {env_id!r}: {attribute} is a {type(loaded).__name__}. Name a function or class that creates one."
+            f"environment {env_id!r}: {attribute} is a {type(loaded).__name__}. "
+            "Name a function or class that creates one."
         )
     return str(registered)
 
@@ -90,11 +102,12 @@ def _registered_by(module: ModuleType, env_id: str) -> str:
     """Returns the id at the end of ``env_id``, after ``module`` has registered it."""
     module_name, _, attribute = env_id.rpartition(":")
     _register_plugin(attribute)
-    # not called by the import
+    # Some packages register their environments only when a function is called.
     if attribute not in gymnasium.registry and hasattr(module, "register_envs"):
         module.register_envs()
     if attribute not in gymnasium.registry and hasattr(module, "register"):
-        with suppress(TypeError):  # it needs arguments, as Gymnasium's own function of that name
+        # The function may need arguments, like Gymnasium's own ``register``.
+        with suppress(TypeError):
             module.register()
     if attribute in gymnasium.registry:
         return attribute
@@ -103,38 +116,38 @@ def _registered_by(module: ModuleType, env_id: str) -> str:
     ]
     close = difflib.get_close_matches(attribute, [*gymnasium.registry, *callables], n=3)
     hint = f" Did you mean {', '.join(close)}?" if close else ""
-    hint += (
-        f" If it registers them in the older package gym, {OLD_GYM}."
-        if "gym" in sys.modules
-        else ""
-    )
+    if "gym" in sys.modules:
+        hint += f" If it registers them in the older package gym, {OLD_GYM}."
     raise ConfigError(
-        f"environment {env_id!r}: {module_name} has no function {attribute!r} and registers no environment of that name.{hint}"
+        f"environment {env_id!r}: {module_name} has no function {attribute!r} and registers no "
+        f"environment of that name.{hint}"
     )
 
 
 def _register_plugin(env_id: str) -> None:
-    """Imports the package with the namespace of ``env_id`` ("MinAtar" of "MinAtar/Breakout-v1"), which registers its environments."""
-    for plugin in (
-        ()
-        if env_id in gymnasium.registry
-        else metadata.entry_points(group="gymnasium.envs", name=env_id.partition("/")[0])
-    ):
+    """Loads the Gymnasium plugin for the namespace of ``env_id``, which registers its ids.
+
+    For example, the namespace of "MinAtar/Breakout-v1" is "MinAtar".
+    """
+    if env_id in gymnasium.registry:
+        return
+    namespace = env_id.partition("/")[0]
+    for plugin in metadata.entry_points(group="gymnasium.envs", name=namespace):
         try:
             plugin.load()()
-        except Exception as error:  # whatever it raises is its own error
+        except Exception as error:  # A plugin can raise anything.
             raise ConfigError(
                 f"environment {env_id!r}: {plugin.value} failed: {type(error).__name__}: {error}"
             ) from error
 
 
-def _unknown(env_id: str) -> str:
+def _unknown_name_message(env_id: str) -> str:
     names = {name.lower(): name for name in [*gymnasium.registry, *roms.get_all_rom_ids()]}
-    close = [
-        names[name] for name in difflib.get_close_matches(env_id.lower(), names, n=4, cutoff=0.6)
-    ]
+    matches = difflib.get_close_matches(env_id.lower(), names, n=4, cutoff=0.6)
+    close = [names[name] for name in matches]
     hint = f"Did you mean {', '.join(close)}?" if close else "No registered name is close to it."
     return (
-        f"unknown environment {env_id!r}. {hint} Name environments of other packages package:ID, such as "
+        f"unknown environment {env_id!r}. "
+        f"{hint} Name environments of other packages package:ID, such as "
         f"{PACKAGE_EXAMPLE}, and your own module:factory or path/to/file.py:factory."
     )

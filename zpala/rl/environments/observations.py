@@ -1,27 +1,29 @@
-"""Converts observations of any space to one array each, as the rollout stores them.
+"""Converts each observation, of any space, to the one array that the rollout stores.
 
-=================================  ====================================================================================================
-space                              stored as
-=================================  ====================================================================================================
-image of uint8 from 0 to 255       uint8, as it came; the network divides by 255
-Box of other whole numbers         float32, each number divided by the largest absolute value that its bounds allow, if that is above 1
-Box of floats                      float32, as it came; an image with finite bounds is divided by the largest
-MultiBinary                        float32, 0 or 1
-Discrete, MultiDiscrete            float32, 1 at the value's place and 0 elsewhere; of several numbers, one such block after the other
-Dict, Tuple                        uint8[row_bytes]: its parts in the order of their keys, each as above, named by key or index ("camera.0")
-=================================  ====================================================================================================
+* An image of uint8 from 0 to 255 stays uint8. The network divides it by 255.
+* A Box of other integers becomes float32. Each number is divided by the largest absolute value that
+  its bounds allow, if that is above 1.
+* A Box of floats becomes float32. An image with finite bounds is divided by its largest bound.
+* MultiBinary becomes float32 zeros and ones.
+* Discrete becomes a one-hot vector of float32. MultiDiscrete becomes several, concatenated.
+* Dict and Tuple become a packed row, uint8[row_bytes]. It holds their parts in the order of their
+  keys, each converted as above. A part is named by its keys and indices, such as "camera.0".
 
-Bounds of 2^30 and more count as infinite, because Gymnasium uses them for missing bounds. Vectors of uint8 from 0 to 255 are not divided:
-such numbers are often codes, as in MiniGrid, and would hardly differ after a division by 255.
+Bounds of 2^30 and more count as infinite, because Gymnasium uses them for missing bounds. Vectors
+of uint8 from 0 to 255 are not divided: such numbers are often codes, as in MiniGrid, and would
+hardly differ after a division by 255.
 
-Images are stored as [channels, height, width]. An image is a Box of
+Images are stored as [channels, height, width]. A Box counts as an image in three cases:
 
-* three axes, channels first or last, where height and width are at least ``IMAGE_MIN``. Two neighbouring axes of one length are height and
-  width; if there are none, the shorter one of the first and the last axis has the channels.
-* four axes, a stack of such images: all their channels, one image after the other.
-* two axes, a grey one, if all its numbers have the same finite bounds. Others may be stacked values of different sensors.
+* It has three axes, with the channels first or last, and height and width are at least
+  ``IMAGE_MIN``. Two neighbouring axes of equal length are height and width. If there are none, the
+  shorter of the first and the last axis holds the channels.
+* It has four axes, and is a stack of such images. Their channels are concatenated.
+* It has two axes, and all its numbers have the same finite bounds: a grey image. With other bounds,
+  it may be a stack of values from different sensors.
 
-Offsets of parts and the length of a row are multiples of 16 bytes, so that all parts can be views of float32.
+The offsets of parts and the length of a row are multiples of 16 bytes, so that every part can be
+viewed as float32.
 """
 
 from __future__ import annotations
@@ -37,29 +39,34 @@ from gymnasium import spaces
 from numpy.typing import NDArray
 
 from zpala.errors import UnsupportedEnvironment
-from zpala.rl.environments.action_spaces import NO_BOUND, in_words, sizes, starts
+from zpala.rl.environments.action_spaces import NO_BOUND, format_numbers, sizes, starts
 
-ALIGNMENT = 16  # bytes
-IMAGE_MIN = 8  # pixels, of height and width
-ONE_HOT_MAX = 100_000  # longest one-hot vector
+ALIGNMENT = 16  # Parts of a packed row start at multiples of this many bytes.
+IMAGE_MIN = 8  # The smallest height and width of an image, in pixels.
+ONE_HOT_MAX = 100_000  # The largest length of a one-hot vector.
 
 
 def aligned(nbytes: int) -> int:
-    """The next multiple of ``ALIGNMENT``."""
-    return -(-nbytes // ALIGNMENT) * ALIGNMENT
+    """Rounds ``nbytes`` up to a multiple of ``ALIGNMENT``."""
+    return math.ceil(nbytes / ALIGNMENT) * ALIGNMENT
 
 
 def is_image(shape: Sequence[int]) -> bool:
-    """Whether a stored array of this shape is an image."""
+    """Returns whether a stored array of this shape is an image."""
     return len(shape) == 3 and min(shape[1:]) >= IMAGE_MIN
 
 
 @dataclass(frozen=True, slots=True)
 class ObservationPart:
-    """One array of an observation: ``dtype`` uint8 or float32, ``offset`` bytes from the beginning of the row.
+    """The position and format of one array within a packed row of bytes.
 
     Attributes:
-        divisor: of its numbers, as text; empty: not divided.
+        name: The keys and indices that lead to the array, joined with dots.
+        shape: The shape of the stored array.
+        dtype: The dtype of the stored array, uint8 or float32.
+        offset: The number of bytes in the row before the array.
+        divisor: The number or numbers that the array was divided by, formatted as a string. It is
+            empty if the array was not divided.
     """
 
     name: str
@@ -77,38 +84,44 @@ class ObservationPart:
 
 
 def describe_array(shape: Sequence[int], dtype: np.dtype[Any], divisor: str) -> str:
-    """Type, shape and divisor of a stored array, as nodes compare them."""
-    return f"{dtype}[{','.join(map(str, shape))}]{f' / {divisor}' if divisor else ''}"
+    """Returns the dtype, shape and divisor of a stored array as a string that nodes compare."""
+    description = f"{dtype}[{','.join(map(str, shape))}]"
+    return f"{description} / {divisor}" if divisor else description
 
 
 def unpack(parts: Sequence[ObservationPart], rows: NDArray[np.uint8]) -> dict[str, NDArray[Any]]:
-    """The parts of packed ``rows`` u8[..., row_bytes] by name, [..., *shape] each: views."""
-    found = {}
+    """Returns a view [..., *shape] of each part of packed ``rows`` u8[..., row_bytes], by name."""
+    views = {}
     for part in parts:
         flat = rows[..., part.offset : part.offset + part.nbytes].view(part.dtype)
-        found[part.name] = flat.reshape(*rows.shape[:-1], *part.shape)
-    return found
+        views[part.name] = flat.reshape(*rows.shape[:-1], *part.shape)
+    return views
 
 
 class Packing:
-    """How observations of a space are stored.
+    """Converts the observations of one space to the arrays that the rollout stores.
 
     Attributes:
-        shape, dtype: of one stored observation.
-        parts: of a ``Dict`` or ``Tuple``; empty where an observation is one array.
-        divisor: see ``ObservationPart``.
+        leaves: One converter for each array of an observation.
+        shape: The shape of one stored observation.
+        dtype: The dtype of a stored observation.
+        parts: The parts of a ``Dict`` or ``Tuple``. It is empty if an observation is one array.
+        divisor: The divisor of an observation that is one array; see ``ObservationPart``.
+
     Raises:
-        ValueError: a part of the space can't be stored; the text says which.
+        ValueError: A part of the space can't be stored. The message says which.
     """
 
     def __init__(self, space: spaces.Space[Any]) -> None:
-        self.leaves = [_stored(path, leaf) for path, leaf in leaves(space)]
+        self.leaves = [_leaf_for(path, leaf) for path, leaf in leaves(space)]
         if not self.leaves:
             raise ValueError(f"the observation space {space} is empty")
         first = self.leaves[0]
         self.parts: tuple[ObservationPart, ...] = ()
-        self.shape, self.dtype, self.divisor = first.shape, first.dtype, first.divisor
-        self._as_given = (
+        self.shape = first.shape
+        self.dtype = first.dtype
+        self.divisor = first.divisor
+        self._needs_no_conversion = (
             isinstance(space, spaces.Box) and self.shape == space.shape and not self.divisor
         )
         if isinstance(space, spaces.Dict | spaces.Tuple):
@@ -117,31 +130,38 @@ class Packing:
                 part = ObservationPart(leaf.name, leaf.shape, leaf.dtype, offset, leaf.divisor)
                 self.parts += (part,)
                 offset += aligned(part.nbytes)
-            self.shape, self.dtype, self.divisor = (offset,), np.dtype(np.uint8), ""
+            self.shape = (offset,)
+            self.dtype = np.dtype(np.uint8)
+            self.divisor = ""
 
     def pack(self, observations: Any, rows: NDArray[Any]) -> None:
-        """Writes N observations, every array [N, ...], into ``rows`` [N, *shape]. A single one needs no first axis.
+        """Writes N observations into ``rows`` [N, *shape].
+
+        Every array in ``observations`` has the shape [N, ...]. If N is 1, that axis is optional.
 
         Raises:
-            UnsupportedEnvironment: they don't match the space.
+            UnsupportedEnvironment: The observations don't match the space.
         """
         if (
-            self._as_given
+            self._needs_no_conversion
             and type(observations) is np.ndarray
             and observations.dtype == self.dtype
             and observations.shape == self.shape
         ):
-            # several times as fast as the checks, if the observations are valid
+            # This shortcut is several times as fast as the checks in ``Leaf.read``.
             rows[...] = observations
             return
         for leaf, into in zip(self.leaves, self._views(rows), strict=True):
             leaf.write(leaf.read(observations, len(rows)), into)
 
     def not_finite(self, rows: NDArray[Any]) -> str:
-        """The first number in ``rows`` [N, *shape] that is NaN or infinite, as the beginning of a sentence; empty if there is none."""
+        """Describes the first NaN or infinity in ``rows`` [N, *shape], for an error message.
+
+        Returns an empty string if all numbers are finite.
+        """
         for leaf, view in zip(self.leaves, self._views(rows), strict=True):
             if view.dtype != np.uint8 and not np.isfinite(view).all():
-                return f"{leaf.called} has the value {view[~np.isfinite(view)][0]}"
+                return f"{leaf.label} has the value {view[~np.isfinite(view)][0]}"
         return ""
 
     def _views(self, rows: NDArray[Any]) -> Iterable[NDArray[Any]]:
@@ -149,20 +169,21 @@ class Packing:
 
 
 def leaves(
-    space: spaces.Space[Any], above: tuple[str | int, ...] = ()
+    space: spaces.Space[Any], path: tuple[str | int, ...] = ()
 ) -> Iterator[tuple[tuple[str | int, ...], spaces.Space[Any]]]:
-    """Every space inside ``space`` that is no ``Dict`` or ``Tuple``, with the keys and indices that lead there.
+    """Yields the path and the space of everything in ``space`` that is no ``Dict`` or ``Tuple``.
 
-    Keys are sorted, so that a network gets the same input whatever their order in the ``Dict``.
+    A path consists of the keys and indices that lead to the space. Keys are sorted, so that a
+    network gets the same input whatever their order in the ``Dict``.
     """
     if isinstance(space, spaces.Dict):
         for key in sorted(space.spaces, key=_key_order):
-            yield from leaves(space[key], (*above, key))
+            yield from leaves(space[key], (*path, key))
     elif isinstance(space, spaces.Tuple):
         for index, inner in enumerate(space.spaces):
-            yield from leaves(inner, (*above, index))
+            yield from leaves(inner, (*path, index))
     else:
-        yield above, space
+        yield path, space
 
 
 def _key_order(key: str | int) -> tuple[bool, str | int]:
@@ -171,11 +192,16 @@ def _key_order(key: str | int) -> tuple[bool, str | int]:
 
 
 class Leaf(ABC):
-    """One array of an observation.
+    """Checks and converts one array of an observation.
 
     Attributes:
-        given, given_dtype: as the space has it.
-        shape, dtype, divisor: as it is stored, see ``ObservationPart``.
+        name: The keys and indices that lead to the array, joined with dots.
+        label: The words that name the array in error messages.
+        given: The shape of the array in the observation space.
+        given_dtype: The dtype of the array in the observation space.
+        shape: The shape of the stored array.
+        dtype: The dtype of the stored array.
+        divisor: The divisor of the stored array; see ``ObservationPart``.
     """
 
     shape: tuple[int, ...]
@@ -185,24 +211,31 @@ class Leaf(ABC):
     def __init__(
         self, path: tuple[str | int, ...], given: tuple[int, ...], given_dtype: np.dtype[Any]
     ) -> None:
-        self._path, self.name = path, ".".join(map(str, path))
-        self.called = f"the observation {self.name!r}" if path else "the observation"
-        self.given, self.given_dtype = given, given_dtype
+        self._path = path
+        self.name = ".".join(map(str, path))
+        self.label = f"the observation {self.name!r}" if path else "the observation"
+        self.given = given
+        self.given_dtype = given_dtype
 
     @abstractmethod
     def write(self, values: NDArray[Any], into: NDArray[Any]) -> None:
-        """Stores N values [N, *given] as [N, *shape]."""
+        """Converts ``values`` [N, *space_shape], and writes them to ``into`` [N, *shape]."""
 
     def read(self, observations: Any, count: int) -> NDArray[Any]:
-        """Its array [count, *given] in ``observations``. Raises UnsupportedEnvironment for wrong shapes and lossy conversions."""
+        """Returns this leaf's array [count, *space_shape] from ``observations``.
+
+        Raises:
+            UnsupportedEnvironment: The array is missing, has the wrong shape, or has values that
+                the space's dtype can't represent.
+        """
         for key in self._path:
-            places = (
-                range(len(observations)) if isinstance(observations, tuple | list) else observations
-            )
-            # a Dict may have whole numbers as its keys
-            if not isinstance(places, Mapping | range) or key not in places:
+            is_sequence = isinstance(observations, tuple | list)
+            keys = range(len(observations)) if is_sequence else observations
+            # The type of the key doesn't tell a Tuple from a Dict, which may have integer keys.
+            if not isinstance(keys, Mapping | range) or key not in keys:
                 raise UnsupportedEnvironment(
-                    f"the observation is {observations!r}, its space says that it has the part {key!r}"
+                    f"the observation is {observations!r}, its space says that it has "
+                    f"the part {key!r}"
                 )
             observations = observations[key]
         array = np.asarray(observations)
@@ -212,35 +245,43 @@ class Leaf(ABC):
         elif array.shape != expected:
             if [n for n in array.shape if n != 1] != [n for n in expected if n != 1]:
                 raise UnsupportedEnvironment(
-                    f"{self.called} has the shape {array.shape}, its space says {self.given if count == 1 else expected}"
+                    f"{self.label} has the shape {array.shape}, "
+                    f"its space says {self.given if count == 1 else expected}"
                 )
             array = array.reshape(expected)
         if array.dtype == self.given_dtype:
             return array
         if array.dtype.kind not in "biuf":
             raise UnsupportedEnvironment(
-                f"{self.called} has the type {array.dtype}, its space says {self.given_dtype}"
+                f"{self.label} has the type {array.dtype}, its space says {self.given_dtype}"
             )
-        if self.given_dtype.kind != "f":  # fractions of 0 to 1 would all become 0
+        # A cast to integers would silently turn fractions between 0 and 1 into 0.
+        if self.given_dtype.kind != "f":
             with np.errstate(invalid="ignore"):
                 lost = array != array.astype(self.given_dtype)
             if np.any(lost):
                 raise UnsupportedEnvironment(
-                    f"{self.called} has the value {array[lost][0]} ({array.dtype}), its space says {self.given_dtype}"
+                    f"{self.label} has the value {array[lost][0]} ({array.dtype}), "
+                    f"its space says {self.given_dtype}"
                 )
         return array
 
 
 class Numbers(Leaf):
-    """A Box or MultiBinary: an image's axes are put into ``order``, then everything is divided by ``divisors``."""
+    """Converts an array of a Box or MultiBinary space.
+
+    Attributes:
+        order: The permutation that puts an image's channels before its height and width. It is None
+            if the array is not an image.
+        divisors: The values that the array is divided by, after the permutation.
+    """
 
     def __init__(self, path: tuple[str | int, ...], space: spaces.Box | spaces.MultiBinary) -> None:
         super().__init__(path, tuple(space.shape), np.dtype(space.dtype))
-        low, high = (
-            (space.low, space.high)
-            if isinstance(space, spaces.Box)
-            else (np.zeros(self.given), np.ones(self.given))
-        )
+        if isinstance(space, spaces.Box):
+            low, high = space.low, space.high
+        else:
+            low, high = np.zeros(self.given), np.ones(self.given)
         is_bytes = self.given_dtype == np.uint8 and bool((low == 0).all() and (high == 255).all())
         self.order = _image_order(self.given, low, high)
         self.shape = self.given or (1,)
@@ -251,16 +292,14 @@ class Numbers(Leaf):
         if is_bytes and self.order is not None:
             self.dtype = np.dtype(np.uint8)
         elif self.order is not None or (self.given_dtype.kind != "f" and not is_bytes):
-            largest = np.maximum(
-                np.abs(low.astype(np.float64)), np.abs(high.astype(np.float64))
-            ).reshape(self.shape)
+            largest = np.maximum(np.abs(low.astype(np.float64)), np.abs(high.astype(np.float64)))
+            largest = largest.reshape(self.shape)
             if self.order is not None:
                 largest = largest.max()
-            self.divisors = np.where((largest > 1.0) & (largest < NO_BOUND), largest, 1.0).astype(
-                np.float32
-            )
+            is_scaled = (largest > 1.0) & (largest < NO_BOUND)
+            self.divisors = np.where(is_scaled, largest, 1.0).astype(np.float32)
             if (self.divisors != 1.0).any():
-                self.divisor = in_words(self.divisors)
+                self.divisor = format_numbers(self.divisors)
 
     def write(self, values: NDArray[Any], into: NDArray[Any]) -> None:
         if self.order is not None:
@@ -273,13 +312,17 @@ class Numbers(Leaf):
 
 
 class Choices(Leaf):
-    """Numbers with few values each, as one-hot vectors: a cell is 1 where its ``number`` has its ``value``."""
+    """Converts an array of a Discrete or MultiDiscrete space to concatenated one-hot vectors.
+
+    Element j of the result is 1 if the array's component ``number[j]`` equals ``value[j]``.
+    """
 
     def __init__(
         self, path: tuple[str | int, ...], space: spaces.Discrete | spaces.MultiDiscrete[Any]
     ) -> None:
         super().__init__(path, tuple(space.shape or ()), np.dtype(space.dtype))
-        count, start = sizes(space), starts(space)
+        count = sizes(space)
+        start = starts(space)
         self.number = np.repeat(np.arange(len(count)), count)
         self.value = np.concatenate(
             [np.arange(first, first + n) for first, n in zip(start, count, strict=True)]
@@ -288,61 +331,71 @@ class Choices(Leaf):
 
     def write(self, values: NDArray[Any], into: NDArray[Any]) -> None:
         values = values.reshape(len(into), -1)
-        marks = values[:, self.number] == self.value
-        if np.count_nonzero(marks) != values.size:
+        one_hot = values[:, self.number] == self.value
+        if np.count_nonzero(one_hot) != values.size:
             raise UnsupportedEnvironment(
-                f"{self.called} has the value {values.tolist()}, which its space does not have"
+                f"{self.label} has the value {values.tolist()}, which its space does not have"
             )
-        into[...] = marks
+        into[...] = one_hot
 
 
 def describe_spaces(
     observation: spaces.Space[Any], action: spaces.Space[Any], unwrapped: spaces.Space[Any] | None
 ) -> dict[str, str]:
-    """Describes the action space and every part of the observation space. ``unwrapped`` is the observation space without wrappers."""
+    """Returns a description of the action space and of every part of the observation space.
+
+    ``unwrapped`` is the observation space of the environment without its wrappers.
+    """
     described = {"action space": _describe(action)}
     for path, leaf in leaves(observation):
         name = " ".join(["observation space", *map(str, path)])
         described[name] = _describe(leaf)
     if isinstance(unwrapped, spaces.Dict) and isinstance(observation, spaces.Box):
-        # FlattenObservation follows the order of the keys
+        # The order of the keys matters, because FlattenObservation follows it.
         described["observation space"] += f", made of {_key_list(unwrapped)}"
     return described
 
 
 def _describe(space: spaces.Space[Any]) -> str:
-    """Describes a space that is no ``Dict`` or ``Tuple``. Unlike its ``repr``, the text is equal in all versions of NumPy and Gymnasium."""
+    """Returns a description of a space that is no ``Dict`` or ``Tuple``.
+
+    Unlike the space's ``repr``, it is the same in all versions of NumPy and Gymnasium.
+    """
     if isinstance(space, spaces.Box):
-        return f"Box{list(space.shape)} from {in_words(space.low)} to {in_words(space.high)}"
-    return f"Discrete{list(sizes(space))} from {in_words(starts(space))}"
+        bounds = f"from {format_numbers(space.low)} to {format_numbers(space.high)}"
+        return f"Box{list(space.shape)} {bounds}"
+    return f"Discrete{list(sizes(space))} from {format_numbers(starts(space))}"
 
 
 def _key_list(space: spaces.Space[Any]) -> str:
-    """The keys of nested ``Dict`` spaces in their own order, such as ``(goal, agent(x, y))``."""
+    """Returns the keys of nested ``Dict`` spaces, unsorted, such as ``(goal, agent(x, y))``."""
     if not isinstance(space, spaces.Dict):
         return ""
     keys = [f"{key}{_key_list(inner)}" for key, inner in space.spaces.items()]
     return f"({', '.join(keys)})"
 
 
-def _stored(path: tuple[str | int, ...], space: spaces.Space[Any]) -> Leaf:
-    """How one array of an observation is stored."""
-    what = f"the observation {'.'.join(map(str, path))!r}" if path else "the observation"
+def _leaf_for(path: tuple[str | int, ...], space: spaces.Space[Any]) -> Leaf:
+    """Returns the converter for one array of an observation. Raises ValueError if there is none."""
+    label = f"the observation {'.'.join(map(str, path))!r}" if path else "the observation"
     if isinstance(space, spaces.Discrete | spaces.MultiDiscrete):
         if sum(sizes(space)) > ONE_HOT_MAX:
-            raise ValueError(f"{what} is {space}, which has more than {ONE_HOT_MAX:,} values")
+            raise ValueError(f"{label} is {space}, which has more than {ONE_HOT_MAX:,} values")
         return Choices(path, space)
     if not isinstance(space, spaces.Box | spaces.MultiBinary):
-        raise ValueError(f"{what} is of the type {type(space).__name__}")
+        raise ValueError(f"{label} is of the type {type(space).__name__}")
     if 0 in space.shape:
-        raise ValueError(f"{what} has the shape {space.shape}, so it contains no numbers")
+        raise ValueError(f"{label} has the shape {space.shape}, so it contains no numbers")
     return Numbers(path, space)
 
 
 def _image_order(
     shape: tuple[int, ...], low: NDArray[Any], high: NDArray[Any]
 ) -> tuple[int, ...] | None:
-    """The axes of an image in the order (stack, channels, height, width); None: it is no image."""
+    """Returns the axes of an image in the order (stack, channels, height, width).
+
+    The result is None if a Box with this shape and these bounds is not an image.
+    """
     if len(shape) == 2:
         same_bounds = (low == low[0, 0]).all() and (high == high[0, 0]).all()
         same_bounds &= max(abs(float(low[0, 0])), abs(float(high[0, 0]))) < NO_BOUND
@@ -351,7 +404,8 @@ def _image_order(
         return None
     first, middle, last = shape[-3:]
     channels_last = middle != last and (first == middle or last < first)
-    if min((first, middle) if channels_last else (middle, last)) < IMAGE_MIN:
+    height_and_width = (first, middle) if channels_last else (middle, last)
+    if min(height_and_width) < IMAGE_MIN:
         return None
     order = (2, 0, 1) if channels_last else (0, 1, 2)
     return order if len(shape) == 3 else (0, *(axis + 1 for axis in order))

@@ -24,12 +24,16 @@ from zpala.system.programs import Programs
 
 
 class PlainEnvironments(Environments):
-    """Single environments of one kind, stepped one after the other in the calling thread, in SAME_STEP mode.
+    """Steps single environments one after the other in the calling thread.
+
+    An environment is reset in the step that ends its episode (autoreset mode SAME_STEP).
 
     Args:
-        seeds: of the first episodes, one for each.
-        create: Creates a new simulator for the environment with the given index in [0, n). ``renew`` needs it.
-        programs: The programs that the constructors of ``envs`` have started.
+        envs: The environments. All have the same spaces.
+        seeds: The seed of each environment's first episode.
+        create: A function that creates a new simulator for the environment with the given index in
+            [0, n). ``renew`` needs it.
+        programs: The external programs that the constructors of ``envs`` have started.
     """
 
     def __init__(
@@ -41,15 +45,14 @@ class PlainEnvironments(Environments):
         create: Callable[[int], Any] | None = None,
         programs: Programs | None = None,
     ) -> None:
-        super().__init__(
-            envs, spec, len(envs), (envs[0].observation_space, envs[0].action_space), alive
-        )
+        spaces = (envs[0].observation_space, envs[0].action_space)
+        super().__init__(envs, spec, len(envs), spaces, alive)
         self._seeds = seeds
         self._create = create
         self._programs = programs or Programs(len(envs))
         self.can_renew = create is not None
-        self._inner = all_inner_rewards(envs)
-        if self._inner:
+        self._inner_rewards = all_inner_rewards(envs)
+        if self._inner_rewards:
             self._raw_rewards = np.zeros(len(envs))
 
     def renew(self, environment: int, seed: int, observation_out: NDArray[Any]) -> None:
@@ -63,44 +66,46 @@ class PlainEnvironments(Environments):
             self._crashes |= others
 
     def _recreate(self, i: int) -> bool:
-        """Closes a simulator and creates another. Returns False if that crashed."""
+        """Closes simulator ``i`` and creates a new one. Returns False if the creation crashed."""
         if self._create is None:
             raise NotImplementedError("these simulators can only be replaced together")
         self.before_call(i, False)
-        if self._release(self._simulators[i]):  # else an earlier attempt has closed it
-            with self._programs.killed_after(i), suppress(Exception):  # of any type: it is broken
+        if self._release(self._simulators[i]):  # Otherwise an earlier attempt has closed it.
+            # A broken simulator can raise anything.
+            with self._programs.killed_after(i), suppress(Exception):
                 self._simulators[i].close()
         self._alive()
         try:
             self._simulators[i] = self._create(i)
         except ConfigError:
             raise
-        except (Exception, SystemExit) as error:  # of any type
-            self._crashes[i] = Crash.of(
-                error, i, f"creating environment {self.indices[i]} ({self.spec.id}):"
-            )
+        except (Exception, SystemExit) as error:
+            where = f"creating environment {self.indices[i]} ({self.spec.id}):"
+            self._crashes[i] = Crash.of(error, i, where)
             with self._programs.killed_after(i):
                 return False
         self._claim(self._simulators[i])
-        self._inner = all_inner_rewards(self._simulators)
+        self._inner_rewards = all_inner_rewards(self._simulators)
         self._alive()
         return True
 
     def _begin_anew(self, i: int, seed: int, observation_out: NDArray[Any]) -> None:
         """Gives a new simulator the state of its predecessor, and begins an episode."""
         env = self._simulators[i]
-        load_learned(env, self._states[i], fixed=self._fixed)
-        self._env_steps[i] = self._lengths[i] = self._returns[i] = 0
-        self._began_with[i] = self._given
-        args = deepcopy(dict(self._given))
-        self._pending[i] = {
+        load_learned(env, self._states[i], fixed=self._statistics_frozen)
+        self._env_steps[i] = 0
+        self._lengths[i] = 0
+        self._returns[i] = 0
+        self._episode_args[i] = self._args
+        args = deepcopy(dict(self._args))
+        self._pending_args[i] = {
             name: value for name, value in args.items() if hasattr(owner_of(env, name), name)
         }
-        # these exist only after a reset
-        late = {name: value for name, value in args.items() if name not in self._pending[i]}
+        # The remaining attributes exist only after a reset, so they are set at the next one.
+        late = {name: value for name, value in args.items() if name not in self._pending_args[i]}
         self._begin(i, observation_out, seed=seed)
-        self._pending[i] |= late
-        self._check_observations(observation_out, self._none, stepped=self._none)
+        self._pending_args[i] |= late
+        self._check_observations(observation_out, self._all_false, stepped=self._all_false)
 
     def _begin_all(self, observation_out: NDArray[Any]) -> None:
         for i, seed in enumerate(self._seeds):
@@ -112,23 +117,19 @@ class PlainEnvironments(Environments):
         for i, (env, action) in enumerate(zip(self._simulators, actions, strict=True)):
             self.before_call(i, True)
             try:
-                observation, reward, terminated, truncated, info = values_of(
-                    "step", env.step(action)
-                )
+                returned = values_of("step", env.step(action))
+                observation, reward, terminated, truncated, info = returned
                 rewards[i] = single_number(reward, "the step")
                 if self._raw_rewards is not None:
-                    self._raw_rewards[i] = self._inner[i].taken(rewards[i])
-                if ended := bool(terminated or truncated):
-                    row.terminated[i], row.truncated[i] = bool(terminated), bool(truncated)
+                    self._raw_rewards[i] = self._inner_rewards[i].pop_raw_reward(rewards[i])
+                ended = bool(terminated or truncated)
+                if ended:
+                    row.terminated[i] = bool(terminated)
+                    row.truncated[i] = bool(truncated)
                     self._metrics[i] = metrics_of(info)
-                self._store(
-                    i,
-                    observation,
-                    info,
-                    row.final_observation if ended else row.next_observation,
-                    bool(terminated),
-                )
-            except (Exception, SystemExit) as error:  # of any type
+                destination = row.final_observation if ended else row.next_observation
+                self._store(i, observation, info, destination, bool(terminated))
+            except (Exception, SystemExit) as error:
                 self._fail(i, error, in_step=True)
                 ended = False
             self._alive()
@@ -137,21 +138,19 @@ class PlainEnvironments(Environments):
         return rewards
 
     def _begin(self, i: int, observation_out: NDArray[Any], **seed: int) -> None:
-        """Begins an episode."""
+        """Resets environment ``i``, and writes its first observation into ``observation_out``."""
         self.before_call(i, False)
         try:
-            set_attributes(self._simulators[i], self._pending[i])
-            # looking costs 50 microseconds
-            with (
-                self._programs.started_by(i)
-                if seed or self._programs.any_started
-                else nullcontext()
-            ):
+            set_attributes(self._simulators[i], self._pending_args[i])
+            # Looking for newly started programs costs 50 microseconds, so most resets skip it.
+            may_start_programs = seed or self._programs.any_started
+            with self._programs.started_by(i) if may_start_programs else nullcontext():
                 observation, info = values_of("reset", self._simulators[i].reset(**seed))
             self._store(i, observation, info, observation_out)
-            if self._inner:
-                self._inner[i].taken()  # of steps that a wrapper has made in the reset
-        except (Exception, SystemExit) as error:  # of any type
+            if self._inner_rewards:
+                # Discard the rewards of steps that a wrapper made in the reset.
+                self._inner_rewards[i].pop_raw_reward()
+        except (Exception, SystemExit) as error:
             if isinstance(error, TypeError) and "argument 'seed'" in str(error):
                 error = UnsupportedEnvironment(
                     f"{error}. Write reset(self, *, seed=None, options=None), or {OLD_GYM}"
@@ -165,28 +164,31 @@ class PlainEnvironments(Environments):
     def _store(
         self, i: int, observation: Any, info: Any, rows: NDArray[Any], terminated: bool = False
     ) -> None:
-        """Writes what environment ``i`` shows, and its action mask if it has them."""
+        """Writes the observation of environment ``i``, and any action mask, into ``rows[i]``."""
         self.pack(observation, rows[i : i + 1])
         if self.spec.masked is not None:
-            self.pack_mask(
-                rows[i],
-                None if terminated else mask_of(self._simulators[i], observation, info),
-                terminated,
-            )
+            mask = None if terminated else mask_of(self._simulators[i], observation, info)
+            self.pack_mask(rows[i], mask, terminated)
 
     def _fail(self, i: int, error: BaseException, in_step: bool) -> None:
-        """Notes ``error`` as a crash. Raises it with the environment and its step if it is a mistake that no replacement would mend."""
+        """Records ``error`` as a crash of environment ``i``.
+
+        Raises:
+            UnsupportedEnvironment: ``error`` has this type, so a replacement would not help. The
+                new message also names the environment and its step.
+        """
         where = self._where(i)
         if isinstance(error, UnsupportedEnvironment):
             raise UnsupportedEnvironment(f"{where} {error}") from None
         self._crashes[i] = Crash.of(error, i, where, in_step=in_step)
-        with suppress(Exception):  # of any type: it is broken
-            if is_finite(state := learned(self._simulators[i])):
+        with suppress(Exception):  # A broken simulator can raise anything.
+            state = learned(self._simulators[i])
+            if is_finite(state):
                 self._states[i] = state
 
 
 def mask_of(env: gymnasium.Env[Any, Any], observation: Any, info: Any) -> Any:
-    """The action mask from ``env``, or from what its last reset or step returned; None without one."""
+    """Returns the action mask from ``env``'s method, its ``info`` or ``observation``, or None."""
     if env.has_wrapper_attr(MASK_METHOD):
         return env.get_wrapper_attr(MASK_METHOD)()
     if isinstance(info, Mapping) and info.get(MASK) is not None:

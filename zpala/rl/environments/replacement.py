@@ -1,10 +1,12 @@
 """Steps groups of environments in lock step, and replaces the simulators that crash.
 
-A group is the environments of one worker, or all environments of the calling thread. A crashed instance is replaced within its group if
-the others are unharmed. Otherwise the whole group is: a vector environment, a worker that died or hangs, or a worker with one instance.
+A group is the environments of one worker, or all environments of the calling thread. A crashed
+instance is replaced within its group if the others are unharmed. The whole group is replaced if it
+is a vector environment, a worker that died or hangs, or a worker with only one instance.
 
-In the rollout, the failed step is not valid, and its next observation is the first one of the new instance. So the episode is truncated at
-its last good observation. With a penalty, the failed step is a valid, terminal one instead.
+In the rollout, the failed step is marked as not valid, and its next observation is the first one of
+the new instance. So the episode is truncated at its last good observation. With a crash penalty,
+the failed step is a valid, terminal step instead.
 """
 
 from __future__ import annotations
@@ -25,17 +27,21 @@ from zpala.rl.environments.wrapper_state import Learned
 from zpala.rl.seeding import next_seed
 from zpala.system.threads import LOOK_S
 
-# after the first replacement that fails; it doubles, because a port or a licence may need time to become free
+# The pause after the first failed replacement. It doubles with every further failure, because a
+# port or a licence may need time to become free.
 _PAUSE_S = 0.2
 
 
 class ReplacingEnvironments(Environments):
-    """The environments of ``seeds``, divided into ``groups`` groups. A step returns when all crashed simulators have been replaced.
+    """Steps groups of environments. A step returns only after it has replaced crashed simulators.
 
     Args:
-        create: Creates a group from the slice of its environments and their seeds.
-        monitor: Logs the crashes, and raises EnvironmentFailed if they are too many. Without one, the first crash raises that.
-        alive: Is called during the pauses between replacements.
+        create: A function that creates a group from the slice of its environments and their seeds.
+        seeds: One seed for each environment.
+        groups: The number of groups that the environments are divided into.
+        monitor: Logs the crashes, and raises EnvironmentFailed if there are too many. Without a
+            monitor, the first crash raises that error.
+        alive: A function that is called during the pauses between replacements.
     """
 
     def __init__(
@@ -51,8 +57,8 @@ class ReplacingEnvironments(Environments):
         self._seeds = list(seeds)
         self._monitor = monitor
         self._alive = alive
-        self._given: Mapping[str, Any] = {}
-        self._fixed = False
+        self._args: Mapping[str, Any] = {}
+        self._statistics_frozen = False
         edges = [len(seeds) * number // groups for number in range(groups + 1)]
         self._shares = [slice(start, stop) for start, stop in pairwise(edges)]
         self._groups: list[Environments] = []
@@ -83,10 +89,10 @@ class ReplacingEnvironments(Environments):
                     raise
                 self._monitor.replacement_failed(crashed.crashes[0], attempts=0)
                 self._replace(self._monitor, number, crashed.crashes, observation_out[columns])
-        self._collect_learned()
+        self._collect_wrapper_states()
 
     def step(self, actions: NDArray[Any], row: StepRow) -> list[Episode]:
-        if len(self._groups) == 1:  # dividing the arrays would slow fast environments down
+        if len(self._groups) == 1:  # Slicing the arrays would slow fast environments down.
             ended = self._step_group(0, actions, row)
             self.recent_learned = self._groups[0].recent_learned
             return ended
@@ -95,38 +101,35 @@ class ReplacingEnvironments(Environments):
                 group.begin_step(actions[columns])
         episodes: list[Episode] = []
         for number, (share, columns) in enumerate(zip(self._shares, self._columns, strict=True)):
-            ended = self._step_group(
-                number, actions[columns], StepRow._make(array[columns] for array in row)
-            )
+            group_row = StepRow._make(array[columns] for array in row)
+            ended = self._step_group(number, actions[columns], group_row)
             episodes += [
                 episode._replace(environment=share.start + episode.environment) for episode in ended
             ]
-        self._collect_learned()
+        self._collect_wrapper_states()
         return episodes
 
     def running(self, environment: int) -> Episode:
         number = next(
             number for number, share in enumerate(self._shares) if environment < share.stop
         )
-        return (
-            self._groups[number]
-            .running(environment - self._shares[number].start)
-            ._replace(environment=environment)
-        )
+        index_in_group = environment - self._shares[number].start
+        episode = self._groups[number].running(index_in_group)
+        return episode._replace(environment=environment)
 
     def learned(self) -> list[Learned]:
         return [state for group in self._groups for state in group.learned()]
 
     def load_learned(self, states: Sequence[Learned], *, fixed: bool = False) -> None:
-        self._fixed = fixed
-        dealt = list(islice(cycle(states), self.num_envs))
+        self._statistics_frozen = fixed
+        repeated = list(islice(cycle(states), self.num_envs))
         for group, share in zip(self._groups, self._shares, strict=True):
-            group.load_learned(dealt[share], fixed=fixed)
+            group.load_learned(repeated[share], fixed=fixed)
 
     def set_args(self, args: Mapping[str, Any], kept: Collection[str] = ()) -> None:
         for group in self._groups:
             group.set_args(args, kept)
-        self._given = args
+        self._args = args
 
     def close(self) -> None:
         for worker in self._workers():
@@ -135,7 +138,10 @@ class ReplacingEnvironments(Environments):
             group.close()
 
     def _wait_until_created(self, number: int) -> None:
-        """Starts a worker again if it can't create its environments. Simulators that start together may compete for a port."""
+        """Waits until a worker has created its environments, and restarts it if that fails.
+
+        A second attempt can succeed, because simulators that start together may compete for a port.
+        """
         attempts = 0
         while isinstance(worker := self._groups[number], WorkerEnvironments):
             try:
@@ -148,9 +154,8 @@ class ReplacingEnvironments(Environments):
             worker.close()
             attempts += 1
             self._pause(attempts)
-            self._groups[number] = self._create(
-                self._shares[number], self._seeds[self._shares[number]]
-            )
+            share = self._shares[number]
+            self._groups[number] = self._create(share, self._seeds[share])
 
     def _workers(self) -> list[WorkerEnvironments]:
         return [group for group in self._groups if isinstance(group, WorkerEnvironments)]
@@ -158,12 +163,17 @@ class ReplacingEnvironments(Environments):
     def _columns_of(self, start: int, stop: int) -> slice:
         return slice(self.spec.columns(start), self.spec.columns(stop))
 
-    def _collect_learned(self) -> None:
+    def _collect_wrapper_states(self) -> None:
         self.recent_learned = [state for group in self._groups for state in group.recent_learned]
 
     def _step_group(self, number: int, actions: NDArray[Any], row: StepRow) -> list[Episode]:
-        """Steps one group. The arguments have only its columns, and the episodes have its own numbers of environments."""
-        group, monitor = self._groups[number], self._monitor
+        """Steps the group ``number``, and replaces its crashed simulators.
+
+        ``actions`` and ``row`` have only the group's columns. The returned episodes number their
+        environments within the group.
+        """
+        group = self._groups[number]
+        monitor = self._monitor
         if monitor is None:
             return group.step(actions, row)
         acting = group.acting()
@@ -174,9 +184,8 @@ class ReplacingEnvironments(Environments):
         if episodes:
             monitor.episodes_finished(len(episodes))
         elif not monitor.has_finished:
-            monitor.episode_reached(
-                max(group.running(environment).length for environment in range(group.num_envs))
-            )
+            lengths = (group.running(environment).length for environment in range(group.num_envs))
+            monitor.episode_reached(max(lengths))
         return episodes
 
     def _recover(
@@ -187,21 +196,23 @@ class ReplacingEnvironments(Environments):
         acting: NDArray[np.bool_],
         row: StepRow,
     ) -> list[Episode]:
-        """Completes a step in which simulators have crashed. ``acting`` marks the columns that were to make a step."""
+        """Completes a step in which simulators have crashed, and returns the episodes that ended.
+
+        ``acting`` marks the columns whose step would have been valid without the crash.
+        """
         group = self._groups[number]
         running = [group.running(environment) for environment in range(group.num_envs)]
         episodes = list(crashed.episodes)
         finished = {episode.environment for episode in episodes}
-        culprits = {crash.environment for crash in crashed.crashes}
+        failed = {crash.environment for crash in crashed.crashes}
         longest = max(episode.length for episode in running)
         monitor.episode_reached(longest)
-        # for the monitor, an episode has crashed if the reset after it fails
-        if unharmed := finished - culprits:
+        # The monitor counts a finished episode as crashed if the reset after it failed.
+        if unharmed := finished - failed:
             monitor.episodes_finished(len(unharmed))
         for crash in crashed.crashes:
-            monitor.crashed(
-                crash, longest if crash.environment is None else running[crash.environment].length
-            )
+            length = longest if crash.environment is None else running[crash.environment].length
+            monitor.crashed(crash, length)
         penalised = {crash.environment for crash in crashed.crashes if monitor.penalises(crash)}
 
         replaced = self._replace(monitor, number, crashed.crashes, row.next_observation)
@@ -213,12 +224,12 @@ class ReplacingEnvironments(Environments):
             if monitor.penalty is not None and environment in penalised:
                 row.valid[columns] = row.terminated[columns] = acting[columns]
                 row.reward[columns] = np.where(acting[columns], -monitor.penalty, 0.0)
-                # its value isn't used, but it must be finite
+                # The value of a terminal observation isn't used, but it must be finite.
                 row.final_observation[columns] = row.next_observation[columns]
                 episode = episode._replace(
                     return_=episode.return_ - monitor.penalty, length=episode.length + 1
                 )
-            if episode.length or environment in culprits or None in culprits:
+            if episode.length or environment in failed or None in failed:
                 episodes.append(episode)
         return episodes
 
@@ -229,7 +240,10 @@ class ReplacingEnvironments(Environments):
         crashes: Sequence[Crash],
         observation_out: NDArray[Any],
     ) -> set[int]:
-        """Replaces instances of a group until all have begun an episode. Returns their numbers within the group."""
+        """Replaces crashed instances of a group, repeatedly, until all have begun an episode.
+
+        Returns the indices within the group of all instances that were replaced.
+        """
         replaced: set[int] = set()
         attempts = 0
         while True:
@@ -237,11 +251,9 @@ class ReplacingEnvironments(Environments):
             if group.can_renew and not any(crash.fatal for crash in crashes):
                 lost = [crash.environment for crash in crashes if crash.environment is not None]
                 replaced.update(lost)
-                crashes = [
-                    crash
-                    for environment in lost
-                    for crash in self._renew(number, environment, observation_out)
-                ]
+                crashes = []
+                for environment in lost:
+                    crashes += self._renew(number, environment, observation_out)
             else:
                 replaced.update(range(group.num_envs))
                 crashes = self._replace_group(number, observation_out)
@@ -265,31 +277,27 @@ class ReplacingEnvironments(Environments):
 
     def _replace_group(self, number: int, observation_out: NDArray[Any]) -> Sequence[Crash]:
         """Replaces all instances of a group. Returns the crashes of this attempt."""
-        old, share = self._groups[number], self._shares[number]
-        old.close()  # first, because the new instances need the same ports and licences
+        old = self._groups[number]
+        share = self._shares[number]
+        old.close()  # The new instances need the same ports and licences.
         self._seeds[share] = [next_seed(seed) for seed in self._seeds[share]]
         try:
-            new = self._groups[number] = self._create(share, self._seeds[share])
+            new = self._create(share, self._seeds[share])
         except (ConfigError, Interrupted):
             raise
-        except (Exception, SystemExit) as error:  # of any type
-            return [
-                Crash.of(
-                    error,
-                    None,
-                    f"creating environment {old.indices[0]} ({self.spec.id}):",
-                    fatal=True,
-                )
-            ]
-        new.load_learned(old.recent_learned, fixed=self._fixed)
-        early = _try_set_args(new, self._given)
+        except (Exception, SystemExit) as error:
+            where = f"creating environment {old.indices[0]} ({self.spec.id}):"
+            return [Crash.of(error, None, where, fatal=True)]
+        self._groups[number] = new
+        new.load_learned(old.recent_learned, fixed=self._statistics_frozen)
+        args_are_set = _try_set_args(new, self._args)
         crashes: Sequence[Crash] = []
         try:
             new.reset(observation_out)
         except Crashed as crashed:
             crashes = crashed.crashes
-        if not early:  # an attribute may exist only after a reset
-            _try_set_args(new, self._given)
+        if not args_are_set:  # An attribute may exist only after a reset.
+            _try_set_args(new, self._args)
         return crashes
 
     def _pause(self, attempts: int) -> None:
@@ -300,7 +308,7 @@ class ReplacingEnvironments(Environments):
 
 
 def _try_set_args(environments: Environments, args: Mapping[str, Any]) -> bool:
-    """Returns False if an attribute doesn't exist."""
+    """Calls ``set_args``, and returns False instead of raising if an attribute doesn't exist."""
     try:
         environments.set_args(args)
     except UnsupportedEnvironment:

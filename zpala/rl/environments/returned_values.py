@@ -16,23 +16,31 @@ _VALUES = {
 
 
 def values_of(call: str, returned: Any, where: str = "") -> Any:
-    """Checks the values that ``call``, "reset" or "step", returned. Raises UnsupportedEnvironment if they aren't Gymnasium's."""
+    """Checks the number of values that ``call`` ("reset" or "step") returned, and returns them.
+
+    Raises:
+        UnsupportedEnvironment: They are not the values of Gymnasium's interface. The message starts
+            with ``where``.
+    """
     names = _VALUES[call]
     if not isinstance(returned, tuple | list) or len(returned) != len(names):
         size = f" of {len(returned)}" if isinstance(returned, tuple | list) else ""
+        advice = "" if where else f". If it was written for the older package gym, {OLD_GYM}"
         raise UnsupportedEnvironment(
-            f"{where}the {call} returned a {type(returned).__name__}{size}, not Gymnasium's {len(names)} values ({', '.join(names)})"
-            + ("" if where else f". If it was written for the older package gym, {OLD_GYM}")
+            f"{where}the {call} returned a {type(returned).__name__}{size}, "
+            f"not Gymnasium's {len(names)} values ({', '.join(names)}){advice}"
         )
     return returned
 
 
 def single_number(reward: Any, where: str) -> float:
-    """Converts a reward to a float; accepts numbers and arrays with one element of Python, NumPy or torch."""
+    """Converts a reward to a float. It may be a number, or an array or tensor with one element."""
     try:
         if not isinstance(reward, int | float):
             reward = (reward if hasattr(reward, "item") else np.asarray(reward)).item()
         return float(reward)
     except (OverflowError, RuntimeError, TypeError, ValueError):
-        text = f"{where} returned the reward {reward!r}, which is not a single number. Use a --wrapper that returns one"
-        raise UnsupportedEnvironment(text) from None
+        raise UnsupportedEnvironment(
+            f"{where} returned the reward {reward!r}, which is not a single number. "
+            "Use a --wrapper that returns one"
+        ) from None

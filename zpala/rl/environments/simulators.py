@@ -1,4 +1,4 @@
-"""Creates Gymnasium environments by name: a vector environment if there is one, else single ones."""
+"""Creates Gymnasium environments by name: a vector environment if possible, else single ones."""
 
 from __future__ import annotations
 
@@ -35,58 +35,65 @@ def vector_environment(
     instance: Instance | None = None,
     node_envs: int | None = None,
 ) -> VectorEnv[Any, Any, Any] | None:
-    """The vector environment below ``make_environments``, of any spaces; Atari's time limit is not in it.
+    """Creates the vector environment for ``make_environments``, without checking its spaces.
+
+    For Atari games, ``max_episode_steps`` is not applied here; ``AtariEnvironments`` applies it.
+    ``make_environments`` describes the arguments that are not listed below.
 
     Args:
-        single: the setting that needs single environments, if there is one.
+        single: The name of a setting that needs single environments, or an empty string.
         instance: The identity of the first environment, for a factory that asks for it.
-        node_envs: See ``make_environments``.
+
     Returns:
-        None if there is none, so that ``make_environments`` steps single ones.
+        The vector environment, or None if the caller must create single environments instead.
+
     Raises:
-        ConfigError, UnsupportedEnvironment.
+        ConfigError: No environment has this name.
+        UnsupportedEnvironment: The environment doesn't work with these settings.
     """
-    named, atari = resolve(env_id), atari or AtariSettings()
-    if single and (
-        isinstance(named, AtariGame) or (isinstance(named, Factory) and _is_vector_factory(named))
-    ):
-        raise needs_single(env_id, single)
-    if isinstance(named, AtariGame):
+    resolved = resolve(env_id)
+    atari = atari or AtariSettings()
+    is_vector_factory = isinstance(resolved, Factory) and _is_vector_factory(resolved)
+    if single and (isinstance(resolved, AtariGame) or is_vector_factory):
+        raise needs_single_error(env_id, single)
+    if isinstance(resolved, AtariGame):
         if args:
             raise UnsupportedEnvironment(
-                f"environment {env_id!r}: Atari takes no args ({', '.join(args)}); its settings are in [environment]"
+                f"environment {env_id!r}: Atari takes no args ({', '.join(args)}); "
+                "its settings are in [environment]"
             )
-        return atari_vector(named.rom, num_envs, num_threads, atari)
+        return atari_vector(resolved.rom, num_envs, num_threads, atari)
     if atari.life_loss:
         raise UnsupportedEnvironment(
-            f"environment {env_id!r}: life_loss works only for Atari games. Your own environment can set terminated when a life is lost"
+            f"environment {env_id!r}: life_loss works only for Atari games. "
+            "Your own environment can set terminated when a life is lost"
         )
-    given: dict[str, Any] = dict(args or {})
+    options: dict[str, Any] = dict(args or {})
     if max_episode_steps is not None:
-        given["max_episode_steps"] = max_episode_steps
-    if isinstance(named, str):
-        registered = gymnasium.registry[named]
+        options["max_episode_steps"] = max_episode_steps
+    if isinstance(resolved, str):
+        registered = gymnasium.registry[resolved]
         if (
             single
             or registered.vector_entry_point is None
             or (max_episode_steps is not None and registered.max_episode_steps is None)
         ):
             return None
-        with _packages_named(env_id):
+        with _gymnasium_constructor(env_id):
             return gymnasium.make_vec(
-                named, num_envs=num_envs, vectorization_mode="vector_entry_point", **given
+                resolved, num_envs=num_envs, vectorization_mode="vector_entry_point", **options
             )
-    if not _is_vector_factory(named):
+    if not _is_vector_factory(resolved):
         return None
-    given |= _identity(env_id, instance)
+    options |= _instance_argument(env_id, instance)
     if node_envs is None or node_envs == num_envs:
-        return _vector_of(env_id, named, num_envs, given)
-    with suppress(Exception):  # of any type: the factory may reject every other size
-        env = _vector_of(env_id, named, num_envs, given)
+        return _vector_of(env_id, resolved, num_envs, options)
+    with suppress(Exception):  # A factory with a fixed size may reject others with any exception.
+        env = _vector_of(env_id, resolved, num_envs, options)
         if env.num_envs == num_envs:
             return env
         env.close()
-    return _vector_of(env_id, named, node_envs, given)
+    return _vector_of(env_id, resolved, node_envs, options)
 
 
 def _vector_of(
@@ -96,7 +103,8 @@ def _vector_of(
         env = factory.make(num_envs=num_envs, **args)
     if not isinstance(env, VectorEnv) or env.num_envs < 1:
         raise UnsupportedEnvironment(
-            f"environment {env_id!r}: a factory that takes num_envs must return a gymnasium.vector.VectorEnv with at least one "
+            f"environment {env_id!r}: a factory that takes num_envs must return a "
+            "gymnasium.vector.VectorEnv with at least one "
             f"environment, not {env!r}{_vector_advice(env)}"
         )
     return as_gymnasium_vector(env)
@@ -108,16 +116,16 @@ def _vector_advice(env: object) -> str:
     return ""
 
 
-def needs_single(env_id: str, setting: str) -> UnsupportedEnvironment:
-    """The error for a ``setting`` that doesn't work with the vector environment ``env_id``."""
-    named = resolve(env_id)
+def needs_single_error(env_id: str, setting: str) -> UnsupportedEnvironment:
+    """Returns the error for a ``setting`` that doesn't work with a vector environment."""
+    resolved = resolve(env_id)
     instead = "name a factory that returns one gymnasium.Env"
-    if isinstance(named, AtariGame):
-        instead = (
-            f"use --env gymnasium:make --env-arg id=ALE/{named.rom.title().replace('_', '')}-v5"
-        )
+    if isinstance(resolved, AtariGame):
+        game = resolved.rom.title().replace("_", "")
+        instead = f"use --env gymnasium:make --env-arg id=ALE/{game}-v5"
     return UnsupportedEnvironment(
-        f"environment {env_id!r} steps all its environments in one call, so {setting} can't be used. Leave it out, or {instead}"
+        f"environment {env_id!r} steps all its environments in one call, "
+        f"so {setting} can't be used. Leave it out, or {instead}"
     )
 
 
@@ -128,75 +136,87 @@ def plain_environment(
     wrappers: Sequence[str] = (),
     instance: Instance | None = None,
 ) -> Any:
-    """A single environment, of any spaces, for ``make_environments`` without a vector environment.
+    """Creates a single environment for ``make_environments``, with spaces of any type.
 
     Returns:
-        A ``gymnasium.Env``; for many agents, that is a ``Simulation``. None for Atari and for factories that take ``num_envs``, and a
-        ``VectorEnv`` if another factory returns one.
+        A ``gymnasium.Env``; with many agents, it is a ``Simulation``. The result is None for Atari
+            games and for factories that take ``num_envs``. It is a ``VectorEnv`` if another factory
+            returns one.
+
     Raises:
-        ConfigError, UnsupportedEnvironment.
+        ConfigError: No environment has this name.
+        UnsupportedEnvironment: zpala can't use the environment with these settings.
     """
-    named = resolve(env_id)
-    given: dict[str, Any] = dict(args or {})
-    if isinstance(named, AtariGame) or (isinstance(named, Factory) and _is_vector_factory(named)):
+    resolved = resolve(env_id)
+    options: dict[str, Any] = dict(args or {})
+    if isinstance(resolved, AtariGame):
         return None
-    if isinstance(named, str):
+    if isinstance(resolved, Factory) and _is_vector_factory(resolved):
+        return None
+    if isinstance(resolved, str):
         if max_episode_steps is not None:
-            given["max_episode_steps"] = max_episode_steps
-        with _packages_named(env_id):  # without Gymnasium's checker: zpala has its own checks
-            env = gymnasium.make(
-                named, **{"disable_env_checker": True, **given}, **_identity(env_id, instance)
-            )
+            options["max_episode_steps"] = max_episode_steps
+        options.setdefault("disable_env_checker", True)  # zpala has its own checks.
+        with _gymnasium_constructor(env_id):
+            env = gymnasium.make(resolved, **options, **_instance_argument(env_id, instance))
         return wrap(env, wrappers)
     with own_settings_kept(), registrations_of(env_id):
-        env = named.make(**given, **_identity(env_id, instance))
+        env = resolved.make(**options, **_instance_argument(env_id, instance))
     if isinstance(env, VectorEnv):
         if wrappers or max_episode_steps is not None:
             env.close()
-            raise needs_single(
-                env_id, "environment.wrappers" if wrappers else "environment.max_episode_steps"
-            )
+            setting = "environment.wrappers" if wrappers else "environment.max_episode_steps"
+            raise needs_single_error(env_id, setting)
         return as_gymnasium_vector(env)
     if is_parallel(env):
         return wrap_agents(env, wrappers, max_episode_steps)
     if is_turn_based(env):
         raise UnsupportedEnvironment(
-            f"environment {env_id!r}: the factory returned an AECEnv, whose agents take turns. Name the module's parallel_env instead, or "
-            "return pettingzoo.utils.aec_to_parallel(env). For a game against an opponent, see examples/board_game.py"
+            f"environment {env_id!r}: the factory returned an AECEnv, whose agents take turns. "
+            "Name the module's parallel_env instead, or "
+            "return pettingzoo.utils.aec_to_parallel(env). "
+            "For a game against an opponent, see examples/board_game.py"
         )
     if not isinstance(env, gymnasium.Env):
-        advice = (
-            f". For environments of the older package gym, {OLD_GYM}"
-            if hasattr(env, "step")
-            else ""
-        )
+        advice = _vector_advice(env)
+        if not advice and hasattr(env, "step"):
+            advice = f". For environments of the older package gym, {OLD_GYM}"
         raise UnsupportedEnvironment(
-            f"environment {env_id!r}: the factory must return a gymnasium.Env, a gymnasium.vector.VectorEnv or a "
-            f"pettingzoo.ParallelEnv, not {env!r}{_vector_advice(env) or advice}"
+            f"environment {env_id!r}: the factory must return a gymnasium.Env, "
+            f"a gymnasium.vector.VectorEnv or a pettingzoo.ParallelEnv, not {env!r}{advice}"
         )
-    return wrap(env if max_episode_steps is None else TimeLimit(env, max_episode_steps), wrappers)
+    if max_episode_steps is not None:
+        env = TimeLimit(env, max_episode_steps)
+    return wrap(env, wrappers)
 
 
 def takes_num_envs(env_id: str) -> bool:
-    """Whether ``env_id`` names a factory of vector environments."""
-    named = resolve(env_id)
-    return isinstance(named, Factory) and _is_vector_factory(named)
+    """Returns whether ``env_id`` names a factory of vector environments."""
+    resolved = resolve(env_id)
+    return isinstance(resolved, Factory) and _is_vector_factory(resolved)
 
 
 def takes_instance(env_id: str) -> bool:
-    """Whether the factory or the registered class of ``env_id`` has the parameter for its ``Instance``."""
-    named = resolve(env_id)
-    if isinstance(named, AtariGame):
+    """Returns whether the factory or class of ``env_id`` has the parameter ``zpala_instance``."""
+    resolved = resolve(env_id)
+    if isinstance(resolved, AtariGame):
         return False
-    make = named.make if isinstance(named, Factory) else gymnasium.registry[named].entry_point
+    make: Any
+    if isinstance(resolved, Factory):
+        make = resolved.make
+    else:
+        make = gymnasium.registry[resolved].entry_point
     if isinstance(make, str):
-        with _packages_named(env_id):
+        with _gymnasium_constructor(env_id):
             make = load_env_creator(make)
     return make is not None and PARAMETER in inspect.signature(make).parameters
 
 
-def _identity(env_id: str, instance: Instance | None) -> dict[str, Any]:
-    """The keyword argument with ``instance``, if the environment asks for it. Creates its directory then."""
+def _instance_argument(env_id: str, instance: Instance | None) -> dict[str, Any]:
+    """Returns the keyword argument that passes ``instance``, if the environment asks for it.
+
+    In that case it also creates the instance's directory.
+    """
     if instance is None or not takes_instance(env_id):
         return {}
     instance.directory.mkdir(parents=True, exist_ok=True)
@@ -204,8 +224,8 @@ def _identity(env_id: str, instance: Instance | None) -> dict[str, Any]:
 
 
 @contextmanager
-def _packages_named(env_id: str) -> Iterator[None]:
-    """For Gymnasium's own constructors. A missing package becomes an ``UnsupportedEnvironment``."""
+def _gymnasium_constructor(env_id: str) -> Iterator[None]:
+    """Guards a call of Gymnasium's constructors; a missing package is an UnsupportedEnvironment."""
     try:
         with own_settings_kept(), registrations_of(env_id):
             yield

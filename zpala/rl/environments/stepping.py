@@ -2,14 +2,20 @@
 
 Rewards are raw here; the learner clips them and computes discounts.
 
-Autoreset. SAME_STEP: the step that ends an episode already returns the first observation of the next. NEXT_STEP: the step after it resets,
-ignores its action and has no reward; it is written with ``valid=False`` and is no env_step. Apart from these rows both give the same
-transitions.
+There are two autoreset modes. In SAME_STEP, the step that ends an episode already returns the first
+observation of the next episode. In NEXT_STEP, the following step does the reset. That step ignores
+its action, has no reward, is written with ``valid=False`` and doesn't count as an env_step. Apart
+from these rows, both modes give the same transitions.
 
-Action masks. An environment offers them as ``info["action_mask"]`` of reset and step, as a method ``action_masks()`` (as sb3-contrib's
-MaskablePPO asks for them), or as the part "action_mask" of its observation, which then stays there, too: one number for each action, 0
-where it is illegal; of several choices at once one block after the other. The mask is stored in the row of its observation, so that
-everything that keeps an observation keeps its mask.
+An action mask has one number for each action, which is 0 if the action is illegal. The masks of a
+MultiDiscrete space are concatenated. An environment can offer its mask in three ways:
+
+* as ``info["action_mask"]`` of reset and step,
+* as a method ``action_masks()``, as for sb3-contrib's MaskablePPO, or
+* as the part "action_mask" of its observation. The network then sees that part, too.
+
+The mask is stored in the same row as its observation, so that everything that keeps an observation
+also keeps its mask.
 """
 
 from __future__ import annotations
@@ -42,37 +48,46 @@ from zpala.rl.environments.observations import (
 from zpala.rl.environments.wrapper_state import Learned, learned, load_learned
 
 NOT_FINITE = "which is not a finite number"
-_REMEMBER_S = 1.0  # between two copies of the wrappers' state
-_REMEMBER_SHARE = 0.05  # of the time that these copies may take
-# in ``info`` or an observation, and of the environment
-MASK, MASK_METHOD = "action_mask", "action_masks"
+_STATE_COPY_INTERVAL_S = 1.0  # The shortest interval between two copies of the wrappers' state.
+_STATE_COPY_TIME_FRACTION = (
+    0.05  # The largest fraction of the time that making these copies may take.
+)
+MASK = "action_mask"  # The key of the action mask in ``info`` or in an observation.
+MASK_METHOD = "action_masks"  # The method of an environment that returns its action mask.
 
 
 class MaskedRow(NamedTuple):
-    """Positions of an observation and its action mask in a packed row of bytes."""
+    """The positions of an observation and its action mask in a packed row of bytes."""
 
     observation: ObservationPart
-    mask: ObservationPart  # uint8[A], 0: illegal
+    mask: ObservationPart  # uint8[A], with 0 for an illegal action.
 
 
 @dataclass(frozen=True, slots=True)
 class EnvironmentSpec:
-    """Description of an environment for network, rollout and peers.
+    """The description of an environment that the network, the rollout and the peers need.
 
     Attributes:
-        id: the name as it was given.
-        observation_shape, observation_dtype: of one observation as the rollout stores it, see ``observations``.
-        actions: the action space.
-        frame_skip: frames per env_step; 1 when not Atari.
-        atari: whether it is an Atari game.
-        protocol: the environment with all settings, as one line that nodes compare.
-        parts: of a packed row of bytes, see ``observations``; empty where an observation is one array.
-        divisor: numbers of an observation are divided by it before they are stored; empty: by nothing.
-        masked: of an environment with action masks. Each stored observation is then such a row.
-        spaces: The simulator's own spaces with their bounds, as text by the name of each part.
-        agents: The number of rollout columns that one environment fills, one for each of its possible agents.
-        parallel: Whether the environment is a ``pettingzoo.ParallelEnv``, perhaps with only one agent.
-        own_size: The number of environments in a vector environment that decides its size itself; 0 if it has the size that is asked for.
+        id: The environment's name, as the user gave it.
+        observation_shape: The shape of one observation as the rollout stores it; see the module
+            ``observations``.
+        observation_dtype: The dtype of a stored observation.
+        actions: The action space.
+        frame_skip: The number of frames per env_step. It is 1 except for Atari games.
+        atari: Whether the environment is an Atari game.
+        protocol: The environment's name and all its settings, as one line that nodes compare.
+        parts: The arrays of a ``Dict`` or ``Tuple`` observation within its packed row of bytes. It
+            is empty if an observation is one array.
+        divisor: The number or numbers that an observation is divided by before it is stored,
+            formatted as a string. It is empty if there is no division.
+        masked: The layout of a stored observation with its action mask, or None without masks.
+        spaces: A description of each of the simulator's spaces with its bounds, by name.
+        agents: The number of rollout columns that one environment fills, one for each of its
+            possible agents.
+        parallel: Whether the environment is a ``pettingzoo.ParallelEnv``, perhaps with only one
+            agent.
+        own_size: The number of environments in a vector environment that decides its size itself.
+            It is 0 if the environment has the size that zpala asks for.
     """
 
     id: str
@@ -91,15 +106,15 @@ class EnvironmentSpec:
     own_size: int = 0
 
     def columns(self, num_envs: int) -> int:
-        """The number of rollout columns that ``num_envs`` environments fill."""
+        """Returns the number of rollout columns that ``num_envs`` environments fill."""
         return num_envs * self.agents
 
     def node_columns(self, num_envs: int) -> int:
-        """The number of rollout columns of a node with the setting ``num_envs``."""
+        """Returns the number of rollout columns of a node with the setting ``num_envs``."""
         return self.columns(self.own_size or num_envs)
 
     def with_masks(self) -> EnvironmentSpec:
-        """The same environment with action masks beside its observations."""
+        """Returns a copy of this spec in which each observation is stored with an action mask."""
         if isinstance(self.actions, Box):
             raise ValueError(f"{self.id}: Box actions have no masks")
         observation = ObservationPart(
@@ -117,7 +132,7 @@ class EnvironmentSpec:
         )
 
     def without_masks(self) -> EnvironmentSpec:
-        """The spec without masks, for the network."""
+        """Returns the spec of the observations without their masks, as the network sees them."""
         if self.masked is None:
             return self
         observation = self.masked.observation
@@ -130,23 +145,19 @@ class EnvironmentSpec:
 
     @property
     def images(self) -> bool:
-        """Whether an observation is an image or has one."""
-        return any(
-            is_image(shape)
-            for shape in (
-                [part.shape for part in self.parts] or [self.without_masks().observation_shape]
-            )
-        )
+        """Whether an observation is an image or contains one."""
+        shapes = [part.shape for part in self.parts] or [self.without_masks().observation_shape]
+        return any(is_image(shape) for shape in shapes)
 
     def observation(self) -> str:
-        """Shape and type of an observation and its parts, in one line."""
+        """Returns one line with the shape and dtype of an observation or of its parts."""
         if self.masked is not None:
             return f"{self.without_masks().observation()}, action mask {self.masked.mask.shape[0]}"
         parts = ", ".join(part.describe() for part in self.parts)
         return parts or describe_array(self.observation_shape, self.observation_dtype, self.divisor)
 
     def agreement(self) -> dict[str, str]:
-        """Settings that must be equal on all nodes."""
+        """Returns the properties of the environment that must be equal on all nodes."""
         return {
             "observation": self.observation(),
             "action": self.actions.describe(),
@@ -155,8 +166,16 @@ class EnvironmentSpec:
 
 
 class Episode(NamedTuple):
-    """A finished episode: the environment's index in [0, n), the sum of all raw rewards, the length in steps, the environment's own
-    metrics, see ``episode_metrics``, what ``set_args`` had set when it began, and whether a crash of the simulator ended it."""
+    """The result of an episode.
+
+    Attributes:
+        environment: The index in [0, n) of the environment that played it.
+        return_: The sum of its raw rewards.
+        length: The number of its steps.
+        metrics: The numbers in the ``info`` of its last step; see the module ``episode_metrics``.
+        env_args: The attributes that ``set_args`` had set when the episode began.
+        crashed: Whether a crash of the simulator ended it.
+    """
 
     environment: int
     return_: float
@@ -167,18 +186,28 @@ class Episode(NamedTuple):
 
 
 class StepRow(NamedTuple):
-    """Where one step of n environments is written: views of the rollout, see ``rollout`` for the dtypes."""
+    """The views of the rollout into which one step of n environments is written.
+
+    The module ``rollout`` describes the dtypes.
+    """
 
     next_observation: NDArray[Any]  # [n, ...]
-    reward: NDArray[np.float32]  # [n] raw
+    reward: NDArray[np.float32]  # [n], not clipped.
     terminated: NDArray[np.bool_]  # [n]
     truncated: NDArray[np.bool_]  # [n]
-    valid: NDArray[np.bool_]  # [n] False: a reset step
-    final_observation: NDArray[Any]  # [n, ...] written only where terminated or truncated
+    valid: NDArray[np.bool_]  # [n], False for a step that only resets the environment.
+    final_observation: NDArray[Any]  # [n, ...], written only where terminated or truncated.
 
 
 class Crashed(EnvironmentFailed):
-    """Simulators have crashed in a reset or step. Unless a crash is fatal, the others have completed it, and ended ``episodes``."""
+    """Simulators have crashed in a reset or step.
+
+    Unless a crash is fatal, the other simulators have completed the call.
+
+    Attributes:
+        crashes: One entry for each simulator that crashed.
+        episodes: The episodes that ended normally in the same step.
+    """
 
     def __init__(self, crashes: Sequence[Crash], episodes: Sequence[Episode] = ()) -> None:
         super().__init__(crashes[0].text)
@@ -187,20 +216,34 @@ class Crashed(EnvironmentFailed):
 
 
 class Environments:
-    """n environments that step together. One thread creates, uses and closes them.
+    """The base class for n environments that step together.
 
-    Counts steps and returns, and rejects numbers that are not finite.
+    It counts steps and returns, and treats numbers that are not finite as crashes. The same thread
+    must create, use and close the environments.
 
     Args:
-        simulators: single environments or one vector environment, owned from now on.
-        alive: called whenever a simulator has returned from a reset or step.
+        simulators: Single environments, or one vector environment. This object closes them.
+        spec: The description of the environments.
+        num_envs: The number n of environments.
+        spaces: The observation space and the action space of one environment.
+        alive: A function that is called whenever a simulator has returned from a reset or step.
+
+    Attributes:
+        resets_on_next_step: Whether the autoreset mode is NEXT_STEP.
+        can_renew: Whether ``renew`` can replace one simulator and keep the others.
+        recent_learned: A copy of the wrappers' states, updated about once per second while the
+            environments are stepped. Any thread may read it.
+        indices: The instance index of each environment, for error messages.
+        before_call: A function that is called before each call of a single simulator, with its
+            index and whether the call is a step.
+
     Raises:
-        UnsupportedEnvironment: other environments use one of the simulators, too, so that each would step the other.
+        UnsupportedEnvironment: Another environment uses the same simulator object, so that each
+            would step the other.
     """
 
-    resets_on_next_step = False  # autoreset mode NEXT_STEP
-    can_renew = False  # whether ``renew`` can replace one simulator, and keep the others
-    # the result of ``learned`` about a second of stepping ago; any thread may read it
+    resets_on_next_step = False
+    can_renew = False
     recent_learned: Sequence[Learned] = ()
 
     def __init__(
@@ -211,61 +254,78 @@ class Environments:
         spaces: tuple[gymnasium.Space[Any], gymnasium.Space[Any]],
         alive: Callable[[], None],
     ) -> None:
-        self.spec, self.num_envs, self._alive = spec, num_envs, alive
-        self.indices: Sequence[int] = range(num_envs)  # of the instances, for errors
-        self._packing, self.for_simulator = Packing(spaces[0]), for_simulator(spaces[1])
-        self._env_steps = np.zeros(num_envs, np.int64)  # since the reset
-        self._lengths = np.zeros(num_envs, np.int64)  # of the episodes, in env_steps
-        self._returns = np.zeros(num_envs)  # so far; raw, as those of episodes
-        # f64[n] of this step, where wrappers may change them for learning
-        self._raw_rewards: NDArray[np.float64] | None = None
-        # of the episodes that ended last
-        self._metrics: list[Mapping[str, float]] = [{}] * num_envs
-        self._none = np.zeros(num_envs, np.bool_)
-        self._resetting = self._none  # environments whose next step only resets them
-        self._first_args: dict[str, Any] = {}  # before ``set_args`` changed them
-        self._given: Mapping[str, Any] = {}  # to ``set_args``
-        # ``_given`` at the beginning of the present episodes
-        self._began_with: list[Mapping[str, Any]] = [{}] * num_envs
-        # attributes that each environment gets at its next reset
-        self._pending: list[dict[str, Any]] = [{} for _ in range(num_envs)]
-        self._simulators = list(simulators)
-        # of a single simulator's step or reset
+        self.spec = spec
+        self.num_envs = num_envs
+        self.indices: Sequence[int] = range(num_envs)
+        self.for_simulator = for_simulator(spaces[1])
         self.before_call: Callable[[int, bool], None] = lambda environment, in_step: None
-        self._crashes: dict[int, Crash] = {}  # by environment, until it is renewed
-        # of each simulator's wrappers, as last read
+        self._alive = alive
+        self._packing = Packing(spaces[0])
+        self._simulators = list(simulators)
+        self._all_false = np.zeros(num_envs, np.bool_)  # A mask that selects no environment.
+        self._resetting = self._all_false  # The environments whose next step only resets them.
+        self._crashes: dict[int, Crash] = {}  # Each environment's crash, until it is renewed.
+
+        self._env_steps = np.zeros(num_envs, np.int64)  # Steps since the first reset.
+        self._lengths = np.zeros(num_envs, np.int64)  # Steps in the current episodes.
+        self._returns = np.zeros(num_envs)  # Sums of the raw rewards in the current episodes.
+        # The raw rewards f64[n] of the latest step. It is None if no wrapper can change rewards.
+        self._raw_rewards: NDArray[np.float64] | None = None
+        # The metrics of each environment's last finished episode.
+        self._metrics: list[Mapping[str, float]] = [{}] * num_envs
+
+        self._original_args: dict[str, Any] = {}  # The values before ``set_args`` changed them.
+        self._args: Mapping[str, Any] = {}  # The values in the latest call of ``set_args``.
+        # The value that ``_args`` had when each environment began its current episode.
+        self._episode_args: list[Mapping[str, Any]] = [{}] * num_envs
+        # The attributes that each environment gets at its next reset.
+        self._pending_args: list[dict[str, Any]] = [{} for _ in range(num_envs)]
+
+        # The state of each simulator's wrappers, as it was last read or loaded.
         self._states: list[Learned] = [{} for _ in simulators]
-        self._fixed = False  # as given to ``load_learned``
-        self._remember_at = 0.0
-        self._claimed: list[int] = []
+        self._statistics_frozen = False  # Whether the wrappers' running statistics are frozen.
+        self._next_copy_at = 0.0  # The monotonic time when the states are copied next.
+
+        self._claimed: list[int] = []  # This object's keys in ``_owners``.
         for env in simulators:
             self._claim(env)
 
     def reset(self, observation_out: NDArray[Any]) -> None:
-        """Starts the first episodes, with the seeds given at construction; writes the first observations [n, ...].
+        """Starts the first episodes, with the seeds that the constructor received.
+
+        Args:
+            observation_out: The array [n, ...] that receives the first observations.
 
         Raises:
-            UnsupportedEnvironment: the returned values don't match Gymnasium's interface.
-            Crashed: an environment raised, or an observation is not finite.
+            UnsupportedEnvironment: The returned values don't match Gymnasium's interface.
+            Crashed: An environment raised an exception, or an observation is not finite.
         """
         for counts in (self._env_steps, self._lengths, self._returns):
             counts[:] = 0
-        self._resetting = self._none
-        self._began_with = [self._given] * self.num_envs
+        self._resetting = self._all_false
+        self._episode_args = [self._args] * self.num_envs
         self._begin_all(observation_out)
-        self._check_observations(observation_out, self._none, stepped=self._none)
-        self._remember()
+        self._check_observations(observation_out, self._all_false, stepped=self._all_false)
+        self._copy_states()
         self._raise_crashes()
 
     def step(self, actions: NDArray[Any], row: StepRow) -> list[Episode]:
-        """Steps every environment once with ``actions`` [n, ...] as the rollout has them, fills ``row``, returns the episodes that ended.
+        """Steps every environment once, and returns the episodes that ended.
 
-        Copies all results before the simulator runs again. Raises as ``reset``, also for a reward that is not finite.
+        All results are copied before the simulator runs again, because it may reuse its arrays.
+
+        Args:
+            actions: The actions [n, ...] in the format of the rollout.
+            row: The arrays that receive the results.
+
+        Raises:
+            UnsupportedEnvironment: The returned values don't match Gymnasium's interface.
+            Crashed: An environment raised an exception, or an observation or reward is not finite.
         """
         row.valid[...] = ~self._resetting
         self._env_steps += row.valid
         rewards = np.where(row.valid, self._step_all(self.for_simulator(actions), row), 0.0)
-        with np.errstate(over="ignore"):  # infinite rewards are reported below
+        with np.errstate(over="ignore"):  # Infinite rewards are reported below.
             row.reward[...] = rewards
         if not np.isfinite(row.reward).all():
             for i in np.flatnonzero(~np.isfinite(row.reward)).tolist():
@@ -279,135 +339,158 @@ class Environments:
         else:
             if any_ended:
                 self._check_observations(row.final_observation, row.terminated, stepped=ended)
-            self._check_observations(row.next_observation, self._none, stepped=~ended)
+            self._check_observations(row.next_observation, self._all_false, stepped=~ended)
         if self._raw_rewards is not None:
             rewards = self._raw_rewards
         for i, crash in self._crashes.items():
-            if crash.in_step:  # the step doesn't count
+            if crash.in_step:  # A step that crashed doesn't count.
                 rewards[i] = 0.0
                 row.valid[i] = ended[i] = False
         self._returns += rewards
         self._lengths += row.valid
-        self._resetting = self._none
+        self._resetting = self._all_false
         if any_ended and self.resets_on_next_step:
             self._resetting = ended
             row.final_observation[ended] = row.next_observation[ended]
         episodes = self._finish(ended) if any_ended else []
-        if self._crashes or time.monotonic() > self._remember_at:
-            self._remember()
+        if self._crashes or time.monotonic() > self._next_copy_at:
+            self._copy_states()
         self._raise_crashes(episodes)
         return episodes
 
     def renew(self, environment: int, seed: int, observation_out: NDArray[Any]) -> None:
-        """Replaces a crashed simulator, if ``can_renew``. The new one gets the attributes of ``set_args`` and the wrappers' state.
+        """Replaces one crashed simulator. It works only if ``can_renew`` is True.
 
-        Writes its first observation into its row of ``observation_out`` [n, ...]. Raises as ``reset``.
+        The new simulator gets the attributes from ``set_args`` and the wrappers' state. Its first
+        observation is written into its row of ``observation_out`` [n, ...]. The errors are those of
+        ``reset``.
         """
         raise NotImplementedError
 
     def running(self, environment: int) -> Episode:
-        """The episode of ``environment`` so far."""
+        """Returns the unfinished episode of ``environment``, with its return and length so far."""
         return Episode(
             environment,
             float(self._returns[environment]),
             int(self._lengths[environment]),
             {},
-            self._began_with[environment],
+            self._episode_args[environment],
         )
 
     def acting(self) -> NDArray[np.bool_]:
-        """Marks the columns whose next step will be valid, unless it crashes."""
+        """Returns a mask of the columns whose next step will be valid, unless it crashes."""
         return ~self._resetting
 
     def offers_masks(self, seed: Any) -> bool:
-        """Whether the environments have action masks. May reset them with ``seed``. Never raises, because the next reset will."""
-        env, actions = self._simulators[0], self.spec.actions
+        """Returns whether the environments have action masks. May reset them with ``seed``.
+
+        If that reset fails, the result is False, and the next reset reports the error.
+        """
+        env = self._simulators[0]
+        actions = self.spec.actions
         if isinstance(actions, Box):
             return False
         if isinstance(env, gymnasium.Env) and env.has_wrapper_attr(MASK_METHOD):
             return True
         try:
             observation, info = env.reset(seed=seed)
-            return info.get(MASK) is not None or np.shape(observation[MASK]) == (
-                sum(actions.sizes),
-            )
-        except Exception:  # of any type
+            if info.get(MASK) is not None:
+                return True
+            return bool(np.shape(observation[MASK]) == (sum(actions.sizes),))
+        except Exception:  # This includes the errors of an observation without that part.
             return False
 
     def learned(self) -> list[Learned]:
-        """What wrappers and environments have learned, one state for each environment; empty if they learn nothing. See ``learned``.
+        """Returns the wrapper state of each environment, or an empty list if none has any state.
 
-        A simulator that has crashed is not asked; its last good state is used.
+        The module ``wrapper_state`` says what a state contains. For a simulator that has crashed,
+        the result has its last good state.
         """
-        lost = (
-            self._crashes.keys()
-            if len(self._simulators) == self.num_envs or not self._crashes
-            else {0}
-        )
+        crashed: Collection[int] = self._crashes.keys()
+        if self._crashes and len(self._simulators) != self.num_envs:
+            crashed = {0}  # All environments are in one vector environment.
         for number, simulator in enumerate(self._simulators):
-            if number not in lost:
+            if number not in crashed:
                 self._states[number] = learned(simulator)
-        return self._states * (self.num_envs // len(self._states)) if any(self._states) else []
+        if not any(self._states):
+            return []
+        # A vector environment has only one state, which is repeated for each of its environments.
+        return self._states * (self.num_envs // len(self._states))
 
     def load_learned(self, states: Sequence[Learned], *, fixed: bool = False) -> None:
-        """Loads results of ``learned`` before the reset; if there are fewer states than environments, the first ones again.
+        """Loads saved wrapper states into the environments. Call it before ``reset``.
 
-        ``fixed``: running statistics no longer change, as evaluation needs them.
+        Args:
+            states: The states. If there are more environments, the states are repeated.
+            fixed: Whether to freeze the running statistics, as an evaluation needs.
         """
-        self._fixed = fixed
-        for number, (simulator, state) in enumerate(
-            zip(self._simulators, cycle(states), strict=False)
-        ):
+        self._statistics_frozen = fixed
+        pairs = zip(self._simulators, cycle(states), strict=False)
+        for number, (simulator, state) in enumerate(pairs):
             load_learned(simulator, state, fixed=fixed)
             self._states[number] = state
 
     def set_args(self, args: Mapping[str, Any], kept: Collection[str] = ()) -> None:
         """Sets attributes of every environment, or of its wrappers, at its next reset.
 
-        Attributes of earlier calls that ``args`` lacks get their first value again. A vector environment that resets within the step gets
-        all of them at once.
+        An attribute that the previous call set and that ``args`` lacks gets its original value
+        again. In a vector environment that resets within the step, all environments get the
+        attributes before the next step.
 
         Args:
-            kept: The names in ``args`` that an earlier call has set and this one doesn't. An environment may have changed them since.
+            args: The new values, by the name of the attribute.
+            kept: The names in ``args`` that an earlier call has set and that are not set again. An
+                environment may have changed these attributes since.
+
         Raises:
-            UnsupportedEnvironment: there is no such attribute.
+            UnsupportedEnvironment: The environments have no such attribute.
         """
-        first = {name: self._attribute(name) for name in args.keys() - self._first_args.keys()}
-        self._first_args |= first
-        restored = {name: self._first_args[name] for name in self._given if name not in args}
+        new_names = args.keys() - self._original_args.keys()
+        self._original_args |= {name: self._attribute(name) for name in new_names}
+        restored = {name: self._original_args[name] for name in self._args if name not in args}
         changed = {name: value for name, value in args.items() if name not in kept}
-        for pending in self._pending:
+        for pending in self._pending_args:
             pending.update(deepcopy(restored | changed))
-        self._given = args
+        self._args = args
 
     @property
     def first_simulator(self) -> Any:
-        """The first single environment, or the vector environment. Only environments without workers and monitor have one."""
+        """The first single environment, or the vector environment.
+
+        It exists only if the environments were created without workers and without a monitor.
+        """
         return self._simulators[0]
 
     def close(self) -> None:
-        """Closes the simulators. Never raises when called twice."""
+        """Closes the simulators. It is safe to call this twice."""
         while self._claimed:
             _owners.pop(self._claimed.pop(), None)
         while self._simulators:
-            # the steps are done, and some packages raise where nothing is open
+            # An error no longer matters here, and some packages raise one if nothing is open.
             with suppress(Exception):
                 self._simulators.pop().close()
 
     def _claim(self, env: Any) -> None:
-        """Closes all simulators and raises UnsupportedEnvironment if other environments use ``env``, too."""
-        for part in env.envs if isinstance(env, SyncVectorEnv) else [env]:
+        """Registers this object as the only user of the simulator ``env``.
+
+        Raises:
+            UnsupportedEnvironment: Another environment uses ``env``, too. All simulators are closed
+                before the error is raised.
+        """
+        parts = env.envs if isinstance(env, SyncVectorEnv) else [env]
+        for part in parts:
             if id(part.unwrapped) in _owners:
                 self.close()
                 raise UnsupportedEnvironment(
-                    f"environment {self.spec.id!r}: two environments share the same {type(part.unwrapped).__name__} object, so each step "
+                    f"environment {self.spec.id!r}: two environments share the same "
+                    f"{type(part.unwrapped).__name__} object, so each step "
                     "of one changes the other. Create a new object in every call of the factory."
                 )
             _owners[id(part.unwrapped)] = self
             self._claimed.append(id(part.unwrapped))
 
     def _release(self, env: Any) -> bool:
-        """Undoes ``_claim`` for a single environment. Returns False if that has happened before."""
+        """Undoes ``_claim`` for a single environment. Returns False if it was already undone."""
         key = id(env.unwrapped)
         if key not in self._claimed:
             return False
@@ -415,12 +498,18 @@ class Environments:
         _owners.pop(key, None)
         return True
 
-    def _remember(self) -> None:
-        """Updates ``recent_learned``. A replacement needs it if a simulator dies, or feeds NaN to its wrappers."""
+    def _copy_states(self) -> None:
+        """Updates ``recent_learned``, and schedules the next update.
+
+        A replacement starts from this copy if a simulator dies, or feeds NaN to its wrappers.
+        """
         began = time.monotonic()
-        with suppress(Exception):  # of any type: the next checkpoint reports it
+        with suppress(Exception):  # The next checkpoint reports the error.
             self.recent_learned = self.learned()
-        self._remember_at = began + max(_REMEMBER_S, (time.monotonic() - began) / _REMEMBER_SHARE)
+        duration_s = time.monotonic() - began
+        self._next_copy_at = began + max(
+            _STATE_COPY_INTERVAL_S, duration_s / _STATE_COPY_TIME_FRACTION
+        )
 
     def _raise_crashes(self, episodes: Sequence[Episode] = ()) -> None:
         if self._crashes:
@@ -428,7 +517,11 @@ class Environments:
             raise Crashed(crashes, episodes) from crashes[0].cause()
 
     def _reject(self, environment: int, value: str, in_step: bool) -> None:
-        """Notes a number that is not finite as a crash, unless ``environment`` has crashed before it returned that number."""
+        """Records a number that is not finite as a crash. ``value`` describes the number.
+
+        An earlier crash of ``environment`` takes precedence, unless it happened in the reset that
+        followed the step with this number.
+        """
         known = self._crashes.get(environment)
         if known is None or (in_step and not known.in_step):
             self._crashes[environment] = Crash(
@@ -436,7 +529,7 @@ class Environments:
             )
 
     def _attribute(self, name: str) -> Any:
-        """The value of an attribute in the first environment. Raises UnsupportedEnvironment without one."""
+        """Returns an attribute of the first environment, or raises UnsupportedEnvironment."""
         raise NotImplementedError
 
     def _begin_all(self, observation_out: NDArray[Any]) -> None:
@@ -444,57 +537,65 @@ class Environments:
         raise NotImplementedError
 
     def _step_all(self, actions: NDArray[Any], row: StepRow) -> NDArray[np.float64]:
-        """Steps all of them, writes observations and ends, returns the rewards f64[n]."""
+        """Steps all environments and returns their rewards f64[n].
+
+        It writes the observations, ``terminated`` and ``truncated`` into ``row``.
+        """
         raise NotImplementedError
 
     def pack(self, observations: Any, rows: NDArray[Any]) -> None:
         """Writes N observations into ``rows`` [N, ...], without their masks."""
-        self._packing.pack(observations, self._seen(rows))
+        self._packing.pack(observations, self._without_masks(rows))
 
-    def pack_mask(self, row: NDArray[Any], given: Any, terminated: bool = False) -> None:
-        """Writes the action mask ``given`` into ``row`` [row_bytes], if there are masks. No action follows ``terminated``: all are legal.
+    def pack_mask(self, row: NDArray[Any], mask: Any, terminated: bool = False) -> None:
+        """Writes an action mask into ``row`` [row_bytes], if the environment has masks.
 
-        They also are if the mask forbids all, as some environments do before they end an episode.
+        With ``terminated``, no action follows, so all actions are stored as legal. The same applies
+        if the mask forbids all actions, as some environments do before they end an episode.
 
         Raises:
-            UnsupportedEnvironment: it has another shape.
+            UnsupportedEnvironment: The mask doesn't have one number for each action.
         """
         if self.spec.masked is None or isinstance(self.spec.actions, Box):
             return
-        part, sizes = self.spec.masked.mask, self.spec.actions.sizes
-        mask = (
-            np.ones(part.shape)
-            if terminated
-            else np.hstack(given)
-            if isinstance(given, tuple | list)
-            else np.asarray(given)
-        )
-        if mask.shape != part.shape or mask.dtype.kind not in "biuf":
+        part = self.spec.masked.mask
+        sizes = self.spec.actions.sizes
+        if terminated:
+            array = np.ones(part.shape)
+        elif isinstance(mask, tuple | list):
+            array = np.hstack(mask)
+        else:
+            array = np.asarray(mask)
+        if array.shape != part.shape or array.dtype.kind not in "biuf":
             raise UnsupportedEnvironment(
-                f"the action mask is {given!r}; it must have one number for each action, {part.shape[0]} in all"
+                f"the action mask is {mask!r}; "
+                f"it must have one number for each action, {part.shape[0]} in all"
             )
-        legal = mask != 0
-        legal |= np.repeat(~np.logical_or.reduceat(legal, np.cumsum((0, *sizes[:-1]))), sizes)
+        legal = array != 0
+        # A MultiDiscrete space has one block of the mask for each of its choices.
+        block_starts = np.cumsum((0, *sizes[:-1]))
+        block_has_legal_action = np.logical_or.reduceat(legal, block_starts)
+        legal |= np.repeat(~block_has_legal_action, sizes)
         row[part.offset : part.offset + part.nbytes] = legal
 
-    def _seen(self, rows: NDArray[Any]) -> NDArray[Any]:
-        """The observations in ``rows`` without their masks: a view."""
-        return (
-            rows if self.spec.masked is None else unpack(self.spec.masked[:1], rows)["observation"]
-        )
+    def _without_masks(self, rows: NDArray[Any]) -> NDArray[Any]:
+        """Returns a view of the observations in ``rows``, without their action masks."""
+        if self.spec.masked is None:
+            return rows
+        return unpack([self.spec.masked.observation], rows)["observation"]
 
     def _finish(self, ended: NDArray[np.bool_]) -> list[Episode]:
-        """The episodes of the environments ``ended``; new ones begin."""
+        """Returns the episodes of the environments where ``ended``, and resets their counters."""
         episodes = []
         for i in np.flatnonzero(ended).tolist():
             episodes.append(self.running(i)._replace(metrics=self._metrics[i]))
-            self._began_with[i] = self._given
+            self._episode_args[i] = self._args
         self._returns[ended] = 0.0
         self._lengths[ended] = 0
         return episodes
 
     def _where(self, environment: int) -> str:
-        """Environment and env_step, for the beginning of an error."""
+        """Returns the start of an error message, which names the environment and its env_step."""
         step = self._env_steps[environment]
         at = f"env_step {step:,}" if step else "the first reset"
         return f"environment {self.indices[environment]} ({self.spec.id}), {at}:"
@@ -502,20 +603,24 @@ class Environments:
     def _check_observations(
         self, rows: NDArray[Any], terminated: NDArray[np.bool_], stepped: NDArray[np.bool_]
     ) -> None:
-        """Notes NaN and infinity in the observations ``rows`` [n, ...] as crashes: of a step where ``stepped``, else of a reset.
+        """Records a crash for every environment whose observation has NaN or infinity.
 
-        After ``terminated`` they become 0 instead: some simulators end an episode when its physics diverges, and the value of such an
-        observation isn't used.
+        Args:
+            rows: The observations [n, ...].
+            terminated: bool[n], True for terminal observations. These are set to 0 instead, because
+                some simulators end an episode when their physics diverges, and the value of a
+                terminal observation isn't used.
+            stepped: bool[n], True where the observation comes from a step and not from a reset.
         """
-        rows = self._seen(rows)
+        rows = self._without_masks(rows)
         if not self._packing.not_finite(rows):
             return
         rows[terminated] = 0
         for i in range(self.num_envs):
-            if found := self._packing.not_finite(rows[i : i + 1]):
-                self._reject(i, found, in_step=bool(stepped[i]))
-                rows[i] = 0  # or the next check would blame its replacement
+            if problem := self._packing.not_finite(rows[i : i + 1]):
+                self._reject(i, problem, in_step=bool(stepped[i]))
+                rows[i] = 0  # Otherwise the next check would blame the replacement.
 
 
-# The environments that use each simulator of this process, by its id.
+# The object that uses each simulator of this process, by the ``id`` of the simulator.
 _owners: WeakValueDictionary[int, Environments] = WeakValueDictionary()

@@ -1,6 +1,7 @@
-"""Gives SuperSuit's vector environments, such as ``concat_vec_envs_v1``, the interface of Gymnasium 1.
+"""Gives SuperSuit's vector environments, such as ``concat_vec_envs_v1``, Gymnasium 1's interface.
 
-They inherit from ``VectorEnv``, but have the spaces of one environment, a list of infos, and stable-baselines3's "terminal_observation".
+They inherit from ``VectorEnv``, but have the spaces of one environment, a list of infos, and
+stable-baselines3's "terminal_observation".
 """
 
 from __future__ import annotations
@@ -11,17 +12,17 @@ import numpy as np
 from gymnasium.vector import AutoresetMode, VectorEnv
 from gymnasium.vector.utils import batch_space, iterate
 
-from zpala.rl.environments.episode_metrics import WHOLE
+from zpala.rl.environments.episode_metrics import INFOS_BY_INDEX
 from zpala.rl.environments.stepping import MASK
 
 
 def as_gymnasium_vector(env: VectorEnv[Any, Any, Any]) -> VectorEnv[Any, Any, Any]:
-    """``env`` itself, unless it is one of SuperSuit."""
+    """Returns ``env`` in an adapter if it comes from SuperSuit, and unchanged otherwise."""
     return SuperSuitVector(env) if type(env).__module__.startswith("supersuit.") else env
 
 
 class SuperSuitVector(VectorEnv[Any, Any, Any]):
-    """``env`` in the autoreset mode SAME_STEP."""
+    """Adapts a SuperSuit vector environment to Gymnasium's, in the autoreset mode SAME_STEP."""
 
     def __init__(self, env: Any) -> None:
         self.env = env
@@ -36,20 +37,20 @@ class SuperSuitVector(VectorEnv[Any, Any, Any]):
         self, *, seed: int | None = None, options: dict[str, Any] | None = None
     ) -> tuple[Any, dict[str, Any]]:
         observations, infos = self.env.reset(seed=seed)
-        return observations, _by_name(infos)
+        return observations, _vector_info(infos)
 
     def step(self, actions: Any) -> tuple[Any, Any, Any, Any, dict[str, Any]]:
         observations, rewards, terminated, truncated, infos = self.env.step(actions)
-        named = _by_name(infos)
+        vector_info = _vector_info(infos)
         if np.any(terminated) or np.any(truncated):
-            # for an agent that ends before the others
+            # An agent that ends before the others has no "terminal_observation" in its info.
             newest = iterate(self.observation_space, observations)
-            named["final_obs"] = [
+            vector_info["final_obs"] = [
                 info.get("terminal_observation", observation)
                 for info, observation in zip(infos, newest, strict=True)
             ]
-            named["final_info"] = _by_name(infos)
-        return observations, rewards, terminated, truncated, named
+            vector_info["final_info"] = _vector_info(infos)
+        return observations, rewards, terminated, truncated, vector_info
 
     def render(self) -> Any:
         return (self.env.render(),)
@@ -58,9 +59,9 @@ class SuperSuitVector(VectorEnv[Any, Any, Any]):
         self.env.close()
 
 
-def _by_name(infos: list[dict[str, Any]]) -> dict[str, Any]:
-    """The info of a vector environment for the ``infos`` of its environments."""
-    named: dict[str, Any] = {WHOLE: dict(enumerate(infos))}
+def _vector_info(infos: list[dict[str, Any]]) -> dict[str, Any]:
+    """Converts a list with each environment's info to the info of a vector environment."""
+    vector_info: dict[str, Any] = {INFOS_BY_INDEX: dict(enumerate(infos))}
     if any(MASK in info for info in infos):
-        named[MASK] = [info.get(MASK) for info in infos]
-    return named
+        vector_info[MASK] = [info.get(MASK) for info in infos]
+    return vector_info

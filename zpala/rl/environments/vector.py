@@ -10,20 +10,23 @@ from gymnasium.vector import AsyncVectorEnv, AutoresetMode, SyncVectorEnv, Vecto
 from numpy.typing import NDArray
 
 from zpala.errors import UnsupportedEnvironment
-from zpala.rl.environments.attributes import MISSING, attribute_of, changeable, set_attributes
+from zpala.rl.environments.attributes import MISSING, attribute_of, check_changeable, set_attributes
 from zpala.rl.environments.crashes import Crash
-from zpala.rl.environments.episode_metrics import WHOLE, last_info, metrics_of
+from zpala.rl.environments.episode_metrics import INFOS_BY_INDEX, last_info, metrics_of
 from zpala.rl.environments.returned_values import values_of
 from zpala.rl.environments.stepping import MASK, Crashed, Environments, EnvironmentSpec, StepRow
 
 
 class VectorEnvironments(Environments):
-    """Any Gymnasium vector environment whose spaces ``spec`` describes, in either autoreset mode.
+    """Steps a Gymnasium vector environment, in either autoreset mode.
 
     Args:
-        reset_seed: what ``env.reset`` takes as its seed.
+        env: The vector environment.
+        spec: The description of its spaces.
+        reset_seed: The value to pass as ``seed`` to ``env.reset``.
+
     Raises:
-        UnsupportedEnvironment: autoreset is disabled or not stated.
+        UnsupportedEnvironment: Autoreset is disabled, or the metadata doesn't state its mode.
     """
 
     def __init__(
@@ -36,21 +39,18 @@ class VectorEnvironments(Environments):
         mode = env.metadata.get("autoreset_mode")
         if mode not in (AutoresetMode.SAME_STEP, AutoresetMode.NEXT_STEP):
             raise UnsupportedEnvironment(
-                f"environment {spec.id!r}: autoreset_mode is {mode}; zpala needs AutoresetMode.SAME_STEP or NEXT_STEP in the metadata"
+                f"environment {spec.id!r}: autoreset_mode is {mode}; "
+                "zpala needs AutoresetMode.SAME_STEP or NEXT_STEP in the metadata"
             )
-        super().__init__(
-            [env],
-            spec,
-            env.num_envs,
-            (env.single_observation_space, env.single_action_space),
-            alive,
-        )
+        spaces = (env.single_observation_space, env.single_action_space)
+        super().__init__([env], spec, env.num_envs, spaces, alive)
         if type(env) in (SyncVectorEnv, AsyncVectorEnv):
-            # Gymnasium puts the infos of all environments into arrays, which fails where a value changes its type.
-            env._add_info = _needed  # type: ignore[assignment,method-assign]  # noqa: SLF001  # no public hook comes before that
+            # Gymnasium merges the infos of all environments into arrays, which fails if a value
+            # changes its type. No public hook runs before that, so replace the private method.
+            env._add_info = _add_unmerged_info  # type: ignore[assignment,method-assign]  # noqa: SLF001
         self._reset_seed = reset_seed
         self.resets_on_next_step = mode == AutoresetMode.NEXT_STEP
-        self._info: dict[str, Any] = {}  # of the last reset or step
+        self._info: dict[str, Any] = {}  # The info of the latest reset or step.
 
     def _attribute(self, name: str) -> Any:
         env = self._simulators[0].unwrapped
@@ -60,85 +60,83 @@ class VectorEnvironments(Environments):
             return attribute_of(self.spec, env, name)
         if any(env.call("has_wrapper_attr", "__getattr__")):
             raise UnsupportedEnvironment(
-                f"environment {self.spec.id!r}: a wrapper forwards attributes with __getattr__, so set_attr would change {name!r} only in "
-                "that wrapper. Remove __getattr__, or name a factory of one environment and use --workers"
+                f"environment {self.spec.id!r}: a wrapper forwards attributes with __getattr__, "
+                f"so set_attr would change {name!r} only in "
+                "that wrapper. Remove __getattr__, or name a factory of one environment "
+                "and use --workers"
             )
-        return changeable(
-            self.spec,
-            name,
-            env.get_attr(name)[0] if all(env.call("has_wrapper_attr", name)) else MISSING,
-        )
+        value = env.get_attr(name)[0] if all(env.call("has_wrapper_attr", name)) else MISSING
+        return check_changeable(self.spec, name, value)
 
     def _set_args(self, resetting: NDArray[np.bool_]) -> None:
-        """Gives the environments ``resetting`` their new attributes."""
-        if not any(self._pending):
+        """Sets the pending attributes of the environments where ``resetting`` is True."""
+        if not any(self._pending_args):
             return
-        due = [i for i in np.flatnonzero(resetting) if self._pending[i]]
+        due = [i for i in np.flatnonzero(resetting) if self._pending_args[i]]
         env = self._simulators[0].unwrapped
         if isinstance(env, SyncVectorEnv):
             for i in due:
-                set_attributes(env.envs[i], self._pending[i])
+                set_attributes(env.envs[i], self._pending_args[i])
         elif hasattr(env, "set_attr"):
-            for name in dict.fromkeys(name for i in due for name in self._pending[i]):
+            for name in dict.fromkeys(name for i in due for name in self._pending_args[i]):
                 values = list(env.get_attr(name))
                 for i in due:
-                    values[i] = self._pending[i].pop(name, values[i])
+                    values[i] = self._pending_args[i].pop(name, values[i])
                 env.set_attr(name, values)
-        elif due:  # one object has the attributes of all environments
-            set_attributes(env, self._pending[due[0]])
-            self._pending = [{} for _ in range(self.num_envs)]
+        elif due:  # One object holds the attributes of all environments.
+            set_attributes(env, self._pending_args[due[0]])
+            self._pending_args = [{} for _ in range(self.num_envs)]
 
     def _begin_all(self, observation_out: NDArray[Any]) -> None:
-        self._set_args(~self._none)
+        self._set_args(~self._all_false)
         returned = self._call("reset", seed=self._reset_seed)
         observation, self._info = values_of("reset", returned, f"environment {self.spec.id!r}: ")
         self._alive()
         self.pack(observation, observation_out)
-        self._pack_masks(observation_out, self._info, self._none)
+        self._pack_masks(observation_out, self._info, self._all_false)
 
     def _step_all(self, actions: NDArray[Any], row: StepRow) -> NDArray[np.float64]:
-        self._set_args(self._resetting if self.resets_on_next_step else ~self._none)
+        self._set_args(self._resetting if self.resets_on_next_step else ~self._all_false)
         returned = self._call("step", actions)
         observation, reward, terminated, truncated, self._info = values_of(
             "step", returned, f"environment {self.spec.id!r}: "
         )
         self._alive()
         self.pack(observation, row.next_observation)
-        row.terminated[...], row.truncated[...] = terminated, truncated
-        self._pack_masks(
-            row.next_observation,
-            self._info,
-            row.terminated if self.resets_on_next_step else self._none,
-        )
+        row.terminated[...] = terminated
+        row.truncated[...] = truncated
+        is_terminal = row.terminated if self.resets_on_next_step else self._all_false
+        self._pack_masks(row.next_observation, self._info, is_terminal)
         for i in np.flatnonzero(row.terminated | row.truncated).tolist():
             self._metrics[i] = metrics_of(last_info(self._info, i, self.num_envs))
             if not self.resets_on_next_step:
                 if "final_obs" not in self._info:
                     raise UnsupportedEnvironment(
-                        f"environment {self.spec.id!r}: autoreset: a step ended an episode (SAME_STEP), but its info has no final_obs"
+                        f"environment {self.spec.id!r}: autoreset: "
+                        "a step ended an episode (SAME_STEP), but its info has no final_obs"
                     )
                 self.pack(self._info["final_obs"][i], row.final_observation[i : i + 1])
-                self._pack_masks(
-                    row.final_observation, self._info.get("final_info", {}), row.terminated, i
-                )
+                final_info = self._info.get("final_info", {})
+                self._pack_masks(row.final_observation, final_info, row.terminated, only=i)
         return np.asarray(reward, dtype=np.float64).reshape(self.num_envs)
 
     def _call(self, method: str, *arguments: Any, **keywords: Any) -> Any:
-        """Calls a method of the vector environment. An exception is a crash of all its environments."""
+        """Calls a method of the vector environment. An exception crashes all its environments."""
         env = self._simulators[0]
         try:
             return getattr(env, method)(*arguments, **keywords)
         except UnsupportedEnvironment:
             raise
-        except (Exception, SystemExit) as error:  # of any type
-            if isinstance(env.unwrapped, AsyncVectorEnv) and isinstance(
-                error, EOFError | ConnectionError
-            ):
-                # one has died, and ``close`` would wait forever for replies of the others
+        except (Exception, SystemExit) as error:
+            is_async = isinstance(env.unwrapped, AsyncVectorEnv)
+            if is_async and isinstance(error, EOFError | ConnectionError):
+                # One process has died, and ``close`` would wait forever for the others' replies.
                 for process in env.unwrapped.processes:
                     process.kill()
-            where = f"environments {self.indices[0]} to {self.indices[-1]} ({self.spec.id}), a {method}:"
-            self._crashes[0] = crash = Crash.of(error, None, where, fatal=True)
+            first, last = self.indices[0], self.indices[-1]
+            where = f"environments {first} to {last} ({self.spec.id}), a {method}:"
+            crash = Crash.of(error, None, where, fatal=True)
+            self._crashes[0] = crash
             raise Crashed([crash]) from error
 
     def _pack_masks(
@@ -148,26 +146,33 @@ class VectorEnvironments(Environments):
         terminated: NDArray[np.bool_],
         only: int | None = None,
     ) -> None:
-        """Writes the action masks of all environments, or of one, if there are any."""
+        """Writes the action masks of all environments, or of the environment ``only``."""
         if self.spec.masked is None:
             return
         masks = info.get(MASK, [None] * self.num_envs)
-        for i in range(self.num_envs) if only is None else [only]:
+        environments = range(self.num_envs) if only is None else [only]
+        for i in environments:
             try:
                 self.pack_mask(rows[i], masks[i], bool(terminated[i]))
             except UnsupportedEnvironment as error:
                 raise UnsupportedEnvironment(f"{self._where(i)} {error}") from None
 
 
-def _needed(infos: dict[str, Any], info: dict[str, Any], environment: int) -> dict[str, Any]:
-    """Adds ``info`` to ``infos`` as it is, and the action mask and last observation of an episode by their names."""
-    infos.setdefault(WHOLE, {})[environment] = info
+def _add_unmerged_info(
+    infos: dict[str, Any], info: dict[str, Any], environment: int
+) -> dict[str, Any]:
+    """Adds one environment's ``info`` to ``infos``. It replaces ``VectorEnv._add_info``.
+
+    The info is stored unchanged. Its action mask and final observation are also stored under their
+    usual keys.
+    """
+    infos.setdefault(INFOS_BY_INDEX, {})[environment] = info
     for name in ("final_obs", MASK):
         if name in info:
             infos.setdefault(name, {})[environment] = info[name]
     if "final_info" in info:
-        # the reset may change it
-        infos["final_info"] = _needed(
-            infos.get("final_info", {}), dict(info["final_info"]), environment
+        final_info = dict(info["final_info"])  # The reset may change the original.
+        infos["final_info"] = _add_unmerged_info(
+            infos.get("final_info", {}), final_info, environment
         )
     return infos

@@ -1,7 +1,10 @@
-"""Steps single environments in another process, for simulators that need milliseconds per step, or that may hang or crash natively.
+"""Steps single environments in another process, called a worker.
 
-A worker creates and steps its environments as an actor would, so results are the same. The node sends one request at a time, and waits for
-its reply. The classes at the top are these messages.
+Workers are for simulators that need milliseconds per step, or that may hang or crash in native
+code. A worker creates and steps its environments as an actor would, so the results are the same.
+
+The node sends one request at a time, and waits for the reply. The classes at the top of this file
+are these messages.
 """
 
 from __future__ import annotations
@@ -31,32 +34,33 @@ from zpala.system.child_process import ChildProcess, start_fork_server
 from zpala.system.signals import ending_signals
 from zpala.system.threads import LOOK_S
 
-PATIENCE = 4.0  # the timeout of a call is at least this multiple of the longest call so far
-# in addition to the timeout, for the imports of a new process and the start of its simulators
+PATIENCE = 4.0  # The timeout of a call is at least this multiple of the longest call so far.
+# The extra time that a new process gets for its imports and the start of its simulators.
 _CREATION_S = 30.0
-_CLOSE_S = 2.0  # for the ``close`` of a worker's environments
-_WRAPPER_STATE_S = 10.0  # timeout of a worker that is asked for the state of its wrappers
-_ABANDON = signal.SIGUSR2  # makes a worker leave the call of its simulator, so that it can close it
+_CLOSE_S = 2.0  # The time that a worker gets to close its environments.
+_WRAPPER_STATE_S = 10.0  # The time that a worker gets to send the state of its wrappers.
+# This signal interrupts a worker's call of a simulator, so that the worker can close the simulator.
+_ABANDON = signal.SIGUSR2
 
 
-# ---- requests of the node -------------------------------------------------------------------------------------------------------------
+# ---- Requests of the node ----
 
 
 @dataclass(frozen=True)
 class Reset:
-    """Asks for ``Stepped``, with the first observations."""
+    """Asks the worker to reset its environments. The reply is ``Stepped``."""
 
 
 @dataclass(frozen=True)
 class Step:
-    """Asks for ``Stepped``. ``actions`` has one row for each column of the worker."""
+    """Asks the worker to step with ``actions``, one for each column. The reply is ``Stepped``."""
 
     actions: NDArray[Any]
 
 
 @dataclass(frozen=True)
 class Renew:
-    """Asks for ``Stepped``, after ``Environments.renew``."""
+    """Asks the worker to replace one crashed simulator. The reply is ``Stepped``."""
 
     environment: int
     seed: int
@@ -64,14 +68,17 @@ class Renew:
 
 @dataclass(frozen=True)
 class GetWrapperState:
-    """Asks for the ``WrapperState`` with the same ``number``, which tells it from a late reply to an earlier request."""
+    """Asks for the state of the wrappers. The reply is ``WrapperStateReply``.
+
+    The reply repeats ``number``, so that the node can ignore a late reply to an earlier request.
+    """
 
     number: int
 
 
 @dataclass(frozen=True)
 class LoadWrapperState:
-    """Asks for ``Done``, after ``Environments.load_learned``."""
+    """Asks the worker to load saved states into its wrappers. The reply is ``Done``."""
 
     states: Sequence[Learned]
     fixed: bool
@@ -79,7 +86,7 @@ class LoadWrapperState:
 
 @dataclass(frozen=True)
 class SetArgs:
-    """Asks for ``Done``, after ``Environments.set_args``."""
+    """Asks the worker to call ``Environments.set_args``. The reply is ``Done``."""
 
     args: Mapping[str, Any]
     kept: Collection[str]
@@ -88,7 +95,7 @@ class SetArgs:
 Request = Reset | Step | Renew | GetWrapperState | LoadWrapperState | SetArgs
 
 
-# ---- replies of a worker --------------------------------------------------------------------------------------------------------------
+# ---- Replies of a worker ----
 
 
 @dataclass(frozen=True)
@@ -100,18 +107,18 @@ class Created:
 
 @dataclass(frozen=True)
 class Stepped:
-    """The results of a reset or step, and all that the node needs if the worker dies in the next one."""
+    """The results of a reset or step, and all that the node needs if the worker dies next."""
 
     row: StepRow
     episodes: list[Episode]
     crashes: Sequence[Crash]
     running: list[Episode]
     acting: NDArray[np.bool_]
-    recent_learned: Sequence[Learned] | None  # None: as in the last reply
+    recent_learned: Sequence[Learned] | None  # None if unchanged since the last reply.
 
 
 @dataclass(frozen=True)
-class WrapperState:
+class WrapperStateReply:
     """The state of each environment's wrappers, or the error that reading it raised."""
 
     number: int
@@ -121,14 +128,17 @@ class WrapperState:
 
 @dataclass(frozen=True)
 class Done:
-    """The worker has carried out the request, or refused it with ``error``. It continues in both cases."""
+    """The worker has carried out the request, or refused it with ``error``, and continues."""
 
     error: Exception | None = None
 
 
 @dataclass(frozen=True)
 class Calling:
-    """The worker begins a call of a simulator. It isn't sent for the first call of a ``Step``, which is the step of environment 0."""
+    """Announces that the worker calls a simulator, so that the node knows which one hangs or dies.
+
+    It isn't sent for the first call of a ``Step``, which is always the step of environment 0.
+    """
 
     environment: int
     in_step: bool
@@ -136,7 +146,10 @@ class Calling:
 
 @dataclass(frozen=True)
 class Failed:
-    """The last message of a worker. ``reason`` is a mistake that no replacement would mend, or a crash outside a step or reset."""
+    """The last message of a worker that can't continue.
+
+    ``reason`` is a mistake that no replacement would fix, or a crash outside a step or reset.
+    """
 
     reason: ConfigError | Crash
 
@@ -145,29 +158,38 @@ Reply = TypeVar("Reply", Created, Stepped, Done)
 _FIRST_CALL = Calling(0, in_step=True)
 
 
-# ---- in the node ----------------------------------------------------------------------------------------------------------------------
+# ---- Code that runs in the node ----
 
 
 @dataclass
 class Timeout:
-    """The time that a worker gets for one call of a simulator. Workers and their replacements share it, since it grows with slow calls."""
+    """The time that a worker gets for one call of a simulator.
+
+    It grows after slow calls. Workers and their replacements share one object, so that all of them
+    get the longer time.
+    """
 
     limit_s: float
 
     def returned_after(self, seconds: float) -> None:
+        """Raises the limit, if necessary, after a call that took ``seconds``."""
         self.limit_s = max(self.limit_s, PATIENCE * seconds)
 
 
 class WorkerEnvironments(Environments):
-    """The environments of one worker. Results and errors are those of ``PlainEnvironments``. If the worker dies or hangs, that is a crash.
+    """Starts one worker process, and steps its environments from the node.
 
-    The constructor and the ``begin_`` methods return at once, so that several workers can work at the same time. ``spec`` exists after
-    ``wait_until_created``.
+    Results and errors are those of ``PlainEnvironments``. It also counts as a crash if the worker
+    dies or hangs.
+
+    The constructor and the ``begin_`` methods return at once, so that several workers can work at
+    the same time. ``spec`` exists only after ``wait_until_created``.
 
     Args:
-        make: Creates the environments in the worker when it is called as ``make(num_envs, seeds=..., instances=...)``. It is pickled.
+        make: A function that the worker calls as ``make(num_envs, seeds=..., instances=...)`` to
+            create its environments. It is pickled.
         name: The id of the environment, for messages.
-        alive: Is called at least every ``LOOK_S`` seconds while this object waits.
+        alive: A function that is called at least every ``LOOK_S`` seconds while this object waits.
     """
 
     def __init__(
@@ -181,14 +203,15 @@ class WorkerEnvironments(Environments):
     ) -> None:
         self.num_envs = len(seeds)
         self.indices = [instance.index for instance in instances]
-        self.can_renew = self.num_envs > 1  # a new process is the more thorough replacement
+        # A worker with one environment is replaced by a new process, which is more thorough.
+        self.can_renew = self.num_envs > 1
         self._name = name
         self._timeout = timeout
         self._alive = alive
         self._running = [Episode(environment, 0.0, 0) for environment in range(self.num_envs)]
         self._acting = np.zeros(0, np.bool_)
         self._created = False
-        self._busy = True  # a reply is still to come
+        self._busy = True  # Whether the worker still owes a reply.
         self._calling: Calling | None = None
         self._fatal: Crash | None = None
         self._state_requests = 0
@@ -199,11 +222,15 @@ class WorkerEnvironments(Environments):
         _limit_transfers(self._process.connection, timeout.limit_s + _CREATION_S)
 
     def wait_until_created(self) -> None:
-        """Raises ``Crashed`` or ConfigError if the worker can't create its environments."""
+        """Waits until the worker has created its environments, and sets ``spec``.
+
+        Raises:
+            Crashed: The creation crashed or took too long.
+            ConfigError: The environments can't be created with these settings.
+        """
         if not self._created:
-            self.spec = self._receive(
-                Created, extra_s=_CREATION_S + (self.num_envs - 1) * self._timeout.limit_s
-            ).spec
+            extra_s = _CREATION_S + (self.num_envs - 1) * self._timeout.limit_s
+            self.spec = self._receive(Created, extra_s).spec
             self._created = True
 
     def begin_reset(self) -> None:
@@ -215,7 +242,7 @@ class WorkerEnvironments(Environments):
         self._send(Step(actions))
 
     def begin_close(self) -> None:
-        """Lets the worker close its environments. If it is in a call of a simulator, that call is interrupted."""
+        """Lets the worker close its environments. A running call of a simulator is interrupted."""
         self._close_by = min(self._close_by, time.monotonic() + _CLOSE_S)
         if self._busy:
             self._busy = False
@@ -252,7 +279,10 @@ class WorkerEnvironments(Environments):
         return self._acting
 
     def learned(self) -> list[Learned]:
-        """Returns the state of the wrappers; ``recent_learned`` if the worker is busy, has ended or doesn't answer."""
+        """Asks the worker for the state of its wrappers.
+
+        Returns the most recent copy instead if the worker is busy, has ended or doesn't answer.
+        """
         if self._busy or self._fatal is not None:
             return list(self.recent_learned)
         self._state_requests += 1
@@ -261,7 +291,10 @@ class WorkerEnvironments(Environments):
             connection.send(GetWrapperState(self._state_requests))
             while connection.poll(_WRAPPER_STATE_S):
                 message = connection.recv()
-                if isinstance(message, WrapperState) and message.number == self._state_requests:
+                if (
+                    isinstance(message, WrapperStateReply)
+                    and message.number == self._state_requests
+                ):
                     if message.error is not None:
                         raise message.error
                     return message.states
@@ -275,7 +308,7 @@ class WorkerEnvironments(Environments):
         self._carry_out(SetArgs(dict(args), kept))
 
     def close(self) -> None:
-        """Ends the worker and all processes that it has started. Environments that don't close in time are killed."""
+        """Ends the worker and the processes that it started. Kills them if they take too long."""
         self.begin_close()
         with self._process:
             while time.monotonic() < self._close_by and self._process.wait(LOOK_S) is None:
@@ -283,7 +316,7 @@ class WorkerEnvironments(Environments):
                     self._alive()
 
     def _carry_out(self, request: LoadWrapperState | SetArgs) -> None:
-        with suppress(Crashed):  # the next reset or step raises it again
+        with suppress(Crashed):  # The next reset or step raises the crash again.
             self.wait_until_created()
             self._send(request)
             if error := self._receive(Done).error:
@@ -292,20 +325,26 @@ class WorkerEnvironments(Environments):
     def _send(self, request: Request) -> None:
         self._busy = True
         self._calling = None
-        with suppress(OSError):  # the worker has ended, and ``_receive`` reports that
+        with suppress(OSError):  # The worker has ended, and ``_receive`` reports that.
             self._process.connection.send(request)
             if isinstance(request, Step):
                 self._calling = _FIRST_CALL
 
     def _receive_stepped(self, extra_s: float = 0.0) -> Stepped:
         reply = self._receive(Stepped, extra_s)
-        self._running, self._acting = reply.running, reply.acting
+        self._running = reply.running
+        self._acting = reply.acting
         if reply.recent_learned is not None:
             self.recent_learned = reply.recent_learned
         return reply
 
     def _receive(self, expected: type[Reply], extra_s: float = 0.0) -> Reply:
-        """Returns the next reply of the type ``expected``. Raises ``Crashed`` if the worker is lost, or the worker's ConfigError."""
+        """Returns the next reply of the type ``expected``, waiting ``extra_s`` beyond the timeout.
+
+        Raises:
+            Crashed: The worker has died, hangs or has failed.
+            ConfigError: The worker has raised this error.
+        """
         if self._fatal is not None:
             self._lose(self._fatal)
         while True:
@@ -323,26 +362,28 @@ class WorkerEnvironments(Environments):
 
     def _next_message(self, extra_s: float) -> object:
         connection = self._process.connection
-        waited_s, looked_at = 0.0, time.monotonic()
+        waited_s = 0.0
+        polled_at = time.monotonic()
         ended = False
         while True:
             arrived = connection.poll(LOOK_S)
             self._alive()
             now = time.monotonic()
-            # more: this process was paused, and probably the worker, too
-            waited_s += min(now - looked_at, 5 * LOOK_S)
-            looked_at = now
+            # A longer gap means that this process was paused, and probably the worker, too.
+            waited_s += min(now - polled_at, 5 * LOOK_S)
+            polled_at = now
             if arrived:
                 break
-            if ended:  # a copy of the worker, made by fork, keeps the connection open
+            # Don't wait for the end of the connection: a fork of the worker may keep it open.
+            if ended:
                 self._lose(self._death())
-            if waited_s > self._timeout.limit_s + extra_s:
-                advice = "If it is just slow, increase environment.timeout_s"
-                self._lose(
-                    self._crash(
-                        f"it has not returned from a call for {self._timeout.limit_s + extra_s:.3g} s. {advice}"
-                    )
+            limit_s = self._timeout.limit_s + extra_s
+            if waited_s > limit_s:
+                problem = (
+                    f"it has not returned from a call for {limit_s:.3g} s. "
+                    "If it is just slow, increase environment.timeout_s"
                 )
+                self._lose(self._crash(problem))
             ended = self._process.poll() is not None
         if not extra_s:
             self._timeout.returned_after(waited_s)
@@ -352,6 +393,7 @@ class WorkerEnvironments(Environments):
             self._lose(self._death())
 
     def _death(self) -> Crash:
+        """Returns a crash that says how the worker's process ended."""
         status = self._process.wait(5 * LOOK_S)
         if status is None:
             return self._crash("its worker no longer answers")
@@ -360,27 +402,21 @@ class WorkerEnvironments(Environments):
         return self._crash(f"its worker ended with exit status {status}")
 
     def _crash(self, problem: str) -> Crash:
-        """Blames the simulator that the worker has called last."""
+        """Returns a fatal crash that blames the simulator that the worker called last."""
         if self._calling is None:
-            return Crash(
-                None,
-                f"environment {', '.join(map(str, self.indices))} ({self._name}): {problem}",
-                fatal=True,
-            )
-        environment, in_step = self._calling.environment, self._calling.in_step
-        call = (
-            f"step {self._running[environment].length + 1:,} of an episode"
-            if in_step
-            else "a reset"
-        )
-        return Crash(
-            environment,
-            f"environment {self.indices[environment]} ({self._name}), {call}: {problem}",
-            in_step=in_step,
-            fatal=True,
-        )
+            indices = ", ".join(map(str, self.indices))
+            return Crash(None, f"environment {indices} ({self._name}): {problem}", fatal=True)
+        environment = self._calling.environment
+        in_step = self._calling.in_step
+        if in_step:
+            call = f"step {self._running[environment].length + 1:,} of an episode"
+        else:
+            call = "a reset"
+        text = f"environment {self.indices[environment]} ({self._name}), {call}: {problem}"
+        return Crash(environment, text, in_step=in_step, fatal=True)
 
     def _lose(self, crash: Crash) -> NoReturn:
+        """Marks the worker as lost, and raises ``crash``. Later calls raise it again."""
         self._fatal = crash
         raise Crashed([crash]) from crash.cause()
 
@@ -391,16 +427,15 @@ def _raise_crashes(reply: Stepped) -> None:
 
 
 def _limit_transfers(connection: Connection, limit_s: float) -> None:
-    """Makes ``send`` and ``recv`` raise OSError if the other process stops in the middle of a large message."""
+    """Makes ``send`` and ``recv`` raise OSError if the other process stalls within a message."""
     with socket.fromfd(connection.fileno(), socket.AF_UNIX, socket.SOCK_STREAM) as duplicate:
-        duplicate.setblocking(True)  # the user's code may have set a default timeout
+        duplicate.setblocking(True)  # The user's code may have set a default timeout.
+        timeval = struct.pack("ll", int(min(limit_s, 1e6)), 0)
         for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
-            duplicate.setsockopt(
-                socket.SOL_SOCKET, option, struct.pack("ll", int(min(limit_s, 1e6)), 0)
-            )
+            duplicate.setsockopt(socket.SOL_SOCKET, option, timeval)
 
 
-# ---- in a worker ----------------------------------------------------------------------------------------------------------------------
+# ---- Code that runs in a worker ----
 
 
 def _serve(
@@ -410,14 +445,15 @@ def _serve(
     seeds: list[int],
     instances: Sequence[Instance],
 ) -> None:
-    """Creates the environments of ``instances``, and answers requests until the node closes the connection."""
-    # schedulers signal all processes, but the node needs its environments for its last checkpoint
+    """Creates the environments, and answers requests until the node closes the connection."""
+    # Ignore the signals that end a run. Job schedulers send them to all processes, but the node
+    # needs its environments for its last checkpoint.
     for number in ending_signals():
         signal.signal(number, lambda *_: None)
-    torch.set_flush_denormal(True)  # as in a node
+    torch.set_flush_denormal(True)  # A node does the same.
     seed_process(seeds[0])
     environments = None
-    # the node has abandoned a call, or closed the connection
+    # These exceptions mean that the node has abandoned a call, or closed the connection.
     with suppress(KeyboardInterrupt, OSError):
         try:
             signal.signal(_ABANDON, signal.default_int_handler)
@@ -426,8 +462,10 @@ def _serve(
         except ConfigError as error:
             node.send(Failed(error))
         except (Exception, SystemExit) as error:
-            # of any type, which the node may not be able to import
-            where = f"{'creating ' if environments is None else ''}environment {instances[0].index} ({name}):"
+            # Send a Crash, because the node may not be able to import the exception's class.
+            where = f"environment {instances[0].index} ({name}):"
+            if environments is None:
+                where = f"creating {where}"
             node.send(Failed(Crash.of(error, None, where, fatal=True)))
         finally:
             signal.signal(_ABANDON, lambda *_: None)
@@ -442,7 +480,7 @@ class _Server:
         self._node = node
         self._environments = environments
         self._row = _empty_row(environments)
-        self._sent_learned: Sequence[Learned] | None = None
+        self._sent_states: Sequence[Learned] | None = None
         environments.before_call = self._announce
 
     def serve(self) -> None:
@@ -459,11 +497,12 @@ class _Server:
             try:
                 self._node.send(calling)
             except OSError:
-                # the node has closed the connection; this must not count as a crash
+                # The node has closed the connection. An OSError would count as a simulator's crash.
                 raise KeyboardInterrupt from None
 
-    def _reply(self, request: Request) -> Stepped | WrapperState | Done:
-        environments, row = self._environments, self._row
+    def _reply(self, request: Request) -> Stepped | WrapperStateReply | Done:
+        environments = self._environments
+        row = self._row
         match request:
             case Step(actions):
                 return self._stepped(lambda: environments.step(actions, row))
@@ -475,9 +514,9 @@ class _Server:
                 )
             case GetWrapperState(number):
                 try:
-                    return WrapperState(number, environments.learned())
+                    return WrapperStateReply(number, environments.learned())
                 except UnsupportedEnvironment as error:
-                    return WrapperState(number, [], error)
+                    return WrapperStateReply(number, [], error)
             case LoadWrapperState(states, fixed):
                 environments.load_learned(states, fixed=fixed)
                 return Done()
@@ -495,16 +534,11 @@ class _Server:
             episodes = call() or []
         except Crashed as crashed:
             episodes, crashes = list(crashed.episodes), crashed.crashes
-        learned = (
-            None
-            if environments.recent_learned is self._sent_learned
-            else environments.recent_learned
-        )
-        self._sent_learned = environments.recent_learned
-        running = [
-            environments.running(environment) for environment in range(environments.num_envs)
-        ]
-        return Stepped(self._row, episodes, crashes, running, environments.acting(), learned)
+        recent = environments.recent_learned
+        changed_states = None if recent is self._sent_states else recent
+        self._sent_states = recent
+        running = [environments.running(i) for i in range(environments.num_envs)]
+        return Stepped(self._row, episodes, crashes, running, environments.acting(), changed_states)
 
 
 def _empty_row(environments: Environments) -> StepRow:

@@ -1,10 +1,11 @@
-"""What wrappers and environments learn while they are stepped, such as the scale of ``NormalizeReward``, as JSON for a checkpoint.
+"""Reads and restores the state that wrappers and environments build up while they are stepped.
 
-Of every wrapper, and of the environment itself, this is
+An example is the reward scale of ``NormalizeReward``. Checkpoints store the state as JSON. The
+state of each wrapper, and of the environment itself, is
 
-* the result of ``state_dict()``, if it also has ``load_state_dict(state)``: PyTorch's names;
-* otherwise its running statistics: objects in its attributes with the numbers ``mean`` and ``count`` (or ``n``), as ``RunningMeanStd`` of
-  Gymnasium and stable-baselines3.
+* the result of its ``state_dict()``, if it also has ``load_state_dict(state)``, as in PyTorch;
+* otherwise its running statistics. These are objects in its attributes that have the numbers
+  ``mean`` and ``count`` (or ``n``), like ``RunningMeanStd`` of Gymnasium and stable-baselines3.
 """
 
 from __future__ import annotations
@@ -25,94 +26,97 @@ from gymnasium.vector import AsyncVectorEnv, VectorEnv
 from zpala.errors import UnsupportedEnvironment
 from zpala.rl.environments.layers import is_pettingzoo
 
-# JSON: states by the names of class and attribute, the outermost wrapper first
+# The state of one environment and its wrappers, as JSON. A key is the name of a class, followed by
+# the attribute for running statistics. Its list has one entry per object, the outermost first.
 Learned = dict[str, list[Any]]
 
 _log = logging.getLogger(__name__)
 
-_FIELDS = ("mean", "count", "n", "var", "std", "M2", "S")  # of running statistics
-_DEPTH = 3  # how far below a wrapper statistics are found: an attribute, a key of it, ...
-_LARGE = 300  # attributes or items; objects with more are data
-# of ``AsyncVectorEnv``, which finds attributes only by name; these are Gymnasium's
-_IN_PROCESSES = ("obs_rms", "return_rms")
+_FIELDS = ("mean", "count", "n", "var", "std", "M2", "S")  # The saved fields of running statistics.
+_DEPTH = 3  # The levels of attributes and items below a wrapper that are searched for statistics.
+_FIELDS_MAX = 300  # An object with more attributes or items than this is data, and is not searched.
+# The attributes in which Gymnasium's wrappers keep their statistics. In the processes of an
+# ``AsyncVectorEnv``, attributes can only be found by name.
+_ASYNC_STATISTICS = ("obs_rms", "return_rms")
 
 
 def learned(env: Any) -> Learned:
-    """What ``env``, a single or a vector environment, has learned; empty if it learns nothing.
+    """Returns the state of a single or vector environment and its wrappers. It may be empty.
 
     Raises:
-        UnsupportedEnvironment: a ``state_dict()`` has a value that can't be saved.
+        UnsupportedEnvironment: A ``state_dict()`` raised, or has a value that can't be saved.
     """
-    found: Learned = defaultdict(list)
+    state: Learned = defaultdict(list)
     for layer in _layers(env):
         if _has_state(layer):
             try:
-                found[type(layer).__name__].append(encoded(layer.state_dict()))
-            except Exception as error:  # of any type: it is the user's
+                state[type(layer).__name__].append(encoded(layer.state_dict()))
+            except Exception as error:  # The user's code can raise anything.
                 raise UnsupportedEnvironment(
                     f"{type(layer).__name__}.state_dict(): {type(error).__name__}: {error}"
                 ) from error
         for name, statistics in _statistics(layer):
             fields = _fields(statistics)
-            found[name].append(
-                {
-                    field: encoded(fields[field])
-                    for field in _FIELDS
-                    if _is_number(fields.get(field))
-                }
-            )
-    return dict(found)
+            names = [field for field in _FIELDS if _is_number(fields.get(field))]
+            state[name].append({field: encoded(fields[field]) for field in names})
+    return dict(state)
 
 
 def load_learned(env: Any, state: Learned, *, fixed: bool = False) -> None:
-    """Loads a result of ``learned``. Wrappers that it doesn't have stay as they are, and statistics of observations of another shape.
+    """Loads a saved ``state`` into ``env`` and its wrappers.
+
+    A wrapper stays unchanged if ``state`` has no entry for it, or if the saved statistics have
+    another shape than it needs.
 
     Args:
-        fixed: running statistics no longer change, as evaluation needs them.
+        env: A single or a vector environment.
+        state: A result of ``read_wrapper_state``.
+        fixed: Whether to freeze the running statistics, as an evaluation needs.
+
     Raises:
-        UnsupportedEnvironment: a ``load_state_dict()`` raised.
+        UnsupportedEnvironment: A ``load_state_dict()`` raised an exception.
     """
     loaded: dict[str, int] = defaultdict(int)
 
-    def following(name: str) -> Any:
-        """The next state of this name, and after the last one the first: a vector environment may have become larger."""
+    def next_entry(name: str) -> Any:
+        """Returns the next entry of ``name``, cyclically: a vector environment may have grown."""
         loaded[name] += 1
         return state[name][(loaded[name] - 1) % len(state[name])]
 
     for layer in _layers(env):
         if _has_state(layer) and type(layer).__name__ in state:
             try:
-                layer.load_state_dict(decoded(following(type(layer).__name__)))
-            except Exception as error:  # of any type: it is the user's
+                layer.load_state_dict(decoded(next_entry(type(layer).__name__)))
+            except Exception as error:  # The user's code can raise anything.
                 raise UnsupportedEnvironment(
                     f"{type(layer).__name__}.load_state_dict(): {type(error).__name__}: {error}"
                 ) from error
         changed = defaultdict(list)
         for name, statistics in list(_statistics(layer)):
             if name in state:
-                fields, loading = (
-                    _fields(statistics),
-                    {field: decoded(value) for field, value in following(name).items()},
-                )
-                before, now = np.shape(loading["mean"]), np.shape(fields["mean"])
-                if before and now and before != now:  # a single number fits all
-                    _log_shapes(name, before, now)
+                fields = _fields(statistics)
+                saved = {field: decoded(value) for field, value in next_entry(name).items()}
+                saved_shape = np.shape(saved["mean"])
+                needed_shape = np.shape(fields["mean"])
+                # A single number, whose shape is empty, fits every shape.
+                if saved_shape and needed_shape and saved_shape != needed_shape:
+                    _log_shapes(name, saved_shape, needed_shape)
                 else:
-                    fields.update(loading)
+                    fields.update(saved)
                 if (
                     fixed
                     and hasattr(statistics, "update")
                     and not isinstance(statistics, dict | gymnasium.Env | VectorEnv)
                 ):
-                    statistics.update = _unchanged
+                    statistics.update = _skip_update
             changed[name].append(statistics)
-        if isinstance(layer, AsyncVectorEnv):  # these were copies
+        if isinstance(layer, AsyncVectorEnv):  # Send the changed copies back to its processes.
             for name, copies in changed.items():
                 layer.set_attr(name.rpartition(".")[2], copies)
 
 
 def is_finite(state: Any) -> bool:
-    """Whether a result of ``learned``, or a part of one, is free of NaN and infinity."""
+    """Returns whether a wrapper state, or a part of one, is free of NaN and infinity."""
     if isinstance(state, dict) and isinstance(state.get("array"), str):
         return bool(np.isfinite(decoded(state)).all())
     if isinstance(state, dict):
@@ -122,25 +126,29 @@ def is_finite(state: Any) -> bool:
 
 @cache
 def _log_shapes(name: str, before: tuple[int, ...], now: tuple[int, ...]) -> None:
-    """Logged once, not for every environment."""
+    """Warns that saved statistics don't fit. The cache avoids one warning per environment."""
     _log.warning(
         "%s starts anew: its statistics had the shape %s, and it needs %s", name, before, now
     )
 
 
-def _unchanged(*args: Any, **kwargs: Any) -> None:
-    """Instead of the ``update`` of running statistics."""
+def _skip_update(*args: Any, **kwargs: Any) -> None:
+    """Does nothing. It replaces the method ``update`` of frozen running statistics."""
 
 
 def _layers(env: Any, seen: set[int] | None = None) -> Iterator[Any]:
-    """``env``, and all environments in its attributes: what it wraps, or the parts of a vector environment."""
+    """Yields ``env`` and, recursively, all environments in its attributes.
+
+    These are the environment that it wraps, or the parts of a vector environment.
+    """
     seen = set() if seen is None else seen
     if id(env) in seen:
         return
     seen.add(id(env))
     yield env
     for value in list(vars(env).values()):
-        for part in value if isinstance(value, list | tuple) else [value]:
+        parts = value if isinstance(value, list | tuple) else [value]
+        for part in parts:
             if _is_environment(part):
                 yield from _layers(part, seen)
 
@@ -150,61 +158,58 @@ def _is_environment(value: Any) -> bool:
 
 
 def _has_state(layer: Any) -> bool:
-    if is_pettingzoo(layer):  # its wrappers forward every attribute
+    if is_pettingzoo(layer):  # PettingZoo's wrappers forward every attribute, so ask the class.
         layer = type(layer)
-    return callable(getattr(layer, "state_dict", None)) and callable(
-        getattr(layer, "load_state_dict", None)
-    )
+    can_save = callable(getattr(layer, "state_dict", None))
+    return can_save and callable(getattr(layer, "load_state_dict", None))
 
 
 def _statistics(layer: Any) -> Iterator[tuple[str, Any]]:
-    """The running statistics of one wrapper or environment, with their names."""
+    """Yields the name and the object of all running statistics of one wrapper or environment."""
     if isinstance(layer, AsyncVectorEnv):
-        for name in _IN_PROCESSES:
+        for name in _ASYNC_STATISTICS:
             if all(layer.call("has_wrapper_attr", name)):
-                yield from (
-                    (f"{type(layer).__name__}.{name}", copy) for copy in layer.get_attr(name)
-                )
+                for copy in layer.get_attr(name):
+                    yield f"{type(layer).__name__}.{name}", copy
     elif not _has_state(layer):
         yield from _statistics_below(type(layer).__name__, layer, _DEPTH)
 
 
 def _statistics_below(name: str, holder: Any, depth: int) -> Iterator[tuple[str, Any]]:
     fields = _fields(holder)
-    if len(fields) > _LARGE:
+    if len(fields) > _FIELDS_MAX:
         return
-    if _is_number(fields.get("mean")) and (
-        _is_number(fields.get("count")) or _is_number(fields.get("n"))
-    ):
+    has_mean = _is_number(fields.get("mean"))
+    has_count = _is_number(fields.get("count")) or _is_number(fields.get("n"))
+    if has_mean and has_count:
         yield name, holder
-    for key, value in list(fields.items()) if depth else ():
-        if not _is_environment(value) and not isinstance(
-            value, gymnasium.Space | type | ModuleType
-        ):
-            yield from _statistics_below(f"{name}.{key}", value, depth - 1)
+    if depth == 0:
+        return
+    for key, value in list(fields.items()):
+        if _is_environment(value) or isinstance(value, gymnasium.Space | type | ModuleType):
+            continue
+        yield from _statistics_below(f"{name}.{key}", value, depth - 1)
 
 
 def _fields(holder: Any) -> MutableMapping[Any, Any]:
-    """The attributes of an object, or the items of a dictionary or list."""
+    """Returns the attributes of an object, or the items of a dictionary, list or tuple."""
     if isinstance(holder, dict):
         return holder
-    return (
-        dict(enumerate(holder))
-        if isinstance(holder, list | tuple)
-        else getattr(holder, "__dict__", {})
-    )
+    if isinstance(holder, list | tuple):
+        return dict(enumerate(holder))
+    return getattr(holder, "__dict__", {})
 
 
 def _is_number(value: Any) -> bool:
-    """Also an array of numbers."""
-    return isinstance(value, int | float | np.number | torch.Tensor) or (
-        isinstance(value, np.ndarray) and value.dtype.kind in "iuf"
-    )
+    """Returns whether ``value`` is a number, or an array or tensor of numbers."""
+    if isinstance(value, np.ndarray):
+        return value.dtype.kind in "iuf"
+    return isinstance(value, int | float | np.number | torch.Tensor)
 
 
 def encoded(value: Any) -> Any:
-    """``value`` as JSON. Raises TypeError."""
-    if isinstance(value, float) and not np.isfinite(value):  # which JSON doesn't have
+    """Returns ``value`` in a form that JSON can store. Raises TypeError for unsupported types."""
+    if isinstance(value, float) and not np.isfinite(value):  # JSON has no NaN or infinity.
         value = np.float64(value)
     if isinstance(value, torch.Tensor):
         return {"tensor": encoded(value.detach().cpu().numpy())}
@@ -218,20 +223,21 @@ def encoded(value: Any) -> Any:
     if value is None or isinstance(value, bool | int | float | str):
         return value
     if isinstance(value, list):
-        return [encoded(each) for each in value]
+        return [encoded(item) for item in value]
     if isinstance(value, tuple):
-        return {"tuple": [encoded(each) for each in value]}
+        return {"tuple": [encoded(item) for item in value]}
     if isinstance(value, Mapping):
-        return {"items": [[encoded(key), encoded(each)] for key, each in value.items()]}
+        return {"items": [[encoded(key), encoded(item)] for key, item in value.items()]}
     raise TypeError(
-        f"a checkpoint can't hold {value!r}. Return numbers, strings, arrays, tensors, and lists and dicts of them"
+        f"a checkpoint can't hold {value!r}. "
+        "Return numbers, strings, arrays, tensors, and lists and dicts of them"
     )
 
 
 def decoded(value: Any) -> Any:
-    """The reverse of ``encoded``."""
+    """Returns the original of a ``value`` that ``encoded`` has converted."""
     if isinstance(value, list):
-        return [decoded(each) for each in value]
+        return [decoded(item) for item in value]
     if not isinstance(value, dict):
         return value
     if "tensor" in value:
@@ -239,6 +245,6 @@ def decoded(value: Any) -> Any:
     if "tuple" in value:
         return tuple(decoded(value["tuple"]))
     if "items" in value:
-        return {decoded(key): decoded(each) for key, each in value["items"]}
+        return {decoded(key): decoded(item) for key, item in value["items"]}
     array = np.frombuffer(b64decode(value["array"]), value["dtype"])
     return array[0] if value["shape"] is None else array.reshape(value["shape"]).copy()

@@ -1,6 +1,8 @@
-"""Wrappers by name: from ``gymnasium.wrappers``, or the user's own class, with literal arguments.
+"""Applies wrappers that are given by name, with Python literals as their arguments.
 
-``NormalizeReward``, ``FrameStackObservation(stack_size=4)``, ``minigrid.wrappers:RGBImgObsWrapper``, ``path/to/file.py:Mine(3)``
+A name refers to ``gymnasium.wrappers``, or to a class in a module or file. Examples:
+``NormalizeReward``, ``FrameStackObservation(stack_size=4)``,
+``minigrid.wrappers:RGBImgObsWrapper``, ``path/to/file.py:Mine(3)``.
 """
 
 from __future__ import annotations
@@ -21,43 +23,56 @@ from zpala.system.user_code.imports import load, parse_call, raised_at
 
 
 def parse_wrapper(text: str) -> tuple[str, list[Any], dict[str, Any]]:
-    """Name, positional and keyword arguments of ``Name(1, key=[2, 3])``.
+    """Splits a string such as ``Name(1, key=[2, 3])`` into name, arguments and keyword arguments.
 
     Raises:
-        ValueError: an argument is not a Python literal, or Gymnasium has no wrapper of that name.
+        ValueError: An argument is not a Python literal, or Gymnasium has no wrapper of that name.
     """
     name, args, kwargs = parse_call(text)
-    if ":" not in name and name not in _shipped():
+    if ":" not in name and name not in _gymnasium_wrappers():
         raise ValueError(
-            f"gymnasium.wrappers has no {name!r}. {closest(name, _shipped())} Write your own as module:Class or file.py:Class"
+            f"gymnasium.wrappers has no {name!r}. {closest(name, _gymnasium_wrappers())} Write "
+            "your own as module:Class or file.py:Class"
         )
     return name, args, kwargs
 
 
 def wrapper_label(text: str) -> str:
-    """The wrapper in a normalised spelling without folders, so that it is equal on all machines."""
+    """Returns a normalised spelling of the wrapper, without folders, that all machines share."""
     name, args, kwargs = parse_wrapper(text)
-    given = ", ".join([*map(repr, args), *(f"{key}={kwargs[key]!r}" for key in sorted(kwargs))])
-    return f"{file_label(name)}({given})" if given else file_label(name)
+    arguments = ", ".join([*map(repr, args), *(f"{key}={kwargs[key]!r}" for key in sorted(kwargs))])
+    return f"{file_label(name)}({arguments})" if arguments else file_label(name)
 
 
 def wrap(env: gymnasium.Env[Any, Any], wrappers: Iterable[str]) -> gymnasium.Env[Any, Any]:
-    """``env`` inside ``wrappers``, the first one innermost. Raises UnsupportedEnvironment if one fails or has no spaces."""
+    """Returns ``env`` inside ``wrappers``. The first wrapper is the innermost.
+
+    Raises:
+        UnsupportedEnvironment: A wrapper fails, or the result lacks one of its spaces.
+    """
     for number, text in enumerate(wrappers):
-        env = _apply(text, env if number else InnerRewards(env))
+        if number == 0:
+            env = InnerRewards(env)
+        env = _apply(text, env)
         if not isinstance(env, gymnasium.Env):
             raise UnsupportedEnvironment(f"wrapper {text} returned {env!r}, not a gymnasium.Env")
     for name in ("observation_space", "action_space"):
-        if not isinstance(space := getattr(env, name, None), gymnasium.Space):
+        space = getattr(env, name, None)
+        if not isinstance(space, gymnasium.Space):
             raise UnsupportedEnvironment(
-                f"{env}.{name} is {space!r} ({type(space)}). Set it in __init__ to a space of gymnasium.spaces"
+                f"{env}.{name} is {space!r} ({type(space)}). "
+                "Set it in __init__ to a space of gymnasium.spaces"
             )
     return env
 
 
 def wrap_agents(env: Any, wrappers: Sequence[str], max_episode_steps: int | None) -> Simulation:
-    """The ``ParallelEnv`` ``env`` inside ``wrappers``, as a ``Simulation``. Raises UnsupportedEnvironment."""
-    from zpala.rl.environments.agent_rewards import InnerAgentRewards  # PettingZoo is optional
+    """Applies ``wrappers`` to the ``ParallelEnv`` ``env``, and returns it as a ``Simulation``.
+
+    Raises:
+        UnsupportedEnvironment: A wrapper fails, or the agents can't share one policy.
+    """
+    from zpala.rl.environments.agent_rewards import InnerAgentRewards  # PettingZoo is optional.
 
     inner = None
     if wrappers:
@@ -72,25 +87,24 @@ def wrap_agents(env: Any, wrappers: Sequence[str], max_episode_steps: int | None
 
 
 def _apply(text: str, env: Any) -> Any:
-    """``env`` inside the wrapper that ``text`` names."""
+    """Returns ``env`` inside the wrapper that ``text`` names."""
     try:
         name, args, kwargs = parse_wrapper(text)
         wrapper = load(name) if ":" in name else getattr(gymnasium.wrappers, name)
-        if (
-            is_parallel(env)
-            and isinstance(wrapper, type)
-            and issubclass(wrapper, gymnasium.Wrapper)
-        ):
+        is_gymnasium_wrapper = isinstance(wrapper, type) and issubclass(wrapper, gymnasium.Wrapper)
+        if is_parallel(env) and is_gymnasium_wrapper:
             raise ValueError(
-                "Gymnasium's wrappers can't wrap a ParallelEnv. Use one of SuperSuit, such as supersuit:frame_stack_v1(4), or a subclass "
+                "Gymnasium's wrappers can't wrap a ParallelEnv. "
+                "Use one of SuperSuit, such as supersuit:frame_stack_v1(4), or a subclass "
                 "of pettingzoo.utils.BaseParallelWrapper"
             )
         with own_settings_kept():
             return wrapper(env, *args, **kwargs)
-    except Exception as error:  # of any type: it may be the user's own
-        kind = "" if isinstance(error, ValueError) else f"{type(error).__name__}: "
-        raise UnsupportedEnvironment(f"wrapper {text}: {kind}{error}{raised_at(error)}") from error
+    except Exception as error:  # The user's wrapper can raise anything.
+        prefix = "" if isinstance(error, ValueError) else f"{type(error).__name__}: "
+        problem = f"{prefix}{error}{raised_at(error)}"
+        raise UnsupportedEnvironment(f"wrapper {text}: {problem}") from error
 
 
-def _shipped() -> list[str]:
+def _gymnasium_wrappers() -> list[str]:
     return [name for name in gymnasium.wrappers.__all__ if name != "vector"]

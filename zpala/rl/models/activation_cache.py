@@ -1,8 +1,11 @@
-"""Reuses activations: learning takes the outputs of an image trunk's layers from acting instead of computing them again.
+"""Caches the layer outputs of an image trunk during acting, so that learning can reuse them.
 
-No parameter changes between acting and learning, so both forward passes are equal. The update has one backward pass for the whole rollout;
-with the graphs of acting it would need T small ones. The memory is reused for all rollouts, because new pages cost more time than copying
-the outputs.
+No parameter changes between acting and learning, so both forward passes give the same outputs. Only
+outputs are cached, not autograd graphs: the update then has one backward pass for the whole rollout
+instead of T small ones. All rollouts use the same memory, because allocating new pages costs more
+time than copying the outputs.
+
+A sample is one step of one environment, so a rollout has T * N samples.
 """
 
 from __future__ import annotations
@@ -18,7 +21,10 @@ from torch.autograd.function import once_differentiable
 
 
 class Scaling(nn.Module):
-    """Images [B, channels, height, width] -> f32 in the chosen memory layout, bytes scaled to [0, 1]. Can keep its outputs."""
+    """Converts images [B, channels, height, width] to float32, and scales bytes to [0, 1].
+
+    The result has the chosen memory layout. An ``Activations`` object can cache it.
+    """
 
     activations: Activations | None = None
 
@@ -27,76 +33,103 @@ class Scaling(nn.Module):
         self._channels_last = channels_last
 
     def forward(self, images: Tensor) -> Tensor:
-        memory = self.activations
-        if memory is not None and memory.mode == "recall":
-            return memory.recall(self)
-        if self._channels_last:  # faster before the conversion to float
+        cache = self.activations
+        if cache is not None and cache.mode == "recall":
+            return cache.recall(self)
+        if self._channels_last:  # Changing the layout is faster before the conversion to float.
             images = torch.stack(images.unbind(1), dim=-1).permute(0, 3, 1, 2)
-        if memory is None or memory.mode == "off":
+        if cache is None or cache.mode == "off":
             x = images.to(torch.float32)
         else:
-            x = memory.rows(self, images, torch.float32).copy_(images)
+            x = cache.rows(self, images, torch.float32).copy_(images)
         return x.mul_(1.0 / 255.0) if images.dtype is torch.uint8 else x
 
 
 class _Layer(nn.Module):
-    """Mixin for PyTorch layers: keeps their outputs."""
+    """A mixin for PyTorch layers that lets an ``Activations`` object cache their outputs."""
 
     activations: Activations | None = None
     weight: Tensor
     bias: Any
 
     def forward(self, x: Tensor) -> Tensor:
-        memory = self.activations
-        if memory is not None and memory.mode == "recall":
-            y: Tensor = _Recalled.apply(x, self.weight, self.bias, self, memory)  # type: ignore[no-untyped-call]
+        cache = self.activations
+        if cache is not None and cache.mode == "recall":
+            y: Tensor = _Recalled.apply(x, self.weight, self.bias, self, cache)  # type: ignore[no-untyped-call]
             return y
         y = super().forward(x)
-        if memory is not None and memory.mode == "keep":
-            memory.rows(self, y, y.dtype).copy_(y)
+        if cache is not None and cache.mode == "keep":
+            cache.rows(self, y, y.dtype).copy_(y)
         return y
 
     @abstractmethod
     def gradients(
-        self, gradient: Tensor, x: Tensor, of_x: bool
+        self, gradient: Tensor, x: Tensor, x_needs_gradient: bool
     ) -> tuple[Tensor | None, Tensor, Tensor]:
-        """Gradients of ``x`` (if ``of_x``), weight and bias, from the ``gradient`` of the outputs."""
+        """Returns the gradients of the input ``x``, the weight and the bias.
+
+        Args:
+            gradient: The gradient of the layer's outputs.
+            x: The layer's input.
+            x_needs_gradient: Whether ``x`` needs a gradient. If not, the first result is None.
+        """
 
 
 class Convolution(_Layer, nn.Conv2d):
+    """An ``nn.Conv2d`` whose outputs can be cached."""
+
     def gradients(
-        self, gradient: Tensor, x: Tensor, of_x: bool
+        self, gradient: Tensor, x: Tensor, x_needs_gradient: bool
     ) -> tuple[Tensor | None, Tensor, Tensor]:
         geometry = (self.stride, self.padding, self.dilation, False, (0, 0), self.groups)
-        found: tuple[Tensor | None, Tensor, Tensor] = torch.ops.aten.convolution_backward(
-            gradient, x, self.weight, [len(self.weight)], *geometry, (of_x, True, True)
+        gradients: tuple[Tensor | None, Tensor, Tensor] = torch.ops.aten.convolution_backward(
+            gradient, x, self.weight, [len(self.weight)], *geometry, (x_needs_gradient, True, True)
         )
-        return found
+        return gradients
 
 
 class Linear(_Layer, nn.Linear):
+    """An ``nn.Linear`` whose outputs can be cached."""
+
     def gradients(
-        self, gradient: Tensor, x: Tensor, of_x: bool
+        self, gradient: Tensor, x: Tensor, x_needs_gradient: bool
     ) -> tuple[Tensor | None, Tensor, Tensor]:
-        return gradient @ self.weight if of_x else None, gradient.t() @ x, gradient.sum(0)
+        x_gradient = gradient @ self.weight if x_needs_gradient else None
+        weight_gradient = gradient.t() @ x
+        bias_gradient = gradient.sum(0)
+        return x_gradient, weight_gradient, bias_gradient
 
 
 class Activations:
-    """The memory of all ``Scaling``, ``Convolution`` and ``Linear`` layers of ``trunk``."""
+    """The cached outputs of all ``Scaling``, ``Convolution`` and ``Linear`` layers of ``trunk``.
+
+    Attributes:
+        possible: Whether the trunk has such layers. Other layers are too cheap to gain from a
+            cache.
+        mode: Whether the layers ignore the cache ("off"), write it ("keep") or read it ("recall").
+    """
 
     def __init__(self, trunk: nn.Module) -> None:
         layers = [layer for layer in trunk.modules() if isinstance(layer, Scaling | _Layer)]
         for layer in layers:
             layer.activations = self
-        self.possible = bool(layers)  # other layers are too cheap to gain anything
+        self.possible = bool(layers)
         self.mode: Literal["off", "keep", "recall"] = "off"
-        self._kept: dict[int, Tensor] = {}  # of all cells, by layer
-        self._first = self._cells = 0
+        self._kept: dict[int, Tensor] = {}  # The outputs for all samples, by the layer's ``id``.
+        self._first = 0
+        self._samples = 0
 
     @contextmanager
-    def keeping(self, first: int, cells: int) -> Iterator[None]:
-        """Keeps the outputs of a forward pass without a graph, of the cells from ``first`` on. ``cells``: of the rollout, T * N."""
-        self.mode, self._first, self._cells = "keep", first, cells
+    def keeping(self, first: int, samples: int) -> Iterator[None]:
+        """Caches the outputs of a forward pass within the block, and disables gradients.
+
+        Args:
+            first: The index in the rollout of the batch's first sample.
+            samples: The number of samples in the whole rollout, T * N.
+        """
+        self.mode = "keep"
+        self._first = first
+        self._samples = samples
         try:
             with torch.no_grad():
                 yield
@@ -105,7 +138,7 @@ class Activations:
 
     @contextmanager
     def recalling(self) -> Iterator[None]:
-        """Reuses them in a forward pass of all cells in order."""
+        """Reuses the cache within the block, for a forward pass of all samples in order."""
         self.mode = "recall"
         try:
             yield
@@ -113,16 +146,16 @@ class Activations:
             self.mode = "off"
 
     def rows(self, layer: nn.Module, like: Tensor, dtype: torch.dtype) -> Tensor:
-        """Memory for the outputs of ``layer`` for the present cells, in the shape and layout of ``like``."""
+        """Returns the cache's memory for the outputs of ``layer`` for the current batch.
+
+        The memory has the shape and the layout of ``like``.
+        """
         kept = self._kept.get(id(layer))
-        if kept is None or len(kept) != self._cells:
-            layout = (
-                torch.channels_last
-                if like.is_contiguous(memory_format=torch.channels_last)
-                else torch.contiguous_format
-            )
+        if kept is None or len(kept) != self._samples:
+            is_channels_last = like.is_contiguous(memory_format=torch.channels_last)
+            layout = torch.channels_last if is_channels_last else torch.contiguous_format
             kept = torch.empty(
-                (self._cells, *like.shape[1:]),
+                (self._samples, *like.shape[1:]),
                 dtype=dtype,
                 device=like.device,
                 memory_format=layout,
@@ -131,25 +164,23 @@ class Activations:
         return kept[self._first : self._first + len(like)]
 
     def recall(self, layer: nn.Module) -> Tensor:
+        """Returns the cached outputs of ``layer`` for all samples."""
         return self._kept[id(layer)].detach()
 
 
 class _Recalled(torch.autograd.Function):
-    """Forward: returns the kept outputs. Backward: as the layer."""
+    """Returns a layer's cached outputs in the forward pass, and its gradients in the backward."""
 
     @staticmethod
     def forward(
-        ctx: Any, x: Tensor, weight: Tensor, bias: Tensor, layer: _Layer, memory: Activations
+        ctx: Any, x: Tensor, weight: Tensor, bias: Tensor, layer: _Layer, cache: Activations
     ) -> Tensor:
         ctx.save_for_backward(x)
         ctx.layer = layer
-        return memory.recall(layer)
+        return cache.recall(layer)
 
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
-        return (
-            *ctx.layer.gradients(gradient, *ctx.saved_tensors, ctx.needs_input_grad[0]),
-            None,
-            None,
-        )
+        gradients = ctx.layer.gradients(gradient, *ctx.saved_tensors, ctx.needs_input_grad[0])
+        return (*gradients, None, None)

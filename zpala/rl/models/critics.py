@@ -1,4 +1,8 @@
-"""SAC's two critics Q(s, a). Their fully connected layers are stacked, so that one batched product computes a layer of both."""
+"""SAC's two critics Q(s, a).
+
+Their fully connected layers are stacked, so that one batched matrix product computes a layer of
+both critics.
+"""
 
 from __future__ import annotations
 
@@ -22,17 +26,22 @@ class TwinLinear(nn.Module):
         self.bias = nn.Parameter(torch.zeros(2, 1, outputs, dtype=torch.float32))
 
     def forward(self, x: Tensor) -> Tensor:
-        if self.weight.shape[-1] == 1:  # on a CPU, batched products with one column are slow
+        if self.weight.shape[-1] == 1:  # On a CPU, batched products with one column are slow.
             return (x * self.weight.mT).sum(-1, keepdim=True) + self.bias
-        # baddbmm first copies the bias into every row, which takes as long as a product
+        # baddbmm would first copy the bias into every row, which takes as long as the product.
         return torch.bmm(x, self.weight) + self.bias
 
 
 class TwinMLP(nn.Module):
-    """Two independent MLPs with one output each. A hidden layer is linear, dropout, layer normalisation, activation, as in DroQ.
+    """Two independent MLPs with one output each.
+
+    A hidden layer consists of a linear layer, dropout, layer normalisation and the activation
+    function, as in DroQ.
 
     Args:
         inputs: The number of features and action dimensions together.
+        hidden_sizes: The widths of the hidden layers.
+        activation: The name of the activation function.
         layer_norm: Whether to normalise the hidden layers. The normalisation has no parameters.
     """
 
@@ -48,12 +57,13 @@ class TwinMLP(nn.Module):
         self.value = TwinLinear(hidden_sizes[-1], 1)
 
     def forward(self, features: Tensor, actions: Tensor, dropout: Tensor | None = None) -> Tensor:
-        """Returns the values f32[2, B].
+        """Returns the values f32[2, B] of both critics.
 
         Args:
-            features: f32[2, B, F], from ``Critics.features``.
-            actions: f32[B, D] in -1 .. 1.
-            dropout: f32[2, B, sum(hidden_sizes)], a factor for every hidden unit; None: no dropout.
+            features: f32[2, B, F], the result of ``Critics.features``.
+            actions: f32[B, D], the actions scaled to -1 .. 1.
+            dropout: f32[2, B, sum(hidden_sizes)], a factor for every hidden unit, or None for no
+                dropout.
         """
         x = torch.cat([features, actions.expand(2, -1, -1)], dim=-1)
         masks = () if dropout is None else torch.split(dropout, self.hidden_sizes, dim=-1)
@@ -82,27 +92,35 @@ class TwinMLP(nn.Module):
 
 
 class Critics(nn.Module):
-    """Two critics. Each has its own trunk for every image, and an MLP on the trunks' features, the vector and the action.
+    """Two critics, each with its own trunk for every image and its own MLP.
+
+    The MLP gets the vector part of the observation, the trunks' features and the action.
 
     Args:
-        trunks: For each of the two critics, one trunk per image. A network of the user is one trunk for the whole observation.
+        trunks: For each of the two critics, one trunk per image. A user's network is one trunk for
+            the whole observation.
+        mlp: The MLPs of both critics.
     """
 
     def __init__(self, trunks: Sequence[Sequence[Trunk]], mlp: TwinMLP) -> None:
         super().__init__()
         self._trunks = trunks
-        self.trunks = nn.ModuleList(nn.ModuleList(of_critic) for of_critic in trunks)
+        self.trunks = nn.ModuleList(nn.ModuleList(critic_trunks) for critic_trunks in trunks)
         self.mlp = mlp
 
     def forward(
         self, parts: Sequence[Tensor], actions: Tensor, dropout: Tensor | None = None
     ) -> Tensor:
-        """Returns the values f32[2, B]. For the arguments, see ``features`` and ``TwinMLP.forward``."""
+        """Returns the values f32[2, B]. ``features`` and ``TwinMLP`` describe the arguments."""
         values: Tensor = self.mlp(self.features(parts), actions, dropout)
         return values
 
     def features(self, parts: Sequence[Tensor]) -> Tensor:
-        """Returns each critic's features f32[2, B, F]. ``parts`` are a vector f32[B, V], then the input of each trunk."""
+        """Returns each critic's features f32[2, B, F].
+
+        Args:
+            parts: A vector f32[B, V], followed by the input of each trunk.
+        """
         vector, *images = parts
         features = [vector.expand(2, -1, -1)]
         for image, first, second in zip(images, *self._trunks, strict=True):

@@ -1,15 +1,15 @@
-"""Policies: the distribution over actions that the outputs f32[B, P] of a policy head describe, for each action space.
+"""The distributions over actions that the outputs f32[B, P] of a policy head describe.
 
-They have no parameters. Callers pass the noise, so that actions don't depend on how environments are grouped.
+* Discrete: a softmax of P = n logits.
+* MultiDiscrete: K independent softmaxes, with P = n_1 + ... + n_K. Their log-probabilities and
+  their entropies add up.
+* Box: D independent Gaussians. The P = 2 D outputs are D means, then D log standard deviations.
+  ``unusual_interval`` explains their unit.
+* Box, squashed: the tanh of such a Gaussian, scaled to [low, high] (Haarnoja et al. 2018, appendix
+  C).
 
-===============  =============  ===================================================================================
-space            P              distribution
-===============  =============  ===================================================================================
-Discrete         n              softmax of n logits
-MultiDiscrete    n_1 + .. n_K   K independent softmaxes; log-probabilities and entropies add up
-Box              2 D            independent Gaussians: D means, then D log standard deviations; see ``Interval`` for their unit
-Box, squashed    2 D            tanh of such a Gaussian, stretched to [low, high] (Haarnoja et al. 2018, appendix C)
-===============  =============  ===================================================================================
+Distributions have no parameters. Callers pass the noise, so that actions don't depend on how
+environments are grouped into batches.
 """
 
 from __future__ import annotations
@@ -27,19 +27,25 @@ from zpala.rl.environments.action_spaces import NO_BOUND, ActionSpace, Box, Disc
 
 
 class Evaluated(NamedTuple):
-    """Both f32[B], with a graph if the outputs have one."""
+    """The log-probabilities of B draws, and the entropies of their distributions.
+
+    Both are f32[B], and are differentiable if the policy's outputs are.
+    """
 
     log_probabilities: Tensor
     entropies: Tensor
 
 
 class Distribution(ABC):
-    """A distribution over actions for every row of outputs.
+    """Interprets each row of a policy head's outputs as a distribution over actions.
+
+    A draw is a sample of the distribution. It is the action itself, unless ``latent`` is True.
 
     Attributes:
-        outputs: P.
-        noise_shape: of the noise for one action.
-        latent: draws differ from actions; ``evaluate`` takes draws.
+        outputs: The number P of outputs that the policy head must have.
+        noise_shape: The shape of the noise that ``draw`` needs for one action.
+        latent: Whether draws differ from actions. ``actions`` converts them, and ``evaluate``
+            always takes draws.
     """
 
     outputs: int
@@ -52,22 +58,25 @@ class Distribution(ABC):
 
     @abstractmethod
     def draw(self, outputs: Tensor, noise: Tensor) -> Tensor:
-        """One draw [B, ...] of the policy."""
+        """Returns one draw [B, ...] for each row of ``outputs``, with ``noise`` from ``fill``."""
 
     @abstractmethod
     def mode(self, outputs: Tensor) -> Tensor:
-        """The most probable draw [B, ...]."""
+        """Returns the most probable draw [B, ...] for each row of ``outputs``."""
 
     @abstractmethod
     def evaluate(self, outputs: Tensor, draws: Tensor) -> Evaluated:
-        """Log-probabilities (of a Box: densities) of ``draws`` and entropies."""
+        """Returns the log-probabilities of ``draws`` (log-densities for a Box) and entropies."""
 
     def actions(self, draws: Tensor) -> Tensor:
-        """The environment's actions for these draws."""
+        """Converts draws to actions for the environment."""
         return draws
 
     def choose(self, outputs: Tensor, sampler: torch.Generator | None) -> Tensor:
-        """The environment's actions [B, ...] for ``outputs`` on the CPU: drawn with ``sampler``, or the most probable ones."""
+        """Returns actions [B, ...] for ``outputs``, which must be on the CPU.
+
+        The actions are drawn with ``sampler``. If it is None, they are the most probable ones.
+        """
         if sampler is None:
             return self.actions(self.mode(outputs))
         noise = torch.empty((len(outputs), *self.noise_shape), dtype=torch.float32)
@@ -76,21 +85,22 @@ class Distribution(ABC):
 
     @abstractmethod
     def describe(self) -> str:
-        """A short description, which must be equal on nodes that average."""
+        """Returns a short description. Nodes can only average if their descriptions are equal."""
 
 
 class Categorical(Distribution):
-    """One of n actions."""
+    """A softmax distribution over n actions."""
 
     def __init__(self, n: int) -> None:
         self.outputs = n
         self.noise_shape = (n,)
 
     def fill(self, noise: Tensor, generator: torch.Generator) -> None:
-        # Gumbel noise on the logits makes argmax a draw of the softmax.
-        noise.exponential_(generator=generator).clamp_(
-            min=torch.finfo(torch.float32).tiny
-        ).log_().neg_()
+        # The argmax of logits plus Gumbel noise is a sample of their softmax. Gumbel noise is the
+        # negative logarithm of exponential noise.
+        noise.exponential_(generator=generator)
+        noise.clamp_(min=torch.finfo(torch.float32).tiny)
+        noise.log_().neg_()
 
     def draw(self, outputs: Tensor, noise: Tensor) -> Tensor:
         return torch.argmax(outputs + noise, dim=-1)
@@ -108,7 +118,7 @@ class Categorical(Distribution):
 
 
 class MultiCategorical(Distribution):
-    """K independent choices."""
+    """K independent softmax distributions, one for each choice of a MultiDiscrete space."""
 
     def __init__(self, sizes: Sequence[int]) -> None:
         self._parts = [Categorical(n) for n in sizes]
@@ -117,25 +127,20 @@ class MultiCategorical(Distribution):
         self.noise_shape = (self.outputs,)
 
     def fill(self, noise: Tensor, generator: torch.Generator) -> None:
-        self._parts[0].fill(noise, generator)  # independent numbers, whatever they are for
+        self._parts[0].fill(noise, generator)  # All choices need the same type of noise.
 
     def draw(self, outputs: Tensor, noise: Tensor) -> Tensor:
         return self.mode(outputs + noise)
 
     def mode(self, outputs: Tensor) -> Tensor:
-        return torch.stack(
-            [part.argmax(dim=-1) for part in torch.split(outputs, self._sizes, dim=-1)], dim=-1
-        )
+        logits = torch.split(outputs, self._sizes, dim=-1)
+        return torch.stack([part.argmax(dim=-1) for part in logits], dim=-1)
 
     def evaluate(self, outputs: Tensor, draws: Tensor) -> Evaluated:
+        logits = torch.split(outputs, self._sizes, dim=-1)
         parts = [
-            part.evaluate(of_part, draw)
-            for part, of_part, draw in zip(
-                self._parts,
-                torch.split(outputs, self._sizes, dim=-1),
-                draws.unbind(-1),
-                strict=True,
-            )
+            part.evaluate(part_logits, draw)
+            for part, part_logits, draw in zip(self._parts, logits, draws.unbind(-1), strict=True)
         ]
         return Evaluated(
             torch.stack([part.log_probabilities for part in parts]).sum(0),
@@ -147,51 +152,57 @@ class MultiCategorical(Distribution):
 
 
 class Interval:
-    """``middle`` +- ``half``, f32[D] each, on any device."""
+    """A linear map between -1 .. 1 and the interval ``middle`` +- ``half``.
+
+    ``middle`` and ``half`` are f32[D]. They are copied to the device of the arguments when needed.
+    """
 
     def __init__(self, middle: Tensor, half: Tensor) -> None:
-        self._here = {middle.device: (middle, half)}
+        self._by_device = {middle.device: (middle, half)}
 
     def stretched(self, units: Tensor) -> Tensor:
-        """-1 .. 1 -> the interval."""
+        """Maps values from -1 .. 1 to the interval."""
         middle, half = self._on(units.device)
         return torch.addcmul(middle, half, units)
 
     def in_units(self, numbers: Tensor) -> Tensor:
-        """The interval -> -1 .. 1."""
+        """Maps values from the interval to -1 .. 1."""
         middle, half = self._on(numbers.device)
         return (numbers - middle) / half
 
     def _on(self, device: torch.device) -> tuple[Tensor, Tensor]:
-        if device not in self._here:
-            middle, half = next(iter(self._here.values()))
-            self._here[device] = middle.to(device), half.to(device)
-        return self._here[device]
+        if device not in self._by_device:
+            middle, half = next(iter(self._by_device.values()))
+            self._by_device[device] = middle.to(device), half.to(device)
+        return self._by_device[device]
 
 
 def unusual_interval(low: Sequence[float], high: Sequence[float]) -> Interval | None:
-    """The unit of a Gaussian for unusual bounds, else None.
+    """Returns the interval to which a Gaussian policy must be scaled, or None if it needs none.
 
-    A policy starts with mean 0 and standard deviation 1. That suits infinite bounds, and bounds around 0 that are 0.2 to 20 apart. Between
-    0 and 1000 it would only try the lowest thousandth, so the unit is half the width.
+    A policy starts with mean 0 and standard deviation 1. That suits infinite bounds, and bounds
+    around 0 that are 0.2 to 20 apart. Between 0 and 1000 it would only try the lowest thousandth.
+    So for such dimensions, 0 means the middle of the bounds, and the unit is half their width.
     """
     ends = torch.tensor([low, high], dtype=torch.float64)
-    middle, half = ends.mean(0), (ends[1] - ends[0]) / 2.0
-    usual = (
-        ((half >= 0.1) & (half <= 10.0) & (ends[0] <= 0.0) & (ends[1] >= 0.0))
-        | (ends.abs() >= NO_BOUND).any(0)
-        | (half == 0.0)
-    )
+    middle = ends.mean(0)
+    half = (ends[1] - ends[0]) / 2.0
+    has_usual_width = (half >= 0.1) & (half <= 10.0)
+    contains_zero = (ends[0] <= 0.0) & (ends[1] >= 0.0)
+    is_unbounded = (ends.abs() >= NO_BOUND).any(0)
+    usual = (has_usual_width & contains_zero) | is_unbounded | (half == 0.0)
     if bool(usual.all()):
         return None
     return Interval(torch.where(usual, 0.0, middle).float(), torch.where(usual, 1.0, half).float())
 
 
 class Gaussian(Distribution):
-    """D independent Gaussians. The environment clips actions outside of the space, the policy doesn't.
+    """D independent Gaussians. Draws may leave the action space; the environment clips them.
 
     Args:
-        interval: the unit of mean, deviation and densities; None: 1.
+        dimensions: The number D of action dimensions.
+        interval: The interval that draws are scaled to, or None for no scaling. Means, standard
+            deviations and densities refer to the unscaled draws.
     """
 
     def __init__(self, dimensions: int, interval: Interval | None = None) -> None:
@@ -214,34 +225,39 @@ class Gaussian(Distribution):
 
     def evaluate(self, outputs: Tensor, draws: Tensor) -> Evaluated:
         mean, log_std = outputs.chunk(2, dim=-1)
-        draws = draws if self._interval is None else self._interval.in_units(draws)
-        error = (draws - mean) * torch.exp(-log_std)
-        log_probabilities = -(0.5 * error.square() + log_std).sum(
-            -1
-        ) - 0.5 * self._dimensions * math.log(2.0 * math.pi)
-        return Evaluated(
-            log_probabilities,
-            log_std.sum(-1) + 0.5 * self._dimensions * math.log(2.0 * math.pi * math.e),
-        )
+        if self._interval is not None:
+            draws = self._interval.in_units(draws)
+        noise = (draws - mean) * torch.exp(-log_std)
+        log_probabilities = self._log_density(noise, log_std)
+        entropies = log_std.sum(-1) + 0.5 * self._dimensions * math.log(2.0 * math.pi * math.e)
+        return Evaluated(log_probabilities, entropies)
 
     def describe(self) -> str:
-        return (
-            f"gaussian {self._dimensions}"
-            if self._interval is None
-            else f"scaled gaussian {self._dimensions}"
-        )
+        if self._interval is None:
+            return f"gaussian {self._dimensions}"
+        return f"scaled gaussian {self._dimensions}"
+
+    def _log_density(self, noise: Tensor, log_std: Tensor) -> Tensor:
+        """Returns the log-densities f32[B] of the draws ``mean + std * noise``."""
+        log_normaliser = 0.5 * self._dimensions * math.log(2.0 * math.pi)
+        return -(0.5 * noise.square() + log_std).sum(-1) - log_normaliser
 
 
 class SquashedGaussian(Gaussian):
-    """low + (high - low) (tanh(u) + 1) / 2 with u from a ``Gaussian``. Draws are u, so that tanh is never inverted.
+    """A Gaussian whose draws u become the actions low + (high - low) (tanh(u) + 1) / 2.
 
-    Densities are those of the actions in units of half the space's width, log p(u) - sum log(1 - tanh(u)^2); the constant width doesn't
-    affect ratios and gradients. The entropy has no closed form. Its estimate is the Gaussian's entropy plus the sum of log(1 - tanh(u)^2)
-    at the draw. Estimate and gradient are unbiased, because the draw depends on mean and deviation (-log p of the draw would have no
-    gradient on average).
+    Draws are kept as u, so that tanh is never inverted.
+
+    Densities are those of the actions in units of half the space's width: log p(u) - sum log(1 -
+    tanh(u)^2). The constant width doesn't affect ratios and gradients.
+
+    The entropy has no closed form. It is estimated as the Gaussian's entropy plus the sum of log(1
+    - tanh(u)^2) at the draw. The estimate and its gradient are unbiased, because the draw is
+    treated as a function of mean and standard deviation. (The simpler estimate, -log p of a fixed
+    draw, would have no gradient on average.)
 
     Raises:
-        ValueError: the space has infinite bounds.
+        ValueError: The space has infinite bounds.
     """
 
     latent = True
@@ -253,26 +269,27 @@ class SquashedGaussian(Gaussian):
             raise ValueError(
                 "network.squash_actions needs an action space with finite bounds. Set it to false"
             )
-        # ``in_units`` of equal ends is 0
+        # The clamp makes ``in_units`` return 0, not NaN, where low equals high.
         self.bounds = Interval(ends.mean(0), ((ends[1] - ends[0]) / 2.0).clamp(min=1e-30))
 
     def evaluate(self, outputs: Tensor, draws: Tensor) -> Evaluated:
         gaussian = super().evaluate(outputs, draws)
         mean, log_std = outputs.chunk(2, dim=-1)
         noise = ((draws - mean) * torch.exp(-log_std)).detach()
-        moving = torch.addcmul(mean, log_std.exp(), noise)
-        return Evaluated(
-            gaussian.log_probabilities - _log_slope(draws), gaussian.entropies + _log_slope(moving)
-        )
+        reparameterised = torch.addcmul(mean, log_std.exp(), noise)
+        log_probabilities = gaussian.log_probabilities - _log_slope(draws)
+        entropies = gaussian.entropies + _log_slope(reparameterised)
+        return Evaluated(log_probabilities, entropies)
 
     def sample_in_units(self, outputs: Tensor, noise: Tensor) -> tuple[Tensor, Tensor]:
-        """Returns actions f32[B, D] in -1 .. 1 and their log-densities f32[B]. Gradients pass through the draw (reparameterisation)."""
+        """Returns actions f32[B, D] in -1 .. 1 and their log-densities f32[B].
+
+        Gradients pass through the draw (the reparameterisation trick).
+        """
         draws = self.draw(outputs, noise)
         log_std = outputs[..., self._dimensions :]
-        gaussian = -(0.5 * noise.square() + log_std).sum(-1) - 0.5 * self._dimensions * math.log(
-            2.0 * math.pi
-        )
-        return draws.tanh(), gaussian - _log_slope(draws)
+        gaussian_log_density = self._log_density(noise, log_std)
+        return draws.tanh(), gaussian_log_density - _log_slope(draws)
 
     def actions(self, draws: Tensor) -> Tensor:
         return self.bounds.stretched(draws.tanh())
@@ -282,15 +299,19 @@ class SquashedGaussian(Gaussian):
 
 
 def _log_slope(draws: Tensor) -> Tensor:
-    """The sum of log(1 - tanh(u)^2) = 2 (log 2 - u - softplus(-2 u)), which is exact where tanh rounds to 1."""
+    """Returns the sum of log(1 - tanh(u)^2) over the last axis of the draws u.
+
+    It uses the equal form 2 (log 2 - u - softplus(-2 u)), which stays exact where tanh rounds to 1.
+    """
     return 2.0 * (math.log(2.0) - draws - functional.softplus(-2.0 * draws)).sum(-1)
 
 
 def distribution_for(space: ActionSpace, *, squash: bool = False) -> Distribution:
-    """The distribution for an action space.
+    """Returns the distribution for an action space.
 
     Args:
-        squash: only for a Box, see ``SquashedGaussian``.
+        space: The action space.
+        squash: Whether a Box gets a ``SquashedGaussian``. Other spaces ignore it.
     """
     match space:
         case Discrete(n):
@@ -298,8 +319,6 @@ def distribution_for(space: ActionSpace, *, squash: bool = False) -> Distributio
         case MultiDiscrete(sizes):
             return MultiCategorical(sizes)
         case Box(low, high):
-            return (
-                SquashedGaussian(low, high)
-                if squash
-                else Gaussian(len(low), unusual_interval(low, high))
-            )
+            if squash:
+                return SquashedGaussian(low, high)
+            return Gaussian(len(low), unusual_interval(low, high))

@@ -1,10 +1,8 @@
-"""All parameters of a network as views of one flat vector, all gradients as views of another.
+"""Keeps all parameters of a network in one flat vector, and all gradients in another.
 
-An optimiser step, a snapshot and averaging are then one operation each. The layout is the same on every node: that of ``FlatVector``, in
-the order of ``named_parameters``, but with running statistics first. Writing ``parameters`` in place changes the network.
-
-``requires_grad_(False)`` freezes a parameter, at any time: neither the optimiser nor averaging changes it until it learns again. Only a
-copy of another node's whole state does.
+An optimiser step, a snapshot and averaging are then one operation each. The layout is that of
+``FlatVector``, and is the same on every node: running statistics come first, then the other
+parameters in the order of ``named_parameters``.
 """
 
 from __future__ import annotations
@@ -22,14 +20,20 @@ from zpala.rl.models.normalizer import STATISTICS
 
 
 def matching(names: Sequence[str], patterns: Sequence[str]) -> list[str]:
-    """The ``names`` of parameters that match one of the ``patterns``: a glob of the parameter or of a module that has it, such as "trunk".
+    """Returns the parameter names that match at least one pattern.
 
-    Statistics of observations are useless apart, so "*.weight" doesn't match that of the normaliser.
+    The running statistics of observations only work together. They are returned only if all of them
+    match, so "*.weight" doesn't select the normaliser's ``weight``.
+
+    Args:
+        names: The names of all parameters.
+        patterns: Globs for the name of a parameter, or of a module that contains it, such as
+            "trunk".
 
     Raises:
-        ValueError: a pattern matches nothing; the text lists the names.
+        ValueError: A pattern matches nothing. The message lists the names.
     """
-    found: set[str] = set()
+    selected: set[str] = set()
     for pattern in patterns:
         matched = [
             name
@@ -40,23 +44,39 @@ def matching(names: Sequence[str], patterns: Sequence[str]) -> list[str]:
             raise ValueError(
                 f"{pattern!r} matches no parameter. The network has {', '.join(names)}."
             )
-        found.update(matched)
+        selected.update(matched)
     statistics = {name for name in names if name.startswith(STATISTICS)}
-    return [
-        name for name in names if name in found and (name not in statistics or statistics <= found)
-    ]
+    if not statistics <= selected:
+        selected -= statistics
+    return [name for name in names if name in selected]
 
 
 class FlatParameters(FlatVector):
-    """Moves the parameters of ``module`` (f32) into one vector on ``device`` and makes them views of it, their gradients of another.
+    """The parameters of a network as views of one flat vector, and its gradients as another.
 
-    Buffers move to ``device`` as they are.
+    Writing to ``parameters`` in place changes the network. ``requires_grad_(False)`` freezes a
+    parameter at any time: neither the optimiser nor averaging changes it until it is trainable
+    again. Only a copy of another node's whole state overwrites it.
+
+    Args:
+        module: The network. Its parameters are replaced by views of the vector.
+        device: The device of both vectors. The module's buffers move there, too.
 
     Attributes:
-        gradients: f32[numel], in the layout of ``parameters``. ``FlatVector`` describes the other attributes.
+        parameters: f32[numel], the values of all parameters, with padding between them.
+        gradients: f32[numel], the gradients in the same layout.
+
     Raises:
-        TypeError: a parameter is not float32.
-        ValueError: two names share one parameter, or there is none.
+        TypeError: A parameter is not float32.
+        ValueError: Two names share one parameter, or the module has no parameters.
+
+    Example:
+        ```python
+        network = torch.nn.Linear(4, 2)
+        flat = zpala.FlatParameters(network)
+        flat.set_gradients(network(torch.ones(4)).sum())
+        flat.parameters.sub_(0.1 * flat.gradients)  # One step of gradient descent.
+        ```
     """
 
     def __init__(self, module: nn.Module, device: torch.device | str = "cpu") -> None:
@@ -74,65 +94,79 @@ class FlatParameters(FlatVector):
         self.gradients = torch.zeros_like(self.parameters)
         self._traced = False
         self._parameter_views = self.views(self.parameters)
-        self._owned: list[nn.Parameter] = []  # those of the module
-        for (name, old), view, gradient in zip(
-            named, self._parameter_views.values(), self.views(self.gradients).values(), strict=True
-        ):
+        # The module's parameters, in the order of entries.
+        self._module_parameters: list[nn.Parameter] = []
+        views = self._parameter_views.values()
+        gradient_views = self.views(self.gradients).values()
+        for (name, old), view, gradient in zip(named, views, gradient_views, strict=True):
             view.copy_(old.detach())
-            # A new Parameter on the view, not ``old.data = view``: then autograd raises if the flat vector changes between
-            # the forward and the backward pass, instead of returning wrong gradients.
+            # Create a new Parameter instead of setting ``old.data = view``. Then autograd raises an
+            # error, instead of returning wrong gradients, if the flat vector changes between the
+            # forward and the backward pass.
             parameter = nn.Parameter(view, requires_grad=old.requires_grad)
             parameter.grad = gradient
             owner, _, leaf = name.rpartition(".")
             module.get_submodule(owner).register_parameter(leaf, parameter)
-            self._owned.append(parameter)
+            self._module_parameters.append(parameter)
         for layer in module.modules():
-            # on a GPU, its forward pass would move the parameters out of the vector
+            # On a GPU, an RNN's forward pass would move its parameters out of the vector.
             if isinstance(layer, nn.RNNBase):
                 layer.flatten_parameters = lambda: None  # type: ignore[method-assign]
-                # cuDNN copies them
+                # cuDNN then copies the weights for each call, and would warn about that.
                 warnings.filterwarnings(
                     "ignore", "RNN module weights are not part of single contiguous chunk"
                 )
 
     def named_parameters(self) -> dict[str, Tensor]:
-        """The live parameters by name, as views."""
+        """Returns the network's parameters by name, as views of the flat vector."""
         return dict(self._parameter_views)
 
     def span(self, module: nn.Module) -> slice:
-        """Returns the part of the vectors that has the parameters of ``module``, which is the network or one of its submodules."""
+        """Returns the slice of the flat vectors that holds the parameters of ``module``.
+
+        Args:
+            module: The network or one of its submodules.
+        """
         wanted = set(module.parameters())
         entries = [
             entry
-            for entry, parameter in zip(self.entries, self._owned, strict=True)
+            for entry, parameter in zip(self.entries, self._module_parameters, strict=True)
             if parameter in wanted
         ]
         return slice(entries[0].offset, entries[-1].stop)
 
     def views_of(self, module: nn.Module, vector: Tensor) -> dict[str, Tensor]:
-        """Cuts ``vector``, which has the layout of ``span(module)``, into the parameters of ``module``, by their names in it."""
+        """Splits ``vector`` into views with the shapes of the parameters of ``module``.
+
+        Args:
+            module: The network or one of its submodules.
+            vector: A vector with the layout of ``parameters[span(module)]``.
+
+        Returns:
+            The views, by the names that the parameters have within ``module``.
+        """
         start = self.span(module).start
-        entries = dict(zip(self._owned, self.entries, strict=True))
-        return {
-            name: entries[parameter]._replace(offset=entries[parameter].offset - start).view(vector)
-            for name, parameter in module.named_parameters()
-        }
+        entries = dict(zip(self._module_parameters, self.entries, strict=True))
+        views = {}
+        for name, parameter in module.named_parameters():
+            entry = entries[parameter]
+            views[name] = entry._replace(offset=entry.offset - start).view(vector)
+        return views
 
     def learning(self) -> list[slice]:
-        """The parts of the vectors that the optimiser changes: all parameters with ``requires_grad``."""
-        return self._parts([parameter.requires_grad for parameter in self._owned])
+        """Returns the slices that the optimiser changes: all parameters with ``requires_grad``."""
+        return self._parts([parameter.requires_grad for parameter in self._module_parameters])
 
     def averaged(self) -> list[slice]:
-        """The parts of ``parameters`` that averaging changes: ``learning``, and running statistics."""
-        return self._parts(
-            [
-                parameter.requires_grad or e.name.startswith(STATISTICS)
-                for parameter, e in zip(self._owned, self.entries, strict=True)
-            ]
-        )
+        """Returns the slices that averaging changes: trainable parameters and statistics."""
+        is_averaged = [
+            parameter.requires_grad or entry.name.startswith(STATISTICS)
+            for parameter, entry in zip(self._module_parameters, self.entries, strict=True)
+        ]
+        return self._parts(is_averaged)
 
     def _parts(self, chosen: list[bool]) -> list[slice]:
-        """The chosen entries with their padding, neighbours together."""
+        """Returns the slices of the chosen entries, with padding. Adjacent slices are merged."""
         if all(chosen):
             return [slice(0, self.numel)]
         parts: list[slice] = []
@@ -145,16 +179,19 @@ class FlatParameters(FlatVector):
 
     @torch.no_grad()
     def load(self, tensors: dict[str, Tensor]) -> None:
-        """Copies ``tensors`` into the live parameters.
+        """Copies ``tensors`` into the network's parameters.
+
+        Args:
+            tensors: A value for every parameter, by name.
 
         Raises:
-            ValueError: a name is missing, unknown or of another shape; nothing was changed.
+            ValueError: A name is missing or unknown, or a shape differs. No parameter was changed.
         """
         for entry in self.entries:
-            if entry.name not in tensors or tuple(tensors[entry.name].shape) != entry.shape:
-                found = tuple(tensors[entry.name].shape) if entry.name in tensors else "nothing"
+            shape = tuple(tensors[entry.name].shape) if entry.name in tensors else "nothing"
+            if shape != entry.shape:
                 raise ValueError(
-                    f"parameter {entry.name}: expected shape {entry.shape}, found {found}"
+                    f"parameter {entry.name}: expected shape {entry.shape}, found {shape}"
                 )
         if unknown := sorted(tensors.keys() - self._parameter_views.keys()):
             raise ValueError(f"unknown parameters: {', '.join(unknown)}")
@@ -163,7 +200,11 @@ class FlatParameters(FlatVector):
 
     @contextmanager
     def traced(self) -> Iterator[None]:
-        """Lets ``set_gradients`` write the whole vector at once. The compiler assumes that the tensors which it writes don't overlap."""
+        """Makes ``set_gradients`` write the whole vector at once within the block.
+
+        Use it while the compiler traces an update. The compiler assumes that the tensors that it
+        writes don't overlap, but the gradients are views of one vector.
+        """
         self._traced = True
         try:
             yield
@@ -171,27 +212,37 @@ class FlatParameters(FlatVector):
             self._traced = False
 
     def set_gradients(self, loss: Tensor) -> None:
-        """Overwrites ``gradients`` with the gradient of ``loss``, a f32 scalar with a graph. It is 0 for frozen and unused parameters."""
-        if not loss.requires_grad:  # all parameters of this loss are frozen
+        """Overwrites ``gradients`` with the gradient of ``loss``.
+
+        The gradient is 0 for frozen and unused parameters.
+
+        Args:
+            loss: A float32 scalar that was computed from the network's parameters.
+        """
+        if not loss.requires_grad:  # All parameters of this loss are frozen.
             self.zero_gradients()
             return
         if not self._traced:
             self.zero_gradients()
             loss.backward()  # type: ignore[no-untyped-call]
             return
-        learnt = [parameter for parameter in self._owned if parameter.requires_grad]
-        gradients = dict(
-            zip(learnt, torch.autograd.grad(loss, learnt, materialize_grads=True), strict=True)
-        )
+        trainable = [parameter for parameter in self._module_parameters if parameter.requires_grad]
+        computed = torch.autograd.grad(loss, trainable, materialize_grads=True)
+        gradients = dict(zip(trainable, computed, strict=True))
         pieces = []
-        for parameter, entry in zip(self._owned, self.entries, strict=True):
-            gradient = (
-                gradients[parameter] if parameter.requires_grad else torch.zeros_like(parameter)
-            )
+        for parameter, entry in zip(self._module_parameters, self.entries, strict=True):
+            if parameter.requires_grad:
+                gradient = gradients[parameter]
+            else:
+                gradient = torch.zeros_like(parameter)
+            padding = entry.stop - entry.offset - entry.size
             pieces.append(gradient.flatten())
-            pieces.append(gradient.new_zeros(entry.stop - entry.offset - entry.size))
+            pieces.append(gradient.new_zeros(padding))
         self.gradients.copy_(torch.cat(pieces))
 
     def zero_gradients(self) -> None:
-        """Sets every gradient to 0 and keeps it a view (never use ``zero_grad``, which drops it)."""
+        """Sets every gradient to 0.
+
+        Never use PyTorch's ``zero_grad`` instead: it disconnects the gradients from the vector.
+        """
         self.gradients.zero_()

@@ -1,20 +1,23 @@
-"""The core of a recurrent network: an LSTM between trunk and heads. Its state is reset where an episode begins."""
+"""The core of a recurrent network: an LSTM between the trunk and the heads."""
 
 from __future__ import annotations
 
 import torch
 from torch import Tensor, nn
 
-FILLING = 4  # padded sequences have at most so many times the T * N cells
+# Sequences are only padded if that makes them at most this many times as large as the T * N steps.
+FILLING = 4
 
 
 class LSTM(nn.Module):
-    """LSTM of Hochreiter & Schmidhuber 1997, with a forget gate. Weights are orthogonal; biases are 0, but 1 for the forget gate
-    (Jozefowicz et al. 2015, section 3.2).
+    """An LSTM (Hochreiter & Schmidhuber 1997) whose state is reset where an episode begins.
+
+    Initial weights are orthogonal. Initial biases are 0, but 1 for the forget gate (Jozefowicz et
+    al. 2015, section 3.2).
 
     Args:
-        inputs: width of the input.
-        size: units; its state is the hidden and the cell vector, one after the other.
+        inputs: The width of the input.
+        size: The number of units. The state is the hidden vector followed by the cell vector.
     """
 
     def __init__(self, inputs: int, size: int) -> None:
@@ -24,79 +27,85 @@ class LSTM(nn.Module):
         self.cell = nn.LSTMCell(inputs, size, dtype=torch.float32)
 
     def step(self, x: Tensor, fresh: Tensor, state: Tensor) -> Tensor:
-        """One step of N environments.
+        """Advances the LSTM by one step for N environments.
 
         Args:
-            x: f32[N, inputs].
-            fresh: bool[N], an episode begins: the state before it counts as 0.
-            state: f32[N, 2 * size].
+            x: f32[N, inputs], the input.
+            fresh: bool[N], True where an episode begins. The previous state then counts as 0.
+            state: f32[N, 2 * size], the previous state.
+
         Returns:
-            the state after it, f32[N, 2 * size]; its first half is the output.
+            The new state, f32[N, 2 * size]. Its first half is the output.
         """
         hidden, cell = torch.where(fresh.unsqueeze(-1), 0.0, state).chunk(2, dim=-1)
         return torch.cat(self.cell(x, (hidden, cell)), dim=-1)
 
     def forward(self, x: Tensor, begins: Tensor, states: Tensor) -> Tensor:
-        """``step`` for T observations of N environments one after the other, by torch's kernel for whole sequences.
+        """Returns the outputs of T consecutive calls of ``step`` for N environments.
 
-        Every part of an episode in a column is a sequence, padded to the longest. If that gives many more than T * N steps, ``step`` is
-        called T times instead. On CUDA this is always so, because cuDNN's kernel uses TF32, and the outputs in learning would differ from
-        those in acting.
+        It uses PyTorch's kernel for whole sequences. Every part of an episode in a column is one
+        sequence, padded to the length of the longest. If the padding would add too many steps, the
+        outputs are computed step by step instead. On CUDA they always are, because cuDNN's kernel
+        uses TF32, and the outputs in learning would differ from those in acting.
 
         Args:
-            x: f32[T, N, inputs].
-            begins: bool[T, N], a sequence begins here, with its state from ``states``. One always begins in row 0.
-            states: f32[T, N, 2 * size], the state before each step. It is only read where a sequence begins.
+            x: f32[T, N, inputs], the inputs.
+            begins: bool[T, N], True where a sequence begins, with its state from ``states``. A
+                sequence always begins in row 0.
+            states: f32[T, N, 2 * size], the state before each step. It is only read where a
+                sequence begins.
+
         Returns:
-            f32[T, N, size].
+            The outputs, f32[T, N, size].
         """
         if x.is_cuda:
             return self._step_by_step(x, begins, states)
         steps, envs, _ = x.shape
         begins_by_column = begins.t().clone()
         begins_by_column[:, 0] = True
-        sequence = begins_by_column.flatten().cumsum(0) - 1  # of each cell, column after column
+        # Find the sequence of each step and its position in it, column after column.
+        sequence = begins_by_column.flatten().cumsum(0) - 1
         starts = begins_by_column.flatten().nonzero().squeeze(-1)
         position = torch.arange(steps * envs, device=x.device) - starts[sequence]
-        longest, count = int(position.max()) + 1, len(starts)
+        longest = int(position.max()) + 1
+        count = len(starts)
         if longest * count > FILLING * steps * envs:
             return self._step_by_step(x, begins, states)
-        side_by_side = x.new_zeros((longest, count, x.shape[-1]))
-        side_by_side[position, sequence] = x.transpose(0, 1).flatten(0, 1)
-        before = states[starts % steps, starts // steps]
-        hidden, cell = before.unsqueeze(0).chunk(2, dim=-1)
+        padded = x.new_zeros((longest, count, x.shape[-1]))
+        padded[position, sequence] = x.transpose(0, 1).flatten(0, 1)
+        initial_states = states[starts % steps, starts // steps]
+        hidden, cell = initial_states.unsqueeze(0).chunk(2, dim=-1)
         weights = [self.cell.weight_ih, self.cell.weight_hh, self.cell.bias_ih, self.cell.bias_hh]
         outputs, _, _ = torch.lstm(
-            side_by_side,
+            padded,
             (hidden.contiguous(), cell.contiguous()),
             weights,
-            True,
-            1,
-            0.0,
-            True,
-            False,
-            False,
+            True,  # has_biases
+            1,  # num_layers
+            0.0,  # dropout
+            True,  # train
+            False,  # bidirectional
+            False,  # batch_first
         )
         return outputs[position, sequence].view(envs, steps, self.size).transpose(0, 1)
 
     def _step_by_step(self, x: Tensor, begins: Tensor, states: Tensor) -> Tensor:
         outputs = []
         state = states[0]
-        for x_t, begins_t, given in zip(
-            x.unbind(0), begins.unbind(0), states.unbind(0), strict=True
-        ):
-            hidden, cell = torch.where(begins_t.unsqueeze(-1), given, state).chunk(2, dim=-1)
+        rows = zip(x.unbind(0), begins.unbind(0), states.unbind(0), strict=True)
+        for x_t, begins_t, states_t in rows:
+            hidden, cell = torch.where(begins_t.unsqueeze(-1), states_t, state).chunk(2, dim=-1)
             state = torch.cat(self.cell(x_t, (hidden, cell)), dim=-1)
             outputs.append(state[:, : self.size])
         return torch.stack(outputs)
 
     @torch.no_grad()
     def initialise(self, generator: torch.Generator) -> None:
-        """Sets its weights, gate by gate."""
+        """Draws an orthogonal weight matrix for each gate, and sets the biases."""
         for weight in (self.cell.weight_ih, self.cell.weight_hh):
             for gate in weight.chunk(4):
                 nn.init.orthogonal_(gate, generator=generator)
         nn.init.zeros_(self.cell.bias_ih)
         nn.init.zeros_(self.cell.bias_hh)
-        # torch's order of gates: input, forget, cell, output
+        # PyTorch orders the gates as input, forget, cell, output.
         self.cell.bias_ih[self.size : 2 * self.size] = 1.0

@@ -1,9 +1,12 @@
-"""Networks: trunks with heads. Policy-gradient algorithms call ``ActorCritic``, Q-learning ``ActionValues``, SAC ``TwinCritics``.
+"""The networks that algorithms train. Each consists of a trunk and heads.
 
-``ActorCritic`` and ``ActionValues`` apply the action masks that come with observations, so algorithms need no code for them.
+Policy-gradient algorithms use ``ActorCritic``, Q-learning uses ``ActionValues``, and SAC uses
+``TwinCritics``. The first two apply the action masks that come with observations, so algorithms
+need no code for them.
 
-Networks are initialised from one seed and a separate generator, so that all nodes start with equal parameters. Weights are orthogonal (gain
-sqrt 2; 0.01 for the policy head, 1 for value heads), biases 0, unless a trunk changes them.
+Networks are initialised from one seed with a separate generator, so that all nodes start with equal
+parameters. Unless a trunk adjusts them, biases are 0 and weights are orthogonal, with the gain 0.01
+in the policy head, 1 in value heads, and sqrt 2 elsewhere.
 """
 
 from __future__ import annotations
@@ -39,28 +42,32 @@ from zpala.rl.models.trunks import (
 )
 from zpala.rl.models.user_network import OwnTrunk
 
-# logit or value of a masked action; finite, because entropies and targets multiply it by 0
+# The logit or value of a masked action. It is finite, because entropies and targets multiply it by
+# 0.
 ILLEGAL = -1e30
 
 Core = Literal["none", "lstm"]
 Heads = Literal["actor_critic", "action_values", "twin_critics"]
-# limits, where the network outputs the standard deviation (code of Haarnoja et al. 2018)
+# The limits of a log standard deviation that the network outputs, from the code of Haarnoja et al.
+# 2018.
 LOG_STD = -20.0, 2.0
 _HEAD_GAINS = {"policy": 0.01, "value": 1.0, "advantage": 1.0}
 
 
-# Input of a trunk: one observation [B, ...], or of a packed row its vectors as one f32[B, D] and then its images [B, C, H, W].
+# The input of a trunk. It is a batch of observations [B, ...] if an observation is one array.
+# Otherwise it is a tuple: all vector parts as one f32[B, D], then each image [B, C, H, W].
 Prepared = Tensor | tuple[Tensor, ...]
 
 
 class Inputs(nn.Module):
-    """Observations [B, ...] as the rollout has them -> ``Prepared``.
+    """Converts observations [B, ...] from the rollout's format to the input of a trunk.
 
     Args:
-        parts: of a packed row; empty where an observation is one array.
-        images: names of the parts that stay images. All others are concatenated to one vector, bytes scaled to [0, 1].
-        normalizer: for the vector, including bytes that are not images.
-        masked: position of observation and action mask, if there are masks.
+        parts: The parts of a packed observation. It is empty if an observation is one array.
+        images: The names of the parts that stay images. All other parts are concatenated to one
+            vector, with bytes scaled to [0, 1].
+        normalizer: The normaliser for that vector, or None.
+        masked: The positions of observation and action mask in a row, or None without masks.
     """
 
     def __init__(
@@ -78,7 +85,7 @@ class Inputs(nn.Module):
         self.normalizer = normalizer
 
     def forward(self, observation: Tensor) -> Prepared:
-        observation = self._seen(observation)
+        observation = self._without_masks(observation)
         if not self._packed and self.normalizer is None:
             return observation
         vector, *images = self._split(observation)
@@ -87,34 +94,39 @@ class Inputs(nn.Module):
         return (vector, *images) if self._packed else vector
 
     def start(self, observation: Tensor) -> None:
-        """The first observations [B, ...] of a run: running statistics, if there are any, are relative to them."""
+        """Sets the normaliser's origin, if there is one, from a run's first observations."""
         if self.normalizer is not None:
-            self.normalizer.start(self._split(self._seen(observation))[0])
+            self.normalizer.start(self._split(self._without_masks(observation))[0])
 
     def observe(self, observation: Tensor, valid: Tensor) -> None:
-        """Adds observations [B, ...] where ``valid`` bool[B] to the running statistics, if there are any."""
+        """Adds the observations [B, ...] where ``valid`` bool[B] to the normaliser, if any."""
         if self.normalizer is not None:
-            self.normalizer.observe(self._split(self._seen(observation))[0], valid)
+            self.normalizer.observe(self._split(self._without_masks(observation))[0], valid)
 
     def legal(self, outputs: Tensor, observation: Tensor) -> Tensor:
-        """``outputs`` f32[B, A], one for each action, with ``ILLEGAL`` for actions that the masks of the observations [B, ...] forbid."""
-        return (
-            outputs
-            if self.masked is None
-            else torch.where(part_of(observation, self.masked.mask) != 0, outputs, ILLEGAL)
-        )
+        """Replaces the outputs for illegal actions by ``ILLEGAL``.
+
+        Args:
+            outputs: f32[B, A], a logit or a value for each action.
+            observation: The observations [B, ...], with their action masks if there are any.
+        """
+        if self.masked is None:
+            return outputs
+        mask = part_of(observation, self.masked.mask)
+        return torch.where(mask != 0, outputs, ILLEGAL)
 
     def describe(self) -> str:
         return "" if self.normalizer is None else "normalized "
 
-    def _seen(self, observation: Tensor) -> Tensor:
-        """The observations without their masks."""
+    def _without_masks(self, observation: Tensor) -> Tensor:
+        """Returns the observations without their action masks."""
         if self.masked is None:
             return observation
         part = self.masked.observation
         return part_of(observation, part).reshape(-1, *part.shape)
 
     def _split(self, observation: Tensor) -> tuple[Tensor, ...]:
+        """Returns all vector parts as one f32[B, D], followed by the images."""
         if not self._packed:
             return (observation.flatten(1).to(torch.float32),)
         numbers = [as_numbers(part_of(observation, part)) for part in self._vectors]
@@ -124,11 +136,20 @@ class Inputs(nn.Module):
 
 
 class Network(nn.Module, ABC):
-    """Base of all networks. Parts are registered in the order of the forward pass, which becomes the order of the flat vector.
+    """The base class of the networks that algorithms train.
+
+    zpala builds the network from the settings, and passes it to the algorithm. Submodules are
+    registered in the order of the forward pass, which becomes their order in the flat vector.
 
     Attributes:
-        trunk: the only one, or the policy's.
-        activations: the trunk's outputs from acting, for learning.
+        inputs: The module that converts observations of the rollout to the input of a trunk.
+        trunk: The module that computes features. If there are several trunks, it is the policy's.
+        activations: The cache of the trunk's outputs from acting, which learning can reuse.
+
+    Example:
+        ```python
+        network.freeze(["trunk"])  # Train only the heads.
+        ```
     """
 
     def __init__(self, inputs: Inputs, trunk: Trunk) -> None:
@@ -139,13 +160,17 @@ class Network(nn.Module, ABC):
 
     @abstractmethod
     def describe(self) -> str:
-        """Layers and sizes in one line; nodes whose lines differ must not average."""
+        """Returns the layers and sizes in one line. Nodes must not average if theirs differ."""
 
     def freeze(self, patterns: Sequence[str]) -> None:
-        """Parameters that match (see ``flat.matching``) never change, statistics of observations included.
+        """Freezes the matching parameters, which may include the statistics of observations.
+
+        Args:
+            patterns: Globs for the name of a parameter, or of a module that contains it, such as
+                "trunk".
 
         Raises:
-            ValueError: a pattern matches nothing, or nothing is left to learn.
+            ValueError: A pattern matches nothing, or no trainable parameter is left.
         """
         parameters = dict(self.named_parameters())
         for name in matching(list(parameters), patterns):
@@ -159,21 +184,21 @@ class Network(nn.Module, ABC):
 
     @torch.no_grad()
     def initialise(self, seed: int) -> None:
-        """Sets every parameter from ``seed`` alone, independent of torch's global generator. An ``OwnTrunk`` keeps its own."""
+        """Draws the initial weights from ``seed`` alone, without PyTorch's global generator.
+
+        A user's network keeps the weights that its constructor has set.
+        """
         generator = torch.Generator().manual_seed(seed)
-        own = {
+        user_layers = {
             layer
             for trunk in self.modules()
             if isinstance(trunk, OwnTrunk)
             for layer in trunk.modules()
         }
         for name, layer in self.named_modules():
-            if isinstance(layer, nn.Linear | nn.Conv2d) and layer not in own:
-                nn.init.orthogonal_(
-                    layer.weight,
-                    gain=_HEAD_GAINS.get(name.partition(".")[0], math.sqrt(2.0)),
-                    generator=generator,
-                )
+            if isinstance(layer, nn.Linear | nn.Conv2d) and layer not in user_layers:
+                gain = _HEAD_GAINS.get(name.partition(".")[0], math.sqrt(2.0))
+                nn.init.orthogonal_(layer.weight, gain=gain, generator=generator)
                 nn.init.zeros_(cast(Tensor, layer.bias))
         for module in self.modules():
             if isinstance(module, Trunk):
@@ -183,14 +208,14 @@ class Network(nn.Module, ABC):
 
 
 class Output(NamedTuple):
-    """Output of an ``ActorCritic``."""
+    """The outputs of an ``ActorCritic`` for a batch of B observations."""
 
-    policy: Tensor  # f32[B, P], see ``policies``
+    policy: Tensor  # f32[B, P], which ``ActorCritic.distribution`` interprets.
     values: Tensor  # f32[B]
 
 
 class Step(NamedTuple):
-    """Output of an ``ActorCritic`` with a core, for one observation of N environments."""
+    """The outputs and the new LSTM state of an ``ActorCritic``, for one step of N environments."""
 
     policy: Tensor  # f32[N, P]
     values: Tensor  # f32[N]
@@ -198,14 +223,27 @@ class Step(NamedTuple):
 
 
 class ActorCritic(Network):
-    """A policy head and a value head, on a shared trunk or a trunk each; a core (LSTM) between trunk and heads is optional.
+    """A network with a policy head and a value head, as A2C and PPO use it.
+
+    The heads share one trunk or have a trunk each. An LSTM, called the core, can follow each trunk.
+    With a core, call ``step`` or ``unroll`` instead of ``forward``, ``policies`` and ``values``.
 
     Args:
-        critic: the trunk of the value; None: shared with the policy.
-        core_size: units of the core after each trunk; 0: none.
+        inputs: The module that converts observations to the input of the trunks.
+        trunk: The trunk of the policy.
+        distribution: The distribution over actions that the policy head describes.
+        critic: The trunk of the value head, or None to share the policy's trunk.
+        core_size: The number of LSTM units after each trunk, or 0 for no core.
+
     Attributes:
-        distribution: the meaning of the policy head's outputs.
-        state_size: S, floats of the core's state; 0 without a core.
+        distribution: The object that turns policy outputs into actions and log-probabilities.
+        state_size: The number S of floats in one environment's LSTM state, or 0 without a core.
+
+    Example:
+        ```python
+        policy, values = network(observations)
+        actions = network.distribution.choose(policy, sampler=None)  # The most probable ones.
+        ```
     """
 
     def __init__(
@@ -220,51 +258,57 @@ class ActorCritic(Network):
         super().__init__(inputs, trunk)
         self.core = LSTM(trunk.size, core_size) if core_size else None
         self.critic = critic
-        self.critic_core = (
-            LSTM(critic.size, core_size) if critic is not None and core_size else None
-        )
+        self.critic_core = None
+        if critic is not None and core_size:
+            self.critic_core = LSTM(critic.size, core_size)
         self.distribution = distribution
         width = core_size or trunk.size
-        gaussian = isinstance(distribution, Gaussian)
-        self.policy = linear(width, distribution.outputs // 2 if gaussian else distribution.outputs)
-        self.log_std = (
-            nn.Parameter(torch.zeros(distribution.outputs // 2, dtype=torch.float32))
-            if gaussian
-            else None
-        )
-        self.value = linear(core_size or (trunk if critic is None else critic).size, 1)
+        self.log_std = None
+        if isinstance(distribution, Gaussian):
+            # The head outputs only the means. The deviations don't depend on the observation.
+            dimensions = distribution.outputs // 2
+            self.policy = linear(width, dimensions)
+            self.log_std = nn.Parameter(torch.zeros(dimensions, dtype=torch.float32))
+        else:
+            self.policy = linear(width, distribution.outputs)
+        value_trunk = trunk if critic is None else critic
+        self.value = linear(core_size or value_trunk.size, 1)
         self._cores = [core for core in (self.core, self.critic_core) if core is not None]
         self.state_size = sum(core.state_size for core in self._cores)
 
     def forward(self, observation: Tensor) -> Output:
-        """Observations [B, ...] -> policy outputs and values. Not with a core."""
+        """Returns the policy outputs f32[B, P] and values f32[B] for observations [B, ...]."""
         x = self.inputs(observation)
         features = self.trunk(x)
         policy = self._policy(features, observation)
-        return Output(
-            policy, self.value(features if self.critic is None else self.critic(x)).squeeze(-1)
-        )
+        value_features = features if self.critic is None else self.critic(x)
+        return Output(policy, self.value(value_features).squeeze(-1))
 
     def policies(self, observation: Tensor) -> Tensor:
-        """Observations [B, ...] -> policy outputs f32[B, P], without the value."""
+        """Returns only the policy outputs f32[B, P] for observations [B, ...]."""
         return self._policy(self.trunk(self.inputs(observation)), observation)
 
     def values(self, observation: Tensor) -> Tensor:
-        """Observations [B, ...] -> values f32[B], without the policy."""
+        """Returns only the values f32[B] for observations [B, ...]."""
         trunk = self.trunk if self.critic is None else self.critic
         values: Tensor = self.value(trunk(self.inputs(observation)))
         return values.squeeze(-1)
 
     def step(self, observation: Tensor, fresh: Tensor, state: Tensor) -> Step:
-        """One observation of N environments, with a core.
+        """Runs a network with a core on one observation of each of N environments.
 
         Args:
-            observation: [N, ...].
-            fresh: bool[N], this observation begins an episode, so the state before it counts as 0.
-            state: f32[N, S], before this observation.
+            observation: The observations [N, ...].
+            fresh: bool[N], True where an episode begins. The previous state then counts as 0.
+            state: f32[N, S], the LSTM state before this observation.
+
+        Returns:
+            The policy outputs f32[N, P], the values f32[N] and the new state f32[N, S].
         """
         x = self.inputs(observation)
-        states = [core.step(tower(x), fresh, part) for core, tower, part in self._memories(state)]
+        states = [
+            core.step(trunk(x), fresh, part) for core, trunk, part in self._cores_with_inputs(state)
+        ]
         features = [after.chunk(2, dim=-1)[0] for after in states]
         return Step(
             self._policy(features[0], observation),
@@ -273,24 +317,36 @@ class ActorCritic(Network):
         )
 
     def unroll(self, observations: Tensor, begins: Tensor, states: Tensor) -> Output:
-        """Returns the T * N outputs of ``step`` for ``observations`` [T, N, ...]. For the other arguments, see ``LSTM.forward``."""
+        """Runs a network with a core on T consecutive observations of N environments.
+
+        Args:
+            observations: The observations [T, N, ...].
+            begins: bool[T, N], True where a sequence begins, with its state from ``states``. A
+                sequence always begins in row 0.
+            states: f32[T, N, S], the LSTM state before each step. It is only read where a sequence
+                begins.
+
+        Returns:
+            The policy outputs f32[T * N, P] and the values f32[T * N].
+        """
         flat = observations.flatten(0, 1)
         x = self.inputs(flat)
         features = [
-            core(tower(x).view(*begins.shape, -1), begins, part).flatten(0, 1)
-            for core, tower, part in self._memories(states)
+            core(trunk(x).view(*begins.shape, -1), begins, part).flatten(0, 1)
+            for core, trunk, part in self._cores_with_inputs(states)
         ]
         return Output(self._policy(features[0], flat), self.value(features[-1]).squeeze(-1))
 
     def describe(self) -> str:
         twice = "" if self.critic is None else "2 x "
         core = f", lstm {self.core.size}" if self.core is not None else ""
-        return f"{self.inputs.describe()}{self.trunk.name} {twice}{self.trunk.layers()}{core}, policy {self.distribution.describe()}, value 1"
+        trunk = f"{self.inputs.describe()}{self.trunk.name} {twice}{self.trunk.layers()}"
+        return f"{trunk}{core}, policy {self.distribution.describe()}, value 1"
 
-    def _memories(self, state: Tensor) -> Iterator[tuple[LSTM, Trunk, Tensor]]:
-        """Each core with the trunk before it and its part of the state."""
-        towers = [self.trunk] if self.critic is None else [self.trunk, self.critic]
-        return zip(self._cores, towers, state.chunk(len(self._cores), dim=-1), strict=True)
+    def _cores_with_inputs(self, state: Tensor) -> Iterator[tuple[LSTM, Trunk, Tensor]]:
+        """Returns each core together with the trunk before it and its part of ``state``."""
+        trunks = [self.trunk] if self.critic is None else [self.trunk, self.critic]
+        return zip(self._cores, trunks, state.chunk(len(self._cores), dim=-1), strict=True)
 
     def _policy(self, features: Tensor, observation: Tensor) -> Tensor:
         outputs: Tensor = self.policy(features)
@@ -300,10 +356,19 @@ class ActorCritic(Network):
 
 
 class ActionValues(Network):
-    """One value for every action.
+    """A Q-network, which outputs one value for every discrete action.
 
     Args:
-        dueling: value + advantage - mean advantage, with separate heads (Wang et al. 2016, arXiv 1511.06581, equation 9).
+        inputs: The module that converts observations to the input of the trunk.
+        trunk: The module that computes features.
+        num_actions: The number A of actions.
+        dueling: Whether to compute value + advantage - mean advantage from separate heads (Wang et
+            al. 2016, arXiv 1511.06581, equation 9).
+
+    Example:
+        ```python
+        greedy_actions = network(observations).argmax(dim=-1)
+        ```
     """
 
     def __init__(
@@ -314,7 +379,7 @@ class ActionValues(Network):
         self.value = linear(trunk.size, 1) if dueling else None
 
     def forward(self, observation: Tensor) -> Tensor:
-        """Observations [B, ...] -> f32[B, A]."""
+        """Returns the values f32[B, A] for observations [B, ...]. Illegal actions get -1e30."""
         features = self.trunk(self.inputs(observation))
         advantages: Tensor = self.advantage(features)
         if self.value is not None:
@@ -323,14 +388,31 @@ class ActionValues(Network):
 
     def describe(self) -> str:
         dueling = "" if self.value is None else "dueling "
-        return f"{self.inputs.describe()}{self.trunk.name} {self.trunk.layers()}, {dueling}values {self.advantage.out_features}"
+        trunk = f"{self.inputs.describe()}{self.trunk.name} {self.trunk.layers()}"
+        return f"{trunk}, {dueling}values {self.advantage.out_features}"
 
 
 class TwinCritics(Network):
-    """A squashed Gaussian policy and two critics Q(s, a), each with its own trunk (Haarnoja et al. 2018, arXiv 1812.05905).
+    """SAC's network: a squashed Gaussian policy and two critics Q(s, a).
+
+    The policy and the critics share no layers (Haarnoja et al. 2018, arXiv 1812.05905).
+
+    Args:
+        inputs: The module that converts observations to the input of the trunks.
+        trunk: The trunk of the policy.
+        critics: The two critics.
+        distribution: The distribution over actions that the policy head describes.
 
     Attributes:
-        log_temperature: f32[1], logarithm of the entropy's weight. It is a parameter, so it is averaged and saved like the others.
+        log_temperature: f32[1], the logarithm of the entropy's weight. It is a parameter, so it is
+            averaged and saved like the others.
+
+    Example:
+        ```python
+        outputs = network.policies(observations)
+        actions, log_densities = network.distribution.sample_in_units(outputs, noise)
+        values = network(observations, actions).min(dim=0).values
+        ```
     """
 
     def __init__(
@@ -343,12 +425,17 @@ class TwinCritics(Network):
         self.log_temperature = nn.Parameter(torch.zeros(1, dtype=torch.float32))
 
     def forward(self, observation: Tensor, actions: Tensor) -> Tensor:
-        """Observations [B, ...] and actions f32[B, D] in -1 .. 1 -> f32[2, B], the value by each critic."""
+        """Returns each critic's values f32[2, B].
+
+        Args:
+            observation: The observations [B, ...].
+            actions: f32[B, D], the actions scaled to -1 .. 1.
+        """
         values: Tensor = self.critics(self.critic_inputs(observation), actions)
         return values
 
     def critic_inputs(self, observation: Tensor) -> tuple[Tensor, ...]:
-        """Observations [B, ...] -> the argument of ``Critics.features``."""
+        """Converts observations [B, ...] to the argument of ``Critics.features``."""
         x = self.inputs(observation)
         if isinstance(x, tuple):
             return x
@@ -357,16 +444,17 @@ class TwinCritics(Network):
         return (as_numbers(x.flatten(1)),)
 
     def policies(self, observation: Tensor) -> Tensor:
-        """Observations [B, ...] -> policy outputs f32[B, 2 D]."""
+        """Returns the policy outputs f32[B, 2 D], means and log standard deviations."""
         mean, log_std = self.policy(self.trunk(self.inputs(observation))).chunk(2, dim=-1)
         return torch.cat([mean, log_std.clamp(*LOG_STD)], dim=-1)
 
     def describe(self) -> str:
         policy = self.distribution.describe()
-        return f"{self.inputs.describe()}{self.trunk.name} {self.trunk.layers()}, policy {policy}, 2 critics {self.critics.layers()}"
+        trunk = f"{self.inputs.describe()}{self.trunk.name} {self.trunk.layers()}"
+        return f"{trunk}, policy {policy}, 2 critics {self.critics.layers()}"
 
 
-# PyTorch's layers draw weights from the global generator; ``initialise`` replaces them
+# PyTorch's layers draw weights from the global generator, whose state must not change here.
 @torch.random.fork_rng(devices=[])
 def build_network(
     spec: EnvironmentSpec,
@@ -387,106 +475,112 @@ def build_network(
     dueling: bool = False,
     critic_layer_norm: bool = False,
 ) -> Network:
-    """The network for ``spec``, on the CPU, initialised from ``seed``.
+    """Builds the network for an environment on the CPU, and initialises it from ``seed``.
 
     Args:
-        name: "auto" is nature_cnn for images and mlp otherwise; see ``OwnTrunk`` for the user's networks.
-        args: of an ``OwnTrunk``.
-        channels_last, contrast: only for images.
-        separate_critic: actor_critic: a separate trunk for the value; "auto": only for the mlp without a core. In a shared trunk for small
-            observations, the value's gradient, which is large while returns grow, disturbs the policy's features.
-        core, core_size: actor_critic: an LSTM of so many units between trunk and heads.
-        normalize_observations: vectors get mean 0 and standard deviation 1, see ``Normalizer``.
-        squash_actions: actor_critic: see ``SquashedGaussian``.
-        dueling: action_values: see ``ActionValues``.
-        critic_layer_norm: twin_critics: see ``TwinMLP``.
+        spec: The description of the environment's observations and actions.
+        name: The name of the trunk. "auto" means nature_cnn for images and mlp otherwise. A name
+            with a colon is a user's network; see ``OwnTrunk``.
+        hidden_sizes: The widths of an MLP's hidden layers.
+        activation: The activation function of an MLP.
+        channels_last: Whether image trunks use the channels-last memory layout.
+        seed: The seed of the initial weights.
+        args: Keyword arguments for a user's network.
+        heads: The type of network: ``ActorCritic``, ``ActionValues`` or ``TwinCritics``.
+        contrast: Whether image trunks start with the weights that ``Convolutions`` describes.
+        separate_critic: Whether an ``ActorCritic`` has a separate trunk for the value. "auto" means
+            only for an MLP without a core. In a shared trunk for small observations, the value's
+            gradient, which is large while returns grow, disturbs the policy's features.
+        core: "lstm" gives an ``ActorCritic`` an LSTM between trunk and heads.
+        core_size: The number of units of that LSTM.
+        normalize_observations: Whether to normalise vectors to mean 0 and standard deviation 1; see
+            ``Normalizer``.
+        squash_actions: Whether an ``ActorCritic`` uses a ``SquashedGaussian`` for Box actions.
+        dueling: Whether ``ActionValues`` has separate heads for value and advantage.
+        critic_layer_norm: Whether the critics of ``TwinCritics`` use layer normalisation.
+
     Raises:
-        ValueError: the network does not fit observations, actions or initial weights.
+        ValueError: The network does not fit the observations, the actions or the initial weights.
     """
-    masked, spec = spec.masked, spec.without_masks()
-    own = ":" in name
-    if args and not own:
+    masked = spec.masked
+    spec = spec.without_masks()
+    is_user_network = ":" in name
+    if args and not is_user_network:
         raise ValueError(
-            f"{name} has no arguments; network.args are for a network of your own, path/to/mine.py:Class"
+            f"{name} has no arguments; network.args are for a network of your own, "
+            "path/to/mine.py:Class"
         )
     images = [part for part in spec.parts if image_trunk(name, part.shape) is not None]
     if (
         name not in ("auto", "mlp")
-        and not own
+        and not is_user_network
         and not images
         and image_trunk(name, spec.observation_shape) is None
     ):
         smallest = IMAGE_TRUNKS[name].SIZE_MIN
         raise ValueError(
-            f"{name} needs images of at least {smallest} x {smallest} pixels, which {spec.id} doesn't have. Use mlp for vectors."
+            f"{name} needs images of at least {smallest} x {smallest} pixels, "
+            f"which {spec.id} doesn't have. Use mlp for vectors."
         )
 
-    def of_one(shape: Sequence[int]) -> Trunk:
-        kind = image_trunk(name, shape)
-        return (
-            MLP(shape, hidden_sizes, activation)
-            if kind is None
-            else kind(shape, channels_last=channels_last, contrast=contrast)
-        )
+    def trunk_for_array(shape: Sequence[int]) -> Trunk:
+        trunk_class = image_trunk(name, shape)
+        if trunk_class is None:
+            return MLP(shape, hidden_sizes, activation)
+        return trunk_class(shape, channels_last=channels_last, contrast=contrast)
 
-    def trunk() -> Trunk:
-        if own:
+    def new_trunk() -> Trunk:
+        if is_user_network:
             return OwnTrunk(name, args or {}, spec)
         if not spec.parts:
-            return of_one(spec.observation_shape)
-        return Combined(
-            spec.parts, {part.name: of_one(part.shape) for part in images}, hidden_sizes, activation
-        )
+            return trunk_for_array(spec.observation_shape)
+        image_trunks = {part.name: trunk_for_array(part.shape) for part in images}
+        return Combined(spec.parts, image_trunks, hidden_sizes, activation)
 
-    torch.default_generator.manual_seed(seed)  # an ``OwnTrunk`` keeps the weights that it draws
-    first = trunk()
+    torch.default_generator.manual_seed(seed)  # A user's network keeps the weights that it draws.
+    trunk = new_trunk()
     normalizer = None
     if normalize_observations:
         vectors = [part.shape for part in spec.parts if part not in images]
-        if own and (spec.parts or len(spec.observation_shape) > 1):
+        if is_user_network and (spec.parts or len(spec.observation_shape) > 1):
             raise ValueError(
-                f"normalize_observations works only for single vectors if the network is your own. Normalise in {name}"
+                "normalize_observations works only for single vectors if the network is your own. "
+                f"Normalise in {name}"
             )
-        if own or isinstance(first, MLP):
+        if is_user_network or isinstance(trunk, MLP):
             vectors = [spec.observation_shape]
         if not vectors:
             raise ValueError(
-                f"normalize_observations works only for vectors, and {spec.id} has images. Set it to false or try contrast"
+                f"normalize_observations works only for vectors, and {spec.id} has images. "
+                "Set it to false or try contrast"
             )
         normalizer = Normalizer(sum(math.prod(shape) for shape in vectors))
-    inputs = Inputs(() if own else spec.parts, [part.name for part in images], normalizer, masked)
+    parts = () if is_user_network else spec.parts  # A user's trunk unpacks the parts itself.
+    inputs = Inputs(parts, [part.name for part in images], normalizer, masked)
+
     network: Network
     if heads == "action_values":
-        network = ActionValues(inputs, first, cast(Discrete, spec.actions).n, dueling=dueling)
+        network = ActionValues(inputs, trunk, cast(Discrete, spec.actions).n, dueling=dueling)
     elif heads == "twin_critics":
         box = cast(Box, spec.actions)
-        shapes = [part.shape for part in spec.parts] or [spec.observation_shape]
-        if own:
-            trunks = [[trunk()] for _ in range(2)]
+        if is_user_network:
+            critic_trunks = [[new_trunk()] for _ in range(2)]
             vector_size = 0
         else:
-            trunks = [
-                [of_one(shape) for shape in shapes if image_trunk(name, shape) is not None]
-                for _ in range(2)
-            ]
-            vector_size = sum(
-                math.prod(shape) for shape in shapes if image_trunk(name, shape) is None
-            )
-        features = vector_size + sum(image.size for image in trunks[0])
+            shapes = [part.shape for part in spec.parts] or [spec.observation_shape]
+            image_shapes = [shape for shape in shapes if image_trunk(name, shape) is not None]
+            critic_trunks = [[trunk_for_array(shape) for shape in image_shapes] for _ in range(2)]
+            vector_size = sum(math.prod(shape) for shape in shapes if shape not in image_shapes)
+        features = vector_size + sum(image.size for image in critic_trunks[0])
         mlp = TwinMLP(features + len(box.low), hidden_sizes, activation, critic_layer_norm)
-        network = TwinCritics(
-            inputs, first, Critics(trunks, mlp), SquashedGaussian(box.low, box.high)
-        )
+        critics = Critics(critic_trunks, mlp)
+        network = TwinCritics(inputs, trunk, critics, SquashedGaussian(box.low, box.high))
     else:
-        separate = (
-            first.name == MLP.name and core == "none"
-            if separate_critic == "auto"
-            else separate_critic
-        )
+        if separate_critic == "auto":
+            separate_critic = trunk.name == MLP.name and core == "none"
         distribution = distribution_for(spec.actions, squash=squash_actions)
-        size = core_size if core == "lstm" else 0
-        network = ActorCritic(
-            inputs, first, distribution, critic=trunk() if separate else None, core_size=size
-        )
+        critic = new_trunk() if separate_critic else None
+        lstm_size = core_size if core == "lstm" else 0
+        network = ActorCritic(inputs, trunk, distribution, critic=critic, core_size=lstm_size)
     network.initialise(seed)
     return network

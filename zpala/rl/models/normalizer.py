@@ -1,8 +1,13 @@
-"""Running statistics of vector observations. They are parameters without a gradient, so that gossip and checkpoints include them.
+"""Normalises vector observations with running statistics.
 
-They are sums instead of mean and variance, because averaging two nodes' sums merges their statistics: (a/2 + b/2) / (m/2 + n/2) is the mean
-of all m + n observations. The sums are those of x - origin: float32 can't hold squares of 101,325 precisely enough to show a deviation of
-80. All nodes have the same origin, because they start with the parameters of one node.
+The statistics are parameters without a gradient, so that gossip and checkpoints include them.
+
+They are sums instead of mean and variance, because averaging two nodes' sums merges their
+statistics: (a/2 + b/2) / (m/2 + n/2) is the mean of all m + n observations.
+
+The sums are those of x - origin. Without that shift, float32 couldn't hold the squares of values
+near 101,325 precisely enough to show a deviation of 80. All nodes have the same origin, because
+they start with the parameters of one node.
 """
 
 from __future__ import annotations
@@ -10,33 +15,41 @@ from __future__ import annotations
 import torch
 from torch import Tensor, nn
 
-HORIZON = 1_000_000.0  # observations of one node after which an old one weighs 1 / e
-CLIP = 10.0
-# added to the variance: smaller deviations than 1e-8 are errors of a simulator's arithmetic
+# An observation's weight falls to 1 / e after a node has seen this many further observations.
+HORIZON = 1_000_000.0
+CLIP = 10.0  # The largest absolute value of a normalised observation.
+# This is added to the variance, because deviations below 1e-8 are a simulator's rounding errors.
 EPSILON = 1e-16
-ROUNDING = 2.0**-22  # relative to the mean: smaller deviations are rounding errors of float32
-# largest distance from the origin that counts: the squares of larger ones are infinite in float32
-FAR = 1e15
-FOLD = 10_000  # observations
-# prefix of the names of running statistics among a network's parameters
+# Deviations below this fraction of the mean are rounding errors of float32.
+ROUNDING = 2.0**-22
+# Distances from the origin are clipped to this value, so that their squares are finite in float32.
+DISTANCE_MAX = 1e15
+# Collected observations are added to the parameters at the latest when there are this many.
+COLLECTED_MAX = 10_000
+# The prefix of the names of running statistics among a network's parameters.
 STATISTICS = "inputs.normalizer."
 
 
 class Normalizer(nn.Module):
-    """(x - mean) / std of every element, limited to +-10 (as OpenAI baselines' VecNormalize and stable-baselines3's).
+    """Computes (x - mean) / std for every element of an observation, clipped to +-10.
 
-    ``weight``, ``total`` and ``squares`` are the weighted sums of 1, x - origin and (x - origin)^2, divided by ``HORIZON`` so that they
-    have the size of a parameter. An observation's weight falls from 1 by a factor of 1 - 1 / HORIZON with every later one, so that the
-    statistics follow a changing policy. Elements that never vary become 0. Before the first ``observe``, the result is x - origin, limited
-    to +-1.
+    VecNormalize of OpenAI baselines and of stable-baselines3 does the same. Elements that never
+    vary become 0. Before the first ``observe``, the result is x - origin, clipped to +-1.
 
-    The sums of a small rollout would be lost in rounding. So the node first collects observations in float64, and adds them when they are a
-    hundredth of all before, or ``FOLD``.
+    ``weight``, ``total`` and ``squares`` are the weighted sums of 1, x - origin and (x - origin)^2.
+    They are divided by ``HORIZON``, so that they are about as large as other parameters. An
+    observation's weight starts at 1 and falls by the factor 1 - 1 / HORIZON with every later
+    observation, so that the statistics follow a changing policy.
+
+    The sums of one small rollout would be lost in rounding. So observations are first collected in
+    float64. They are added to the parameters when their number reaches a hundredth of all earlier
+    ones, or ``COLLECTED_MAX``.
 
     Args:
-        size: D, elements of an observation.
+        size: The number D of elements in an observation.
+
     Attributes:
-        fixed: ignore new observations.
+        fixed: Whether the statistics are frozen, so that ``observe`` does nothing.
     """
 
     def __init__(self, size: int) -> None:
@@ -47,25 +60,29 @@ class Normalizer(nn.Module):
         self.weight = nn.Parameter(torch.zeros(1, dtype=torch.float32), requires_grad=False)
         self.total = nn.Parameter(torch.zeros(size, dtype=torch.float32), requires_grad=False)
         self.squares = nn.Parameter(torch.zeros(size, dtype=torch.float32), requires_grad=False)
-        self._collected: Tensor  # f64[1 + 2 D], sums of 1, x - origin and (x - origin)^2
+        self._collected: Tensor  # f64[1 + 2 D], the sums of 1, x - origin and (x - origin)^2.
         self.register_buffer(
             "_collected", torch.zeros(1 + 2 * size, dtype=torch.float64), persistent=False
         )
-        self._waiting = self._folded = 0  # observations collected, and added
+        self._collected_count = 0  # The number of observations in ``_collected``.
+        self._added_count = 0  # The number of observations that are already in the parameters.
 
     def forward(self, x: Tensor) -> Tensor:
-        """f32[B, D] -> f32[B, D]."""
+        """Returns the normalised observations f32[B, D]."""
         mean, scale = self.statistics()
         limit = torch.full_like(self.weight, CLIP).where(self.weight > 0.0, 1.0)
-        # in this order, which rounds least
+        # This order of the subtractions has the smallest rounding error.
         return ((x - self.origin - mean) * scale).clamp(-limit, limit)
 
     def statistics(self) -> tuple[Tensor, Tensor]:
-        """Mean of x - origin and 1 / standard deviation, f32[D] each; 0 and 1 before the first observation, 1 / std is 0 where nothing
-        varies."""
+        """Returns the mean of x - origin and the scale 1 / std, each f32[D].
+
+        Before the first observation, they are 0 and 1. The scale is 0 for elements that never vary.
+        """
         seen = self.weight > 0.0
         weight = torch.where(seen, self.weight, 1.0)
-        mean, square = self.total / weight, self.squares / weight
+        mean = self.total / weight
+        square = self.squares / weight
         variance = square - mean.square()
         varies = variance > 1e-6 * square
         rounding = ROUNDING * (self.origin + mean)
@@ -74,42 +91,41 @@ class Normalizer(nn.Module):
 
     @torch.no_grad()
     def start(self, x: Tensor) -> None:
-        """Takes the origin from the first observations ``x`` f32[B, D] of a run: their median, which isn't far from all later ones."""
+        """Sets the origin to the median of a run's first observations ``x`` f32[B, D].
+
+        Later observations are expected to be reasonably close to it.
+        """
         self.origin.copy_(x.median(0).values)
 
     @torch.no_grad()
     def observe(self, x: Tensor, valid: Tensor) -> None:
-        """Adds ``x`` f32[B, D] where ``valid`` bool[B]."""
+        """Adds the rows of ``x`` f32[B, D] where ``valid`` bool[B] is True to the statistics."""
         if self.fixed:
             return
-        x = torch.where(valid.unsqueeze(-1), x.double() - self.origin.double(), 0.0).clamp(
-            -FAR, FAR
-        )
-        self._collected += torch.cat(
-            [valid.sum().double().unsqueeze(0), x.sum(0), x.square().sum(0)]
-        )
-        self._waiting += len(valid)
-        if self._waiting < min(FOLD, self._folded // 100):
+        x = torch.where(valid.unsqueeze(-1), x.double() - self.origin.double(), 0.0)
+        x = x.clamp(-DISTANCE_MAX, DISTANCE_MAX)
+        valid_count = valid.sum().double().unsqueeze(0)
+        self._collected += torch.cat([valid_count, x.sum(0), x.square().sum(0)])
+        self._collected_count += len(valid)
+        if self._collected_count < min(COLLECTED_MAX, self._added_count // 100):
             return
         count = self._collected[0]
-        kept = torch.exp(-count / HORIZON)
-        share = torch.where(count > 0.0, (1.0 - kept) / count.clamp(min=1.0), 0.0)
+        decay = torch.exp(-count / HORIZON)
+        new_weight = torch.where(count > 0.0, (1.0 - decay) / count.clamp(min=1.0), 0.0)
         collected = torch.split(self._collected, [1, self.size, self.size])
         for sums, added in zip((self.weight, self.total, self.squares), collected, strict=True):
-            sums.copy_(sums.double() * kept + share * added)
+            sums.copy_(sums.double() * decay + new_weight * added)
         self._collected.zero_()
-        self._folded, self._waiting = self._folded + self._waiting, 0
+        self._added_count += self._collected_count
+        self._collected_count = 0
 
     def state(self) -> Tensor:
-        """The collected observations that aren't in the parameters yet, f64[3 + 2 D]."""
-        return torch.cat(
-            [
-                self._collected.cpu(),
-                torch.tensor([self._folded, self._waiting], dtype=torch.float64),
-            ]
-        )
+        """Returns the sums that aren't in the parameters yet, and both counters: f64[3 + 2 D]."""
+        counts = torch.tensor([self._added_count, self._collected_count], dtype=torch.float64)
+        return torch.cat([self._collected.cpu(), counts])
 
     def load_state(self, state: Tensor) -> None:
         """Restores what ``state`` returned."""
         self._collected.copy_(state[:-2])
-        self._folded, self._waiting = int(state[-2]), int(state[-1])
+        self._added_count = int(state[-2])
+        self._collected_count = int(state[-1])

@@ -1,6 +1,7 @@
 """Trunks: the layers between an observation and the heads of a network.
 
-Weights are orthogonal with gain sqrt 2, biases 0; a trunk can change them in ``emphasise``.
+Initial weights are orthogonal with the gain sqrt 2, and biases are 0. A trunk can change them in
+``emphasise``.
 """
 
 from __future__ import annotations
@@ -20,36 +21,40 @@ from zpala.rl.environments.observations import IMAGE_MIN, ObservationPart, is_im
 from zpala.rl.models.activation_cache import Convolution, Linear, Scaling
 
 Activation = Literal["tanh", "relu"]
-ACTIVATIONS = {"tanh": torch.tanh_, "relu": torch.relu_}  # in place: faster
+ACTIVATIONS = {"tanh": torch.tanh_, "relu": torch.relu_}  # The in-place versions are faster.
 
-# Between 1 / the standard deviation of Pong's pixels (scaled to [0, 1]) over picture and time, 5, and 1 / that of one pixel over time, 40.
+# The factor on the first layer's initial weights with ``contrast``. It lies between two values of 1
+# / standard deviation of Pong's pixels (scaled to [0, 1]): 5 over all pixels and frames, and 40 for
+# one pixel over time.
 CONTRAST = 10.0
 
-# An environment may have changed torch's default dtype.
-linear, _convolution = (
-    partial(nn.Linear, dtype=torch.float32),
-    partial(Convolution, dtype=torch.float32),
-)
+# The dtype is explicit, because an environment may have changed PyTorch's default.
+linear = partial(nn.Linear, dtype=torch.float32)
+_convolution = partial(Convolution, dtype=torch.float32)
 
 
 def as_numbers(x: Tensor) -> Tensor:
-    """Bytes as f32 in [0, 1], everything else as it is."""
+    """Converts bytes to float32 in [0, 1], and returns other tensors unchanged."""
     return x.to(torch.float32) * (1.0 / 255.0) if x.dtype is torch.uint8 else x
 
 
 def part_of(rows: Tensor | Mapping[str, Tensor], part: ObservationPart) -> Tensor:
-    """The values of ``part`` in packed ``rows`` u8[B, row_bytes], or by name if ``rows`` is a mapping, as in ``zpala export``."""
+    """Returns the values of ``part`` in a batch of observations, flattened to [B, size].
+
+    ``rows`` is either packed, u8[B, row_bytes], or maps names to tensors, as in ``zpala export``.
+    """
     if isinstance(rows, Mapping):
         return rows[part.name].flatten(1)
-    found = rows[:, part.offset : part.offset + part.nbytes]
-    return found.view(torch.float32) if part.dtype == "float32" else found
+    part_bytes = rows[:, part.offset : part.offset + part.nbytes]
+    return part_bytes.view(torch.float32) if part.dtype == "float32" else part_bytes
 
 
 class Trunk(nn.Module, ABC):
-    """Observations, prepared by ``network.Inputs``, -> features f32[B, ``size``].
+    """The base class of modules that compute features from the output of ``networks.Inputs``.
 
     Attributes:
-        name: as ``network.name`` in the run file.
+        name: The trunk's name, as in the setting ``network.name``.
+        size: The number of features.
     """
 
     name: str
@@ -57,21 +62,23 @@ class Trunk(nn.Module, ABC):
 
     @abstractmethod
     def forward(self, observation: Any) -> Tensor:
-        """Observations [B, ...] (of ``Combined`` a tuple) -> f32[B, ``size``]."""
+        """Returns features f32[B, size] for observations [B, ...]. ``Combined`` takes a tuple."""
 
     @abstractmethod
     def layers(self) -> str:
-        """A short description: sizes from the channels of the observation on, and the activation."""
+        """Returns a short description: the layer sizes, input first, and the activation."""
 
     def emphasise(self) -> None:
-        """Changes initial weights, after all of them have been set."""
+        """Adjusts the initial weights after all have been drawn. By default it does nothing."""
 
 
 class MLP(Trunk):
-    """Fully connected layers on the flattened observation; bytes are scaled to [0, 1].
+    """Fully connected layers on the flattened observation. Bytes are scaled to [0, 1].
 
     Args:
-        hidden_sizes: widths of the hidden layers, at least one.
+        observation_shape: The shape of one observation.
+        hidden_sizes: The widths of the hidden layers. There must be at least one.
+        activation: The name of the activation function.
     """
 
     name = "mlp"
@@ -97,12 +104,14 @@ class MLP(Trunk):
 
 
 class ImageTrunk(Trunk):
-    """Base of trunks for images (channels, height, width).
+    """The base class of trunks for images of the shape (channels, height, width).
 
     Args:
-        channels_last: memory layout of the activations; parameters stay contiguous, results are equal up to rounding.
+        channels_last: Whether activations use the channels-last memory layout. Parameters stay
+            contiguous, and results are equal up to rounding.
+
     Attributes:
-        SIZE_MIN: of height and width, in pixels.
+        SIZE_MIN: The smallest height and width that the trunk accepts, in pixels.
     """
 
     SIZE_MIN: ClassVar[int] = IMAGE_MIN
@@ -113,24 +122,29 @@ class ImageTrunk(Trunk):
 
 
 class Convolutions(ImageTrunk):
-    """Convolutions without padding, then a linear layer, all with ReLU.
+    """A trunk of convolutions without padding and one linear layer, all with ReLU.
 
-    Frames of a game differ in few pixels; the others only add noise to the policy's gradient. With ``contrast`` the weights of every hidden
-    unit start with mean 0, so that an even background gives 0, and those of the first layer are ten times larger (``CONTRAST``). This
-    replaces standardised pixels, which would need shared statistics. Learning rates published for RMSprop don't apply.
+    Frames of a game differ in few pixels; the other pixels only add noise to the policy's gradient.
+    With ``contrast``, the weights of every hidden unit start with mean 0, so that a uniform
+    background gives 0, and the first layer's weights are ten times larger (``CONTRAST``). This
+    replaces standardising the pixels, which would need statistics that all nodes share. Learning
+    rates published for RMSprop don't apply to these weights.
     examples/docs/results/README.md shows the effect.
 
     Args:
-        contrast: initial weights as above; otherwise orthogonal.
+        observation_shape: The shape (channels, height, width) of one image.
+        channels_last: Whether activations use the channels-last memory layout.
+        contrast: Whether to use the initial weights described above instead of orthogonal ones.
+
     Attributes:
-        CONVOLUTIONS: (channels, kernel size, stride) of each.
-        UNITS: width of the linear layer.
+        CONVOLUTIONS: The (channels, kernel size, stride) of each convolution.
+        UNITS: The width of the linear layer.
     """
 
     CONVOLUTIONS: ClassVar[tuple[tuple[int, int, int], ...]]
     UNITS: ClassVar[int]
     convolution1: Convolution
-    convolution2: Convolution  # not in every network
+    convolution2: Convolution  # The network for the smallest images has only one convolution.
 
     def __init__(
         self,
@@ -145,17 +159,17 @@ class Convolutions(ImageTrunk):
         convolutions, self.size = self.layout(min(height, width))
         self._channels = [channels, *(layer[0] for layer in convolutions)]
         self._convolutions: list[Convolution] = []
-        for inputs, (outputs, kernel_size, stride) in zip(
-            self._channels[:-1], convolutions, strict=True
-        ):
+        layers = zip(self._channels[:-1], convolutions, strict=True)
+        for inputs, (outputs, kernel_size, stride) in layers:
             self._convolutions.append(_convolution(inputs, outputs, kernel_size, stride))
             self.add_module(f"convolution{len(self._convolutions)}", self._convolutions[-1])
-            height, width = ((pixels - kernel_size) // stride + 1 for pixels in (height, width))
+            height = (height - kernel_size) // stride + 1
+            width = (width - kernel_size) // stride + 1
         self.hidden = Linear(self._channels[-1] * height * width, self.size, dtype=torch.float32)
 
     @classmethod
     def layout(cls, side: int) -> tuple[tuple[tuple[int, int, int], ...], int]:
-        """Convolutions and units for images whose shorter side has so many pixels."""
+        """Returns the convolutions and the linear layer's width for an image's shorter side."""
         return cls.CONVOLUTIONS, cls.UNITS
 
     def forward(self, observation: Tensor) -> Tensor:
@@ -179,33 +193,39 @@ class Convolutions(ImageTrunk):
 class NatureCNN(Convolutions):
     """Three convolutions and a linear layer of 512 (Mnih et al. 2015, doi 10.1038/nature14236).
 
-    Its kernels need 36 x 36 pixels. Smaller images get the same channels with kernels of 3 x 3. Below 20 pixels it is MinAtar's network:
-    one convolution of 16 channels and a linear layer of 128 (Young and Tian 2019, arXiv 1903.03176), which learns those games much faster.
+    Its kernels need at least 36 x 36 pixels. Smaller images get the same channels with kernels of 3
+    x 3. Below 20 pixels it becomes MinAtar's network, which learns those games much faster: one
+    convolution of 16 channels and a linear layer of 128 (Young and Tian 2019, arXiv 1903.03176).
     """
 
     name = "nature_cnn"
-    CONVOLUTIONS, UNITS = ((32, 8, 4), (64, 4, 2), (64, 3, 1)), 512
+    CONVOLUTIONS = ((32, 8, 4), (64, 4, 2), (64, 3, 1))
+    UNITS = 512
     SMALL = ((32, 3, 1), (64, 3, 2), (64, 3, 2))
 
     @classmethod
     def layout(cls, side: int) -> tuple[tuple[tuple[int, int, int], ...], int]:
-        return (
-            (cls.CONVOLUTIONS if side >= 36 else cls.SMALL, cls.UNITS)
-            if side >= 20
-            else (((16, 3, 1),), 128)
-        )
+        if side >= 36:
+            return cls.CONVOLUTIONS, cls.UNITS
+        if side >= 20:
+            return cls.SMALL, cls.UNITS
+        return ((16, 3, 1),), 128
 
 
 class NipsCNN(Convolutions):
-    """Two convolutions and a linear layer of 256 (Mnih et al. 2013, arXiv 1312.5602; also A3C's and PAAC's). Images of at least 20 x 20."""
+    """Two convolutions and a linear layer of 256 (Mnih et al. 2013, arXiv 1312.5602).
+
+    A3C and PAAC use this network, too. It needs images of at least 20 x 20 pixels.
+    """
 
     name = "nips_cnn"
     SIZE_MIN = 20
-    CONVOLUTIONS, UNITS = ((16, 8, 4), (32, 4, 2)), 256
+    CONVOLUTIONS = ((16, 8, 4), (32, 4, 2))
+    UNITS = 256
 
 
 class Block(nn.Module):
-    """x + f(x), where f is ReLU, convolution, ReLU, convolution."""
+    """A residual block: x + f(x), where f is ReLU, convolution, ReLU, convolution."""
 
     def __init__(self, channels: int) -> None:
         super().__init__()
@@ -218,7 +238,10 @@ class Block(nn.Module):
 
 
 class Stage(nn.Module):
-    """A convolution, a pool that halves height and width, then two residual blocks of two convolutions each; all 3 x 3 and padded."""
+    """One stage of ``ImpalaResNet``: a convolution, max pooling and two residual blocks.
+
+    The pooling halves height and width. All kernels are 3 x 3 and padded.
+    """
 
     def __init__(self, inputs: int, outputs: int) -> None:
         super().__init__()
@@ -235,10 +258,13 @@ class Stage(nn.Module):
 class ImpalaResNet(ImageTrunk):
     """The deep network of Espeholt et al. 2018 (IMPALA, arXiv 1802.01561, figure 3).
 
-    Fifteen convolutions in three stages of 16, 32 and 32 channels, then a linear layer of 256.
+    It has fifteen convolutions in three stages of 16, 32 and 32 channels, then a linear layer of
+    256.
 
-    Two kinds of weights start smaller, because every block would double the variance: convolutions whose input has no ReLU by the root of
-    2, the second convolution of a block by the root of the number of blocks (a part of Fixup, Zhang et al. 2019, arXiv 1901.09321).
+    Some weights start smaller, because every block would otherwise double the variance. Those of a
+    convolution whose input has no ReLU are divided by sqrt 2. Those of a block's second convolution
+    are divided by the square root of the number of blocks (a part of Fixup, Zhang et al. 2019,
+    arXiv 1901.09321).
     """
 
     name = "impala_resnet"
@@ -254,7 +280,8 @@ class ImpalaResNet(ImageTrunk):
     ) -> None:
         if contrast:
             raise ValueError(
-                "initial_weights = contrast works only for nature_cnn and nips_cnn: padded convolutions see an edge in every image"
+                "initial_weights = contrast works only for nature_cnn and nips_cnn: "
+                "padded convolutions see an edge in every image"
             )
         super().__init__(channels_last)
         channels, height, width = observation_shape
@@ -283,11 +310,15 @@ class ImpalaResNet(ImageTrunk):
 
 
 class Combined(Trunk):
-    """One vector and several images (see ``network.Inputs``): a trunk for every image, then an MLP on all features.
+    """A trunk for observations with several parts: a trunk per image, then an MLP on everything.
+
+    Its input is the tuple from ``networks.Inputs``: one vector, then the images.
 
     Args:
-        parts: of an observation.
-        images: the trunk of every part that is an image, by the part's name, in their order.
+        parts: All parts of an observation.
+        images: The trunk for every image by the name of its part, in the order of the parts.
+        hidden_sizes: The widths of the MLP's hidden layers.
+        activation: The name of the MLP's activation function.
     """
 
     def __init__(
@@ -300,10 +331,9 @@ class Combined(Trunk):
         super().__init__()
         self.images = nn.ModuleList(images.values())
         self._parts = [part for part in parts if part.name not in images]
-        numbers = sum(math.prod(part.shape) for part in self._parts)
-        self.together = MLP(
-            (numbers + sum(trunk.size for trunk in images.values()),), hidden_sizes, activation
-        )
+        vector_size = sum(math.prod(part.shape) for part in self._parts)
+        image_features = sum(trunk.size for trunk in images.values())
+        self.together = MLP((vector_size + image_features,), hidden_sizes, activation)
         self.size = self.together.size
         self.name = "+".join([*(trunk.name for trunk in images.values()), "mlp"])
 
@@ -327,8 +357,8 @@ IMAGE_TRUNKS: Mapping[str, type[NatureCNN | NipsCNN | ImpalaResNet]] = {
 
 
 def image_trunk(name: str, shape: Sequence[int]) -> type[NatureCNN | NipsCNN | ImpalaResNet] | None:
-    """The trunk ``name`` for images of ``shape``; None if they are no images or too small for it."""
-    kind = IMAGE_TRUNKS.get(name)
-    return (
-        kind if kind is not None and is_image(shape) and min(shape[1:]) >= kind.SIZE_MIN else None
-    )
+    """Returns the class of the trunk ``name`` if it accepts images of ``shape``, else None."""
+    trunk_class = IMAGE_TRUNKS.get(name)
+    if trunk_class is None or not is_image(shape) or min(shape[1:]) < trunk_class.SIZE_MIN:
+        return None
+    return trunk_class
