@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 import os
 import pickle
@@ -17,13 +18,16 @@ import numpy as np
 import pytest
 import torch
 from gymnasium.wrappers import NormalizeObservation
+from typer.main import get_command
 
 import zpala
 from tests.end_to_end.processes import Processes
 from tests.results.test_evaluate import configure, parameters_of, save
 from tests.rl.connect_four import ConnectFour
-from zpala import A2C
+from zpala import A2C, api
+from zpala.cli.commands import app
 from zpala.config.precedence import load_config
+from zpala.config.sections import Config
 from zpala.errors import ExitCode
 
 MATCH = """
@@ -121,7 +125,7 @@ def test_callbacks_may_be_objects(tmp_path: Path) -> None:
 
 def test_what_is_neither_a_name_nor_a_function_is_rejected() -> None:
     with pytest.raises(zpala.ConfigError, match=r"^env: .*ConnectFour"):
-        zpala.train(env=ConnectFour("info"))
+        zpala.train(env=ConnectFour("info"))  # type: ignore[arg-type]
     with pytest.raises(zpala.ConfigError, match=r"environment\.args\.reward: "):
         zpala.train(settings={"environment.args.reward": lambda: 1})
 
@@ -197,7 +201,44 @@ def test_functions_work_in_several_threads_and_leave_the_program_as_it_was(tmp_p
 
 def test_an_unknown_option_is_named() -> None:
     with pytest.raises(zpala.ConfigError, match="'enviroment'"):
-        zpala.train(enviroment="CartPole-v1")
+        zpala.train(enviroment="CartPole-v1")  # type: ignore[call-arg]
+
+
+def test_train_has_the_options_of_launch() -> None:
+    command: Any = get_command(app)
+    options = {parameter.name for parameter in command.commands["launch"].params} - {"verbose"}
+    repeatable = {name: f"{name}s" for name in ("env_arg", "eval_arg", "network_arg", "wrapper", "callback")} | {"set": "settings"}
+    typed = zpala.TrainOptions.__annotations__.keys()
+    keywords = inspect.signature(zpala.train).parameters.keys() - {"options"}
+    assert keywords | typed == {repeatable.get(name, name) for name in options}
+    assert typed == api._FIELD_BY_OPTION.keys()
+
+
+@pytest.mark.parametrize("algorithm", ["a2c", "ppo", "nstep_q", "dqn", "sac"])
+def test_train_takes_every_setting_by_its_dotted_name(algorithm: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    launched: list[Config] = []
+
+    def launch(config: Config, **options: object) -> tuple[Path, int]:
+        launched.append(config)
+        return Path("run"), ExitCode.FINISHED
+
+    monkeypatch.setattr(api, "launch", launch)
+    settings = load_config(None, {"algorithm.name": algorithm, "algorithm.gamma": 0.5}, {}).values()
+    zpala.train(settings=settings, seed=7)
+    assert launched[0].values() == settings | {"run.seed": 7}
+
+
+def test_the_docstrings_describe_every_argument() -> None:
+    for function in (zpala.train, zpala.evaluate, zpala.load_policy, zpala.plot, zpala.video):
+        assert [name for name in inspect.signature(function).parameters if f"{name}: " not in str(function.__doc__)] == []
+    assert [name for name in zpala.TrainOptions.__annotations__ if f" {name}: " not in str(zpala.TrainOptions.__doc__)] == []
+
+
+@pytest.mark.parametrize(
+    ("method", "function"), [("evaluate", "evaluate"), ("policy", "load_policy"), ("plot", "plot"), ("video", "video")]
+)
+def test_the_methods_of_a_run_have_the_keywords_of_the_functions(method: str, function: str) -> None:
+    assert getattr(zpala.Run, method).__kwdefaults__ == getattr(zpala, function).__kwdefaults__
 
 
 def test_a_policy_restores_the_wrappers_of_its_environment(tmp_path: Path) -> None:

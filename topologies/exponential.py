@@ -1,4 +1,4 @@
-"""Each node averages with those 1, 2, 4, 8, ... places before and after it: mixes almost as fast as ``full`` with few connections.
+"""Each node averages with the nodes 1, 2, 4, 8, ... places before and after it on a ring.
 
 ::
 
@@ -8,13 +8,17 @@
                         ├───────────────┘               │
                         └───────────────────────────────┘
 
-Degree about 2 log2(size) - 1, diameter about log2(size) / 2. Any size.
-Source: the exponential graph of "Stochastic Gradient Push" (Assran et al., 2019), made symmetric.
+Parameters mix almost as fast as in a complete graph, with few connections. The degree is about
+2 log2(size) - 1, and the diameter about log2(size) / 2. Any number of nodes works.
+
+Source: the exponential graph of "Stochastic Gradient Push" (Assran et al., 2019), made
+symmetric.
 """
 
 
 def neighbours(index: int, size: int) -> set[int]:
-    """The nodes at distance 1, 2, 4, ... up to half the ring, both ways."""
+    """Returns the nodes at distance 1, 2, 4, ... up to half the ring, in both directions."""
     distances = [1 << power for power in range(size.bit_length()) if 2 << power <= size]
     distances = distances or [1]
-    return {(index + sign * distance) % size for distance in distances for sign in (-1, 1)} - {index}
+    peers = {(index + sign * distance) % size for distance in distances for sign in (-1, 1)}
+    return peers - {index}

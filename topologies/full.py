@@ -1,4 +1,4 @@
-r"""Up to 17 nodes: all nodes average with each other. Above: with those 1, 2, 4, 8, ... places away. The default.
+r"""The default topology: all nodes average with each other, in clusters of up to 17 nodes.
 
 ::
 
@@ -8,15 +8,16 @@ r"""Up to 17 nodes: all nodes average with each other. Above: with those 1, 2, 4
         │ /   \ │
         3 ───── 2
 
-Up to 17 nodes the degree is size - 1 and the diameter 1. Above that the graph is that of ``exponential``, with a degree of about
-2 log2(size): it mixes almost as fast, and a node needs few connections.
+Up to 17 nodes, the degree is size - 1 and the diameter is 1. A larger cluster uses the graph of
+``exponential``, in which a node averages with the nodes 1, 2, 4, 8, ... places away. Its degree
+is about 2 log2(size), so a node needs few connections, and parameters mix almost as fast.
 """
 
 EVERYONE_MAX = 17
 
 
 def neighbours(index: int, size: int) -> set[int]:
-    """All other nodes, or in a larger cluster those at distance 1, 2, 4, ... up to half the ring, both ways."""
+    """Returns all other nodes, or in a large cluster the nodes at distance 1, 2, 4, ..."""
     if size <= EVERYONE_MAX:
         return set(range(size)) - {index}
     distances = [1 << power for power in range(size.bit_length()) if 2 << power <= size]

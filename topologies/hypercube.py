@@ -1,4 +1,4 @@
-r"""A cube of log2(size) dimensions: each node averages with those whose number differs in one bit.
+r"""Each node averages with the nodes whose index differs from its own in one bit.
 
 ::
 
@@ -9,12 +9,17 @@ r"""A cube of log2(size) dimensions: each node averages with those whose number 
         │/       │/
         0 ────── 1
 
-Degree and diameter log2(size). Only for 1, 2, 4, 8, ... nodes; ``exponential`` is similar and takes any size.
+The nodes are the corners of a cube with log2(size) dimensions, so the degree and the diameter
+are log2(size). The size must be 1, 2, 4, 8, ...; ``exponential`` is similar and takes any size.
 """
 
 
 def neighbours(index: int, size: int) -> set[int]:
-    """Every node whose number differs in exactly one bit. Raises ValueError unless the size is a power of two."""
+    """Returns the nodes whose index differs from ``index`` in exactly one bit.
+
+    Raises:
+        ValueError: ``size`` is not a power of two.
+    """
     dimensions = size.bit_length() - 1
     if size != 1 << dimensions:
         raise ValueError(f"a hypercube needs a power of two, {1 << dimensions} or {2 << dimensions} nodes; 'exponential' takes any size")

@@ -1,4 +1,4 @@
-"""Each node averages with the one before and the one after it: fewest connections, slowest mixing.
+"""Each node averages with the node before it and the node after it.
 
 ::
 
@@ -6,10 +6,12 @@
         │         │
         5 ── 4 ── 3
 
-Degree 2 (1 for two nodes), diameter size / 2. Mixing takes about size^3 exchanges: for small clusters only.
+The ring has the fewest connections and mixes parameters most slowly. The degree is 2 (1 for two
+nodes), and the diameter is size / 2. Mixing takes about size^3 exchanges, so use it only for
+small clusters.
 """
 
 
 def neighbours(index: int, size: int) -> set[int]:
-    """The nodes before and after, around the end."""
+    """Returns the previous and the next node. The last node is next to the first."""
     return {(index - 1) % size, (index + 1) % size} - {index}

@@ -1,4 +1,4 @@
-r"""A ring with a shortcut from every node to a distant one: short paths with about 4 connections per node, however many nodes there are.
+r"""A ring in which every node also has a shortcut to a distant node.
 
 ::
 
@@ -10,22 +10,26 @@ r"""A ring with a shortcut from every node to a distant one: short paths with ab
         │         \   │
         6 ──────── 5 ─ 4
 
-Degree about 4 on average, diameter about log(size). The shortcuts are a fixed function of the size, so every node draws the same graph
-without messages. Source: "Collective dynamics of small-world networks" (Watts and Strogatz, 1998), edges added instead of moved.
+Paths are short with few connections: the mean degree is about 4 for any size, and the diameter
+is about log(size). The shortcuts depend only on the size, so all nodes compute the same graph
+without messages.
+
+Source: "Collective dynamics of small-world networks" (Watts and Strogatz, 1998). Here, edges
+are added instead of moved.
 """
 
 from functools import cache
 
 
 def neighbours(index: int, size: int) -> set[int]:
-    """Both neighbours in the ring, the end of this node's shortcut, and the starts of the shortcuts that end here."""
+    """Returns the two neighbours on the ring, and the nodes that share a shortcut with this one."""
     ring = {(index - 1) % size, (index + 1) % size}
     return (ring | set(_arrivals(size)[index]) | {_shortcut(index, size)}) - {index}
 
 
 @cache
 def _arrivals(size: int) -> list[list[int]]:
-    """The starts of the shortcuts that end at each node."""
+    """Returns, for each node, the nodes whose shortcuts end there."""
     arrivals: list[list[int]] = [[] for _ in range(size)]
     for start in range(size):
         arrivals[_shortcut(start, size)].append(start)
@@ -33,7 +37,10 @@ def _arrivals(size: int) -> list[list[int]]:
 
 
 def _shortcut(start: int, size: int) -> int:
-    """The end of a node's shortcut: 2 to size - 2 places further, distributed by Knuth's multiplicative hash."""
+    """Returns the node at which the shortcut from ``start`` ends.
+
+    It is 2 to size - 2 places further on the ring. Knuth's multiplicative hash picks the distance.
+    """
     if size < 4:
         return start
     scattered = (start + 1) * 2654435761 % 2**32 * (size - 3) >> 32

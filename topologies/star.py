@@ -1,4 +1,4 @@
-"""Node 0 averages with all others, which average only with node 0.
+"""Node 0 averages with all other nodes, and they average only with node 0.
 
 ::
 
@@ -8,11 +8,12 @@
             │
             3
 
-Degree size - 1 for node 0 and 1 for the others, diameter 2. A node is in one exchange at a time, so node 0 is the bottleneck, and without
-it no node averages. For comparisons only.
+The degree is size - 1 for node 0 and 1 for the others, and the diameter is 2. A node takes part
+in one exchange at a time, so node 0 is the bottleneck, and no node averages without it. Use
+this topology only for comparisons.
 """
 
 
 def neighbours(index: int, size: int) -> set[int]:
-    """Node 0, or for node 0 all others."""
+    """Returns all other nodes for node 0, and only node 0 for any other node."""
     return set(range(1, size)) if index == 0 else {0}

@@ -1,4 +1,4 @@
-"""A grid with as many rows as columns if possible; each row and column is a ring.
+"""The nodes form a grid that is as square as possible, and each row and column is a ring.
 
 ::
 
@@ -10,15 +10,15 @@
       ─ 8 ── 9 ── 10 ─ 11 ─
         │    │    │    │
 
-Degree 4, diameter about sqrt(size). The number of rows is the largest divisor of the size up to its square root, so a prime size gives a
-ring.
+The degree is 4, and the diameter is about sqrt(size). The number of rows is the largest divisor
+of the size that is at most its square root, so a prime size gives a single ring.
 """
 
 from math import isqrt
 
 
 def neighbours(index: int, size: int) -> set[int]:
-    """Left, right, above and below, around the edges."""
+    """Returns the nodes to the left, to the right, above and below, wrapping around the edges."""
     rows = max(divisor for divisor in range(1, isqrt(size) + 1) if size % divisor == 0)
     columns = size // rows
     row, column = divmod(index, columns)

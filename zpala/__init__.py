@@ -1,10 +1,11 @@
 """Reinforcement learning on several machines: every node learns, and nodes average their models.
 
-``zpala.train`` returns a ``Run``; ``evaluate``, ``plot``, ``video`` and ``load_policy`` use it. ``zpala.Gossip`` averages the model of
-your own training loop. ``zpala.Callback`` and ``zpala.Algorithm`` are the base classes of your own code in a run.
+``zpala.train`` trains an agent and returns a ``Run``, which you pass to ``evaluate``, ``plot``,
+``video`` or ``load_policy``. ``zpala.Gossip`` averages the model of your own training loop.
+Subclass ``zpala.Callback`` or ``zpala.Algorithm`` to run your own code during training.
 ``zpala.Error`` is the base class of the errors that zpala raises.
 
-Import every public name from here: the modules below may move.
+Import every public name from ``zpala`` itself, because its modules may move.
 """
 
 from __future__ import annotations
@@ -15,7 +16,16 @@ import typing
 from zpala.version import __version__
 
 if typing.TYPE_CHECKING:
-    from zpala.api import Run, TrainingFailed, evaluate, load_policy, plot, train, video
+    from zpala.api import (
+        Run,
+        TrainingFailed,
+        TrainOptions,
+        evaluate,
+        load_policy,
+        plot,
+        train,
+        video,
+    )
     from zpala.averaging.training_loop import Gossip, rank
     from zpala.callback import Callback
     from zpala.errors import (
@@ -77,6 +87,7 @@ __all__ = [
     "Schedule",
     "SecurityError",
     "Statistics",
+    "TrainOptions",
     "TrainingFailed",
     "TwinCritics",
     "UnsupportedEnvironment",
@@ -91,7 +102,16 @@ __all__ = [
 ]
 
 _NAMES_BY_MODULE = {
-    "zpala.api": ["Run", "TrainingFailed", "evaluate", "load_policy", "plot", "train", "video"],
+    "zpala.api": [
+        "Run",
+        "TrainOptions",
+        "TrainingFailed",
+        "evaluate",
+        "load_policy",
+        "plot",
+        "train",
+        "video",
+    ],
     "zpala.averaging.training_loop": ["Gossip", "rank"],
     "zpala.callback": ["Callback"],
     "zpala.errors": [

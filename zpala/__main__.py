@@ -1,4 +1,4 @@
-"""``python -m zpala`` is the command ``zpala``."""
+"""The entry point of the command ``zpala`` and of ``python -m zpala``."""
 
 from __future__ import annotations
 
@@ -11,17 +11,18 @@ from zpala.system.stdio import end_process
 
 def run() -> NoReturn:
     """Runs the command line, and ends the process."""
-    # these commands run simulators in their own process
+    # These commands create simulators in this process. Programs that a simulator starts must not
+    # outlive it.
     if sys.argv[1:2] in (["node"], ["eval"], ["video"]):
         from zpala.system.child_process import end_programs_with_this_process
 
         end_programs_with_this_process()
     try:
         main()
-    except SystemExit as end:
-        if "torch" not in sys.modules or not isinstance(end.code, int):
+    except SystemExit as exit_request:
+        if "torch" not in sys.modules or not isinstance(exit_request.code, int):
             raise
-        end_process(end.code)
+        end_process(exit_request.code)
 
 
 if __name__ == "__main__":

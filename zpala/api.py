@@ -1,4 +1,4 @@
-"""The functions of ``import zpala``: train, evaluate, show and use a trained policy."""
+"""The functions that ``import zpala`` offers: train an agent, then evaluate, show and use it."""
 
 from __future__ import annotations
 
@@ -7,13 +7,14 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from operator import index
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal, TypedDict, Unpack
 
+from zpala.callback import Callback
 from zpala.cluster.launch import choose_nodes, launch
 from zpala.cluster.remote.start import Machines
-from zpala.config.options_and_variables import OPTION_FIELDS, OTHER_NAMES
+from zpala.config.options_and_variables import OPTION_ALIASES, OPTION_FIELDS
 from zpala.config.precedence import load_config
-from zpala.config.python_values import as_settings, plain
+from zpala.config.python_values import as_settings, to_builtin_types
 from zpala.config.validation import hint_for_option
 from zpala.errors import ConfigError, Error, ExitCode, describe_status
 from zpala.node.resume import resumed_launch
@@ -28,25 +29,149 @@ from zpala.runs.trained_models import trained
 from zpala.system.paths import user_path
 from zpala.system.user_code.files import forget_edited_files, stop_import
 
-__all__ = ["Policy", "Run", "TrainingFailed", "evaluate", "load_policy", "plot", "train", "video"]
+__all__ = [
+    "Policy",
+    "Run",
+    "TrainOptions",
+    "TrainingFailed",
+    "evaluate",
+    "load_policy",
+    "plot",
+    "train",
+    "video",
+]
 
 AnyPath = str | os.PathLike[str]
-MORE_OPTIONS = {  # of ``train``; on the command line, each sets one entry
+Code = str | Callable[..., Any]  # A name, or the function or class itself.
+
+# The setting that each key of ``TrainOptions`` sets.
+_FIELD_BY_OPTION = {
+    **OPTION_FIELDS,
+    # These take a whole list or table. On the command line, an option sets one entry at a time.
     "target": "run.target",
     "callbacks": "run.callbacks",
     "wrappers": "environment.wrappers",
     "env_args": "environment.args",
     "eval_args": "run.eval_args",
     "network_args": "network.args",
+    **{alias: OPTION_FIELDS[option] for alias, option in OPTION_ALIASES.items()},
 }
-Named = str | Callable[..., Any] | None  # a name, or the function or class itself
+
+
+class TrainOptions(TypedDict, total=False):
+    """The keyword arguments of ``zpala.train`` that are short names for frequent settings.
+
+    They match the options of ``zpala launch``: ``num_envs=8`` is ``--num-envs 8``. A setting that
+    you leave out keeps the value of the run file, of the preset, or its default. None is a value:
+    ``eval_every=None`` turns evaluations off even if the run file has them.
+
+    Attributes:
+        preset: Name of a preset, which has tuned settings for one task.
+        env: A Gymnasium id, ``"path/to/file.py:factory"``, or a function or class that creates
+            the environment.
+        env_args: Keyword arguments of the environment.
+        wrappers: Wrappers of each environment, the innermost first, as names or classes.
+        num_envs: Number of environments per node.
+        workers: Number of processes that step a node's environments. With 0, the node steps them.
+        algorithm: "a2c", "ppo", "nstep_q", "dqn", "sac", or your subclass of ``zpala.Algorithm``.
+        num_steps: Rollout length, in env_steps per environment and update.
+        lr: Learning rate: a number, ``[start, end]`` for a linear schedule, or a function of the
+            run's progress, which rises from 0 to 1.
+        network: Name of a built-in network, such as "mlp", or your own class.
+        network_args: Keyword arguments of your own network.
+        freeze: Parts of the network that training doesn't change, such as "trunk" or "*.bias".
+        total_env_steps: Budget of all nodes together, in env_steps.
+        target_return: Mean return of the last 100 episodes at which training stops.
+        target: Means of the environment's metrics at which training stops, such as
+            ``{"env/waiting_time": "<= 10"}``.
+        eval_every: Number of env_steps, of all nodes together, between two evaluations.
+        eval_args: Arguments of the environment that differ in evaluations.
+        best_by: The measure that chooses the best model, such as "min env/waiting_time".
+        eval_patience: Number of evaluations in a row without improvement after which training
+            stops.
+        callbacks: Your callbacks, as objects, classes or names. Every node gets its own copy.
+        seed: Root seed, from which nodes and environments derive their seeds.
+        deterministic: Whether the same seed must give identical results. It needs a single node.
+        run_dir: Run directory. By default, zpala creates a new one under ``runs/``.
+        init_from: A run directory, a node's folder or a checkpoint with the initial weights.
+        init_parts: The parts of the network to take from ``init_from``. By default, all parts.
+        device: "cpu", "cuda", "cuda:1" or "auto".
+        topology: Name or file of the topology, which says which nodes average with each other.
+        max_staleness: Number of optimiser steps that a node may make without new parameters from
+            a peer. Then it waits.
+        gossip: Whether the nodes average their parameters.
+        wait_for: Number of nodes to wait for before training starts.
+        start_timeout: Longest wait for those nodes, in seconds.
+        listen: Address that a node listens on, as "host:port".
+        name: A node's name in hosts.txt.
+        key: File or folder with the secret key, if hosts.txt has public keys.
+        insecure: Whether other machines may connect without keys, and so without encryption.
+        total_timesteps: Another name for ``total_env_steps``, as in stable-baselines3.
+        env_id: Another name for ``env``, as in CleanRL.
+
+    Example:
+        ```python
+        options = zpala.TrainOptions(env="CartPole-v1", algorithm="ppo")
+        run = zpala.train(nodes=2, **options)
+        ```
+    """
+
+    preset: str | None
+    env: Code
+    env_args: Mapping[str, object]
+    wrappers: Sequence[Code]
+    num_envs: int
+    workers: int | Literal["auto"]
+    algorithm: Code
+    num_steps: int
+    lr: float | Sequence[float] | str | Callable[[float], float]
+    network: Code
+    network_args: Mapping[str, object]
+    freeze: str | Sequence[str]
+    total_env_steps: int
+    target_return: float | None
+    target: Mapping[str, float | str | None]
+    eval_every: int | None
+    eval_args: Mapping[str, object]
+    best_by: str
+    eval_patience: int | None
+    callbacks: Sequence[Callback | Code]
+    seed: int
+    deterministic: bool
+    run_dir: AnyPath | None
+    init_from: AnyPath | None
+    init_parts: str | Sequence[str]
+    device: str
+    topology: AnyPath
+    max_staleness: int | Literal["auto"]
+    gossip: bool
+    wait_for: int | Literal["all"]
+    start_timeout: float
+    listen: str | None
+    name: str | None
+    key: AnyPath | None
+    insecure: bool
+    total_timesteps: int
+    env_id: Code
 
 
 class Run(os.PathLike[str]):
-    """A run directory, which may still be written. All functions that take a path take it, too.
+    """The directory of a run, which may still be training.
+
+    ``zpala.train`` returns a ``Run``. Every function that takes a path also takes a ``Run``, and
+    ``run / "best"`` is a path inside it.
 
     Args:
-        path: such as ``"runs/latest"``.
+        path: The run directory, such as ``"runs/latest"``.
+
+    Attributes:
+        path: The run directory.
+
+    Example:
+        ```python
+        run = zpala.Run("runs/latest")
+        print(run.evaluate(episodes=10).table())
+        ```
     """
 
     def __init__(self, path: AnyPath) -> None:
@@ -71,11 +196,23 @@ class Run(os.PathLike[str]):
         return hash(self.path)
 
     def metrics(self, node: str | None = None) -> dict[str, list[Any]]:
-        """The metrics of all nodes, or of one, as equally long columns, such as for ``pandas.DataFrame``. Missing numbers are nan.
+        """Returns the metrics that the nodes have logged so far, as columns of equal length.
+
+        Args:
+            node: Name of one node, such as "n0". By default, the rows of all nodes follow each
+                other.
+
+        Returns:
+            A list of values for each metric's name. A missing value is nan.
 
         Raises:
-            ConfigError: there is no such node.
-            RunDirectoryError: this is no run directory.
+            ConfigError: The run has no such node.
+            RunDirectoryError: The path is not a run directory.
+
+        Example:
+            ```python
+            table = pandas.DataFrame(run.metrics())
+            ```
         """
         directories = node_directories(self.path)
         nodes = [directory.name for directory in directories]
@@ -95,33 +232,156 @@ class Run(os.PathLike[str]):
             for name in names
         }
 
-    def evaluate(self, **options: Any) -> Evaluation:
-        """See ``zpala.evaluate``."""
-        return evaluate(self, **options)
+    def evaluate(
+        self,
+        *,
+        episodes: int = 30,
+        checkpoint: str | None = None,
+        stochastic: bool = False,
+        seed: int = 0,
+        env: Code | None = None,
+        env_args: Mapping[str, object] | None = None,
+        algorithm: Code | None = None,
+        network: Code | None = None,
+        trust: bool = False,
+    ) -> Evaluation:
+        """Evaluates the agents of this run.
 
-    def policy(self, **options: Any) -> Policy:
-        """See ``zpala.load_policy``."""
-        return load_policy(self, **options)
+        The arguments, the result and the errors are those of ``zpala.evaluate``.
 
-    def plot(self, out: AnyPath | None = None, **options: Any) -> Path:
-        """Draws the learning curve, by default into curves.png in the run directory, and returns the picture's path. See ``zpala.plot``."""
+        Example:
+            ```python
+            print(run.evaluate(checkpoint="best").table())
+            ```
+        """
+        return evaluate(
+            self,
+            episodes=episodes,
+            checkpoint=checkpoint,
+            stochastic=stochastic,
+            seed=seed,
+            env=env,
+            env_args=env_args,
+            algorithm=algorithm,
+            network=network,
+            trust=trust,
+        )
+
+    def policy(
+        self,
+        *,
+        node: str | None = None,
+        checkpoint: str | None = None,
+        stochastic: bool = False,
+        seed: int = 0,
+        env: Code | None = None,
+        algorithm: Code | None = None,
+        network: Code | None = None,
+        trust: bool = False,
+    ) -> Policy:
+        """Loads the trained policy of this run.
+
+        The arguments, the result and the errors are those of ``zpala.load_policy``.
+
+        Example:
+            ```python
+            action = run.policy()(observation)
+            ```
+        """
+        return load_policy(
+            self,
+            node=node,
+            checkpoint=checkpoint,
+            stochastic=stochastic,
+            seed=seed,
+            env=env,
+            algorithm=algorithm,
+            network=network,
+            trust=trust,
+        )
+
+    def plot(
+        self, out: AnyPath | None = None, *, over: str = "env_steps", metric: str | None = None
+    ) -> Path:
+        """Draws the learning curve of this run.
+
+        The other arguments and the errors are those of ``zpala.plot``.
+
+        Args:
+            out: The .png or .svg file to write. By default, curves.png in the run directory.
+
+        Returns:
+            The path of the image.
+
+        Example:
+            ```python
+            image = run.plot(over="minutes")
+            ```
+        """
         file = self / "curves.png" if out is None else Path(out)
-        plot(self, file, **options)
+        plot(self, file, over=over, metric=metric)
         return file
 
-    def video(self, out: AnyPath | None = None, **options: Any) -> Path:
-        """Films the agent, by default into film.mp4 in the run directory, and returns the film's path. See ``zpala.video``."""
+    def video(
+        self,
+        out: AnyPath | None = None,
+        *,
+        episodes: int = 1,
+        checkpoint: str | None = None,
+        seed: int = 0,
+        env: Code | None = None,
+        algorithm: Code | None = None,
+        network: Code | None = None,
+        env_args: Mapping[str, object] | None = None,
+        trust: bool = False,
+    ) -> Path:
+        """Records a video of the trained agent.
+
+        The other arguments and the errors are those of ``zpala.video``.
+
+        Args:
+            out: The .mp4 or .gif file to write. By default, film.mp4 in the run directory.
+
+        Returns:
+            The path of the video.
+
+        Example:
+            ```python
+            run.video("agent.gif")
+            ```
+        """
         file = result_path(self.path, "film.mp4") if out is None else Path(out)
-        video(self, file, **options)
+        video(
+            self,
+            file,
+            episodes=episodes,
+            checkpoint=checkpoint,
+            seed=seed,
+            env=env,
+            algorithm=algorithm,
+            network=network,
+            env_args=env_args,
+            trust=trust,
+        )
         return file
 
 
 class TrainingFailed(Error):
-    """A run of ``train`` has failed, was stopped or missed its target. The nodes' logs have the reason.
+    """The run that ``train`` started has failed, was stopped, or missed its target.
+
+    The nodes' logs have the reason.
 
     Attributes:
         run: The ``Run``, with the checkpoints that its nodes have written.
-        exit_code: Exit status that ``zpala launch`` would have had.
+        exit_code: The exit status that ``zpala launch`` would have had.
+
+    Example:
+        ```python
+        try:
+            run = zpala.train(env="CartPole-v1", target_return=475)
+        except zpala.TrainingFailed as error:
+            run = error.run
+        ```
     """
 
     def __init__(self, run: Path, exit_code: int) -> None:
@@ -131,7 +391,8 @@ class TrainingFailed(Error):
         )
         self.run = Run(run)
 
-    def __reduce__(self) -> tuple[Any, ...]:  # another process may have trained
+    def __reduce__(self) -> tuple[Any, ...]:
+        # The error must survive pickling, because ``train`` may run in a process pool.
         return type(self), (self.run.path, self.exit_code)
 
 
@@ -146,52 +407,61 @@ def train(
     settings: Mapping[str, object] | None = None,
     resume: bool | None = None,
     trust: bool = False,
-    **options: object,
+    **options: Unpack[TrainOptions],
 ) -> Run:
-    """Trains on this machine or on others, as ``zpala launch`` does.
+    """Trains an agent on this machine or on others, as ``zpala launch`` does.
+
+    Every setting of a run file can be given in ``settings`` by its dotted name. Frequent settings
+    also have a keyword, such as ``env`` or ``lr``; ``TrainOptions`` lists them. A keyword overrides
+    ``settings``, which overrides the run file, which overrides the preset.
+
+    The environment, algorithm, network, wrappers and callbacks can be your own functions and
+    classes. If the nodes can't import one from a file, such as a lambda or a class in a notebook,
+    zpala stores it in the run, with the current values of the variables that it uses.
 
     Args:
-        run_file: a TOML file with settings; examples/settings.md lists them.
-        nodes: 1 to 256 processes, which average their models; by default 1, or as before with ``resume``.
-        peers: A hosts.txt. One node for each of its lines is started over ssh, in place of ``nodes``.
-        python: With ``peers``: the Python that has zpala on the machines.
-        data: With ``peers``: files or folders that the machines need besides your code.
-        detach: With ``peers``: return as soon as the nodes have been started. The same call later fetches the results.
-        settings: further settings, such as ``{"algorithm.lr": 1e-3}``.
-        resume: By default, the call continues the last run with the same settings, code and nodes, unless that has finished or is
-            still running. True continues the run whose directory is given as ``run_file``. False always starts a new run.
-        trust: With ``resume``: see ``evaluate``.
-        options: the options of ``zpala launch``, such as ``env="CartPole-v1"``, ``target_return=475``,
-            ``target={"env/waiting_time": "<= 10"}``, ``best_by="min env/waiting_time"`` and ``env_args={"gravity": 5.0}``.
-            Environment, algorithm, network and wrappers can also be functions and classes;
-            ``callbacks=[...]`` takes objects, too, and every node gets a copy. Those that no file has, such as a lambda or a class of
-            the calling script or notebook, are stored in the run with the present values of the variables that they use.
+        run_file: A TOML file with settings. With ``resume=True``, the run directory instead.
+        nodes: Number of nodes on this machine, from 1 to 256. Each node is a process, and they
+            average their models. The default is 1, or with ``resume=True`` the run's number.
+        peers: A hosts.txt, instead of ``nodes``. zpala starts one node for each line, over ssh.
+        python: With ``peers``, the path of the Python that has zpala on the machines.
+        data: With ``peers``, the files or folders that the machines need besides your code.
+        detach: With ``peers``, whether to return as soon as the nodes have started. Repeat the call
+            later to fetch the results.
+        settings: Any settings by dotted name, such as ``{"algorithm.gamma": 0.98}``.
+        resume: True continues the run whose directory is ``run_file``. False always starts a new
+            run. By default, the call continues the last run with the same settings, code and nodes,
+            unless that run has finished or is still running.
+        trust: With ``resume=True``, whether to execute the code that the run names, even if you
+            have not trained the run on this machine.
+        **options: Frequent settings by their short names. See ``TrainOptions``.
+
+    Returns:
+        The run, which you can evaluate, plot or load a policy from.
 
     Raises:
-        ConfigError: a setting is unknown or has an invalid value.
-        RunDirectoryError: the run directory belongs to another run, or can't be created.
-        NetworkError, SecurityError: a machine of ``peers`` can't be reached, or ssh can't log in.
-        TrainingFailed: a node failed, the run was stopped, or it did not reach its target.
-        KeyboardInterrupt: Ctrl-C, after the checkpoint. A loop over several runs ends, too.
+        ConfigError: A setting is unknown or has an invalid value.
+        RunDirectoryError: The run directory belongs to another run, or can't be created.
+        NetworkError: A machine of ``peers`` can't be reached.
+        SecurityError: ssh can't log in to a machine of ``peers``.
+        TrainingFailed: A node failed, or the run was stopped or missed its target.
+        KeyboardInterrupt: You pressed Ctrl-C, and the nodes have written their checkpoints.
+
+    Example:
+        ```python
+        run = zpala.train(
+            env="CartPole-v1",
+            algorithm="ppo",
+            nodes=2,
+            total_env_steps=100_000,
+            settings={"algorithm.gamma": 0.98},
+        )
+        ```
     """
     stop_import()
     forget_edited_files()
-    fields = {
-        **OPTION_FIELDS,
-        **MORE_OPTIONS,
-        **{alias: OPTION_FIELDS[name] for alias, name in OTHER_NAMES.items()},
-    }
-    if unknown := options.keys() - fields.keys():
-        name = min(unknown)
-        if hint := hint_for_option(name):
-            raise ConfigError(
-                f"train(): unknown option {name!r}. {hint} Any setting can be given as settings={{'section.field': value}}."
-            )
-        raise ConfigError(f"train(): unknown option {name!r}. The options are {', '.join(fields)}.")
-    overrides = as_settings(
-        {**(settings or {}), **{fields[name]: value for name, value in options.items()}}
-    )
-    nodes = plain("nodes", nodes)
+    overrides = as_settings({**(settings or {}), **_options_as_settings(options)})
+    nodes = to_builtin_types("nodes", nodes)
     file = None if run_file is None else Path(run_file)
     default_nodes = 1
     if resume:
@@ -205,8 +475,8 @@ def train(
         data=[user_path(path) for path in data_paths] or None,
         detach=detach,
     )
-    chosen = choose_nodes(nodes, machines, config.run.directory if resume else None)
-    run, status = launch(config, nodes=chosen or default_nodes, resume=resume)
+    chosen_nodes = choose_nodes(nodes, machines, config.run.directory if resume else None)
+    run, status = launch(config, nodes=chosen_nodes or default_nodes, resume=resume)
     if status == ExitCode.INTERRUPTED:
         raise KeyboardInterrupt
     if status != ExitCode.FINISHED:
@@ -221,26 +491,45 @@ def evaluate(
     checkpoint: str | None = None,
     stochastic: bool = False,
     seed: int = 0,
-    env: Named = None,
+    env: Code | None = None,
     env_args: Mapping[str, object] | None = None,
-    algorithm: Named = None,
-    network: Named = None,
+    algorithm: Code | None = None,
+    network: Code | None = None,
     trust: bool = False,
 ) -> Evaluation:
-    """Evaluates the final agent of every node of ``run`` and their average, or one node or checkpoint, as ``zpala eval`` does.
+    """Plays episodes with the trained agents of a run, as ``zpala eval`` does.
+
+    For a run directory, it evaluates the agent of every node and the average of their parameters.
 
     Args:
-        checkpoint: "best", the model with the best evaluation during training; or the name of a checkpoint's folder. Default: the newest.
-        env_args: arguments of the environment that differ from those of the run.
-        env, algorithm, network: replace those of the run.
-        trust: Execute the code that the run names, even if you have not trained it on this machine.
+        run: A run directory, the folder of one node, or one checkpoint.
+        episodes: Number of episodes per agent.
+        checkpoint: "best" for the model with the best evaluation during training, or the name of a
+            checkpoint's folder. By default, the newest checkpoint.
+        stochastic: Whether to sample actions instead of taking the best one.
+        seed: Seed of the environments. Their seeds always differ from those of training.
+        env: An environment that replaces the run's.
+        env_args: Arguments of the environment that differ from the run's.
+        algorithm: An algorithm class that replaces the run's.
+        network: A network class that replaces the run's.
+        trust: Whether to execute the code that the run names, even if you have not trained the run
+            on this machine.
+
+    Returns:
+        The scores of all agents. The score of the average, if there is one, comes last.
 
     Raises:
-        ConfigError: ``run`` has no such checkpoint, or this machine can't create its environment.
-        RunDirectoryError: ``run`` has no checkpoint, or needs ``trust``.
-        EnvironmentFailed: the environment crashed or hung, and replacing it did not help.
+        ConfigError: The run has no such checkpoint, or this machine can't create its environment.
+        RunDirectoryError: The run has no checkpoint, or needs ``trust``.
+        EnvironmentFailed: The environment crashed or hung, and replacing it did not help.
+
+    Example:
+        ```python
+        evaluation = zpala.evaluate("runs/latest", episodes=10)
+        print(evaluation.scores[-1].mean)
+        ```
     """
-    overrides = _replaced(env, algorithm, network, env_args)
+    overrides = _overrides(env, algorithm, network, env_args)
     return evaluate_runs(
         [Path(run)],
         episodes=index(episodes),
@@ -259,24 +548,42 @@ def load_policy(
     checkpoint: str | None = None,
     stochastic: bool = False,
     seed: int = 0,
-    env: Named = None,
-    algorithm: Named = None,
-    network: Named = None,
+    env: Code | None = None,
+    algorithm: Code | None = None,
+    network: Code | None = None,
     trust: bool = False,
 ) -> Policy:
-    """The trained policy of ``run``.
+    """Loads the trained policy of a run, so that your own code can ask it for actions.
 
     Args:
-        run: a run directory, the folder of a node, or one checkpoint.
-        node: the agent of this node; by default the average of all nodes' parameters.
-        stochastic: sample actions instead of taking the best one, with ``seed``.
-        checkpoint, env, algorithm, network, trust: see ``evaluate``.
+        run: A run directory, the folder of one node, or one checkpoint.
+        node: Name of the node whose agent to load. By default, the policy has the average of all
+            nodes' parameters.
+        checkpoint: "best" for the model with the best evaluation during training, or the name of a
+            checkpoint's folder. By default, the newest checkpoint.
+        stochastic: Whether to sample actions instead of taking the best one.
+        seed: Seed for sampling actions.
+        env: An environment that replaces the run's.
+        algorithm: An algorithm class that replaces the run's.
+        network: A network class that replaces the run's.
+        trust: Whether to execute the code that the run names, even if you have not trained the run
+            on this machine.
+
+    Returns:
+        The policy. Call it with an observation to get an action.
 
     Raises:
-        ConfigError: ``run`` has no such node or checkpoint.
-        RunDirectoryError: ``run`` has no checkpoint, or needs ``trust``.
+        ConfigError: The run has no such node or checkpoint.
+        RunDirectoryError: The run has no checkpoint, or needs ``trust``.
+
+    Example:
+        ```python
+        policy = zpala.load_policy("runs/latest")
+        observation, info = gymnasium.make("CartPole-v1").reset()
+        action = policy(observation)
+        ```
     """
-    agent = trained(Path(run), node, checkpoint, _replaced(env, algorithm, network), trust=trust)
+    agent = trained(Path(run), node, checkpoint, _overrides(env, algorithm, network), trust=trust)
     return Policy(agent, stochastic=stochastic, seed=index(seed))
 
 
@@ -287,22 +594,25 @@ def plot(
     over: str = "env_steps",
     metric: str | None = None,
 ) -> None:
-    """Draws the learning curves of one or several runs into ``out``, a .png or .svg, as ``zpala plot`` does.
+    """Draws the learning curves of one or several runs, as ``zpala plot`` does.
 
     Args:
-        over: the horizontal axis: env_steps, env_steps_per_node or minutes.
-        metric: drawn instead of the return, such as "env/is_success".
+        runs: One run directory, or several.
+        out: The .png or .svg file to write.
+        over: The horizontal axis: "env_steps", "env_steps_per_node" or "minutes".
+        metric: A metric to draw instead of the return, such as "env/is_success".
 
     Raises:
-        ConfigError: no run has ``metric``, or ``out`` is neither .png nor .svg.
-        RunDirectoryError: a run has nothing to draw, or ``out`` can't be written.
+        ConfigError: No run has ``metric``, or ``out`` is neither .png nor .svg.
+        RunDirectoryError: A run has nothing to draw, or ``out`` can't be written.
+
+    Example:
+        ```python
+        zpala.plot("runs/latest", "curves.png", over="minutes")
+        ```
     """
-    plot_runs(
-        [Path(run) for run in ([runs] if isinstance(runs, str | os.PathLike) else runs)],
-        out=Path(out),
-        over=over,
-        metric=metric,
-    )
+    paths = [runs] if isinstance(runs, str | os.PathLike) else runs
+    plot_runs([Path(path) for path in paths], out=Path(out), over=over, metric=metric)
 
 
 def video(
@@ -312,22 +622,41 @@ def video(
     episodes: int = 1,
     checkpoint: str | None = None,
     seed: int = 0,
-    env: Named = None,
-    algorithm: Named = None,
-    network: Named = None,
+    env: Code | None = None,
+    algorithm: Code | None = None,
+    network: Code | None = None,
     env_args: Mapping[str, object] | None = None,
     trust: bool = False,
 ) -> None:
-    """Films the averaged agent of ``run``, or that of one node or checkpoint, as ``zpala video`` does. ``out``: an .mp4 or .gif.
+    """Records a video of the trained agent, as ``zpala video`` does.
 
-    ``checkpoint``, ``env``, ``algorithm``, ``network``, ``env_args``, ``trust``: see ``evaluate``.
+    For a run directory, the agent has the average of all nodes' parameters.
+
+    Args:
+        run: A run directory, the folder of one node, or one checkpoint.
+        out: The .mp4 or .gif file to write.
+        episodes: Number of episodes to record.
+        checkpoint: "best" for the model with the best evaluation during training, or the name of a
+            checkpoint's folder. By default, the newest checkpoint.
+        seed: Seed of the environment.
+        env: An environment that replaces the run's.
+        algorithm: An algorithm class that replaces the run's.
+        network: A network class that replaces the run's.
+        env_args: Arguments of the environment that differ from the run's.
+        trust: Whether to execute the code that the run names, even if you have not trained the run
+            on this machine.
 
     Raises:
-        ConfigError: the environment can't be rendered, or ``out`` is neither .mp4 nor .gif.
-        RunDirectoryError: ``run`` has no checkpoint, or ``out`` can't be written.
-        EnvironmentFailed: the environment raised an exception.
+        ConfigError: The environment can't be rendered, or ``out`` is neither .mp4 nor .gif.
+        RunDirectoryError: The run has no checkpoint, or ``out`` can't be written.
+        EnvironmentFailed: The environment raised an exception.
+
+    Example:
+        ```python
+        zpala.video("runs/latest", "agent.mp4", episodes=3)
+        ```
     """
-    overrides = _replaced(env, algorithm, network, env_args)
+    overrides = _overrides(env, algorithm, network, env_args)
     film(
         Path(run),
         Path(out),
@@ -339,9 +668,29 @@ def video(
     )
 
 
-def _replaced(
-    env: Named, algorithm: Named, network: Named, env_args: Mapping[str, object] | None = None
+def _options_as_settings(options: Mapping[str, object]) -> dict[str, object]:
+    """Returns the values of ``options`` by the dotted names of their settings.
+
+    Raises:
+        ConfigError: An option is unknown.
+    """
+    if unknown := options.keys() - _FIELD_BY_OPTION.keys():
+        name = min(unknown)
+        if hint := hint_for_option(name):
+            advice = f"{hint} Any setting can be given as settings={{'section.field': value}}."
+        else:
+            advice = f"The options are {', '.join(_FIELD_BY_OPTION)}."
+        raise ConfigError(f"train(): unknown option {name!r}. {advice}")
+    return {_FIELD_BY_OPTION[name]: value for name, value in options.items()}
+
+
+def _overrides(
+    env: Code | None,
+    algorithm: Code | None,
+    network: Code | None,
+    env_args: Mapping[str, object] | None = None,
 ) -> dict[str, object]:
+    """Returns the settings that replace a trained run's, by dotted name. None replaces nothing."""
     given = {"environment.id": env, "algorithm.name": algorithm, "network.name": network}
     replaced = {field: value for field, value in given.items() if value is not None}
     arguments = {f"environment.args.{name}": value for name, value in (env_args or {}).items()}

@@ -1,4 +1,4 @@
-"""``zpala.Callback``: the user's own code that runs during training.
+"""``zpala.Callback``, the base class for the user's code that runs during training.
 
 ``zpala/node/callbacks.py`` creates the callbacks of a node and calls them.
 """
@@ -11,10 +11,14 @@ from typing import Any, Protocol
 
 
 class FinishedEpisode(Protocol):
-    """An episode that has ended.
+    """An episode that has ended, as ``Callback.on_episode`` receives it.
 
-    ``return_``: the sum of its raw rewards. ``length``: in env_steps. ``metrics``: of the environment, such as ``env/is_success``.
-    ``env_args``: what ``Callback.env_args`` was when it began. ``crashed``: a crash of the simulator has ended it early.
+    Attributes:
+        return_: Sum of the episode's raw rewards.
+        length: Length of the episode in env_steps.
+        metrics: The environment's metrics for this episode, such as ``env/is_success``.
+        env_args: The value of ``Callback.env_args`` when the episode began.
+        crashed: Whether a crash of the simulator ended the episode early.
     """
 
     @property
@@ -30,7 +34,7 @@ class FinishedEpisode(Protocol):
 
 
 class TrainingRun(Protocol):
-    """What a callback knows of its run, and can change."""
+    """The interface through which a callback reads and changes its run. See ``Callback``."""
 
     metrics: Mapping[str, Any]
     progress: float
@@ -43,81 +47,126 @@ class TrainingRun(Protocol):
 
 
 class Callback:
-    """Base class for your own code in a run: ``--callback path/to/mine.py:Mine``.
+    """Base class for your own code that runs during training.
 
-    Override the methods that you need. All run in the learner's thread between two updates, so the learner waits for them, and they need no
-    locks. With several nodes, every node has its own callbacks. An exception ends the node with a checkpoint and exit status 1, or with 2
-    in ``on_run_start``.
+    Override the ``on_...`` methods that you need. Pass the callback to ``zpala.train``, or name it
+    on the command line: ``--callback path/to/mine.py:Mine``. Every node has its own callbacks.
 
-    Define ``state_dict()`` and ``load_state_dict(state)`` to keep a state in the checkpoints: numbers, strings, arrays, tensors, and lists
-    and dicts of them.
+    All methods run in the learner's thread between two updates. So they need no locks, and training
+    waits for them. An exception ends the node with a checkpoint and exit status 1. An exception in
+    ``on_run_start`` gives exit status 2.
+
+    To keep state in the checkpoints, define ``state_dict()`` and ``load_state_dict(state)``. The
+    state can hold numbers, strings, arrays, tensors, and lists and dicts of them.
+
+    Example:
+        ```python
+        class LogLength(zpala.Callback):
+            def on_episode(self, episode):
+                self.log("length", episode.length)
+
+
+        zpala.train(env="CartPole-v1", callbacks=[LogLength()])
+        ```
     """
 
-    _run: TrainingRun | None = None  # set before ``on_run_start``
+    _run: TrainingRun | None = None  # The node sets it before ``on_run_start``.
 
     def on_run_start(self) -> None:
-        """Called before the first update, also of a resumed run, then after ``load_state_dict``."""
+        """Runs before the first update. In a resumed run, it runs after ``load_state_dict``."""
 
     def on_episode(self, episode: FinishedEpisode) -> None:
-        """Called for the episodes of this node in the order in which they began, before ``on_update``.
+        """Runs for each finished episode of this node, before ``on_update``.
 
-        Short episodes end first, and would distort a mean. So an episode waits until all that began no later have ended; if training
-        stops before that, it is left out.
+        Episodes arrive in the order in which they began, because short episodes end first and would
+        distort a mean. So an episode is held back until all episodes that began no later have
+        ended. If training stops before that, the episode is left out.
+
+        Args:
+            episode: The episode, with ``return_``, ``length``, ``metrics``, ``env_args`` and
+                ``crashed``.
         """
 
     def on_update(self) -> None:
-        """Called after every update."""
+        """Runs after every update."""
 
     def on_checkpoint(self, path: Path) -> None:
-        """Called after a checkpoint has been written to the folder ``path``."""
+        """Runs after the node has written a checkpoint.
+
+        Args:
+            path: The checkpoint's folder.
+        """
 
     def on_run_end(self, reason: str) -> None:
-        """Called once at the end, after the last checkpoint.
+        """Runs once at the end, after the last checkpoint.
 
-        ``reason``: "budget", "target", "patience" (of evaluations), "stop" (by a callback), "signal", "memory" or "failure".
+        Args:
+            reason: Why the run ended: "budget", "target", "patience" (evaluations stopped
+                improving), "stop" (a callback called ``stop``), "signal", "memory" or "failure".
         """
 
     @property
     def metrics(self) -> Mapping[str, Any]:
-        """The newest row of metrics.jsonl, such as ``charts/episodic_return``. A number that is not known yet is nan."""
-        return self._started().metrics
+        """The newest row of metrics.jsonl, with keys such as ``charts/episodic_return``.
+
+        A value that is not known yet is nan.
+        """
+        return self._require_run().metrics
 
     @property
     def progress(self) -> float:
-        """The used fraction of the run's budget, in [0, 1]."""
-        return self._started().progress
+        """The fraction of the run's budget that has been used, from 0 to 1."""
+        return self._require_run().progress
 
     @property
     def env_args(self) -> dict[str, Any]:
-        """What ``set_env_args`` has set in this run, on any node. Empty at first."""
-        return self._started().env_args
+        """The values that ``set_env_args`` has set in this run, on any node; empty at first."""
+        return self._require_run().env_args
 
     def set_env_args(self, **args: Any) -> None:
-        """Sets attributes of the environments of all nodes, each at its next reset: ``self.set_env_args(gravity=5.0)``.
+        """Sets attributes of the environments of all nodes, each at its next reset.
 
-        An attribute may be that of the environment or of a wrapper; the outermost one counts. A call sets the attributes that it names,
-        also to the same value as before, and leaves the others as they are. With several nodes, only the live one with the lowest rank
-        decides; on the others, this call does nothing, and ``env_args`` changes within seconds.
+        An attribute may belong to the environment or to a wrapper. If several have it, the
+        outermost one is set. A call sets every attribute that it names, even to the same value as
+        before, and leaves the others as they are.
+
+        With several nodes, only the live node with the lowest rank decides. On the other nodes this
+        call does nothing, and ``env_args`` follows the decision within seconds.
 
         Args:
-            args: numbers, strings, lists and dicts; together about 1,000 bytes as JSON at most.
+            **args: The new values: numbers, strings, lists and dicts. Together they may take about
+                1,000 bytes as JSON.
+
         Raises:
-            ValueError: the environment has no such attribute, or a value isn't allowed.
+            ValueError: The environment has no such attribute, or a value isn't allowed.
+
+        Example:
+            ```python
+            self.set_env_args(gravity=5.0)
+            ```
         """
-        self._started().set_env_args(args)
+        self._require_run().set_env_args(args)
 
     def log(self, name: str, value: float) -> None:
-        """Adds the metric ``custom/NAME`` to every row from now on. Each row has the newest value.
+        """Adds the metric ``custom/NAME`` to every row of metrics from now on.
 
-        ``value``: one number; nan means that it is unknown. Raises TypeError for arrays and texts.
+        Args:
+            name: The metric's name, without ``custom/``.
+            value: One number, or nan if it is unknown. Each row has the newest value.
+
+        Raises:
+            TypeError: ``value`` is an array or a string.
         """
-        self._started().log(name, value)
+        self._require_run().log(name, value)
 
     def stop(self) -> None:
-        """Ends the run of all nodes after this update, with exit status 0. As ``set_env_args``, only one node decides."""
-        self._started().stop()
+        """Ends the run on all nodes after this update, with exit status 0.
 
-    def _started(self) -> TrainingRun:
+        With several nodes, only the call on the live node with the lowest rank has an effect.
+        """
+        self._require_run().stop()
+
+    def _require_run(self) -> TrainingRun:
         if self._run is None:
             raise RuntimeError("the run has not started: use on_run_start instead of __init__")
         return self._run

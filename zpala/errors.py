@@ -1,4 +1,4 @@
-"""The errors that zpala raises, and the exit statuses of its commands. The table in examples/README.md must agree with this one."""
+"""The errors that zpala raises, and the exit statuses of its commands."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from enum import IntEnum
 
 
 class ExitCode(IntEnum):
-    """Exit statuses, so that batch scripts can tell invalid input (2), network errors (3) and failed runs apart."""
+    """Exit statuses, by which a batch script can tell invalid input from other failures."""
 
     FINISHED = 0
     UNEXPECTED = 1
@@ -28,49 +28,85 @@ class ExitCode(IntEnum):
 
     @property
     def meaning(self) -> str:
-        """One line for the user."""
+        """The explanation of this status for the user, in one line."""
         return _MEANINGS[self]
 
 
 _MEANINGS = {
     ExitCode.FINISHED: "success: budget used, target reached or command completed",
-    ExitCode.UNEXPECTED: "unexpected error, with traceback, or the final checkpoint can't be written",
-    ExitCode.USAGE: "invalid input: option, run file, topology, environment, run directory, or settings that differ between nodes",
-    ExitCode.NETWORK: "network: port in use, no line for this machine in hosts.txt, another run on these addresses, or start timeout",
-    ExitCode.SECURITY: "security: keys missing although other machines can connect, or a key file that is unsafe or not that of hosts.txt",
+    ExitCode.UNEXPECTED: (
+        "unexpected error, with traceback, or the final checkpoint can't be written"
+    ),
+    ExitCode.USAGE: (
+        "invalid input: option, run file, topology, environment, run directory, or settings that "
+        "differ between nodes"
+    ),
+    ExitCode.NETWORK: (
+        "network: port in use, no line for this machine in hosts.txt, another run on these "
+        "addresses, or start timeout"
+    ),
+    ExitCode.SECURITY: (
+        "security: keys missing although other machines can connect, or a key file that is "
+        "unsafe or not that of hosts.txt"
+    ),
     ExitCode.NUMERICAL: "numerical: loss or gradient is not finite",
     ExitCode.ACTORS: "environment: an environment failed or timed out",
     ExitCode.DUPLICATE: "duplicate: this node is already running elsewhere",
     ExitCode.CUDA: "CUDA: device missing, lost or out of memory",
-    ExitCode.TARGET_MISSED: "target missed: budget used before the target was reached; the final checkpoint is saved",
-    ExitCode.MEMORY: "memory: the node exceeded node.max_memory_mb, or little memory was free; the final checkpoint is saved",
-    ExitCode.STOPPED: "stopped by zpala stop, SIGTERM or SIGUSR1, with a checkpoint if it has trained; to continue, repeat the command",
+    ExitCode.TARGET_MISSED: (
+        "target missed: budget used before the target was reached; the final checkpoint is saved"
+    ),
+    ExitCode.MEMORY: (
+        "memory: the node exceeded node.max_memory_mb, or little memory was free; the final "
+        "checkpoint is saved"
+    ),
+    ExitCode.STOPPED: (
+        "stopped by zpala stop, SIGTERM or SIGUSR1, with a checkpoint if it has trained; to "
+        "continue, repeat the command"
+    ),
     ExitCode.HANGUP: "terminal closed (SIGHUP); start with nohup to prevent this",
     ExitCode.INTERRUPTED: "interrupted by Ctrl-C (SIGINT)",
 }
-_CRASHES = {signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT, signal.SIGFPE, signal.SIGILL}
+_CRASH_SIGNALS = {signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT, signal.SIGFPE, signal.SIGILL}
 
 
 def describe_status(status: int) -> str:
-    """Explain the exit status of a node's process; 128 + N means signal N."""
+    """Explains the exit status of a node's process. The status 128 + N means signal N."""
     if status in _MEANINGS:
         return ExitCode(status).meaning
-    number = status - 128
-    if number not in set(signal.Signals):
+    signal_number = status - 128
+    if signal_number not in set(signal.Signals):
         return "unknown status: code other than zpala ended the process"
-    text = f"killed by signal {number} ({signal.Signals(number).name})"
-    if number == signal.SIGKILL:
+    text = f"killed by signal {signal_number} ({signal.Signals(signal_number).name})"
+    if signal_number == signal.SIGKILL:
         return f"{text}; probably out of memory (see dmesg): use fewer nodes or environments"
-    if number in _CRASHES:
-        return f"{text}: native code of the environment or a library crashed. With --workers, such a simulator is replaced"
+    if signal_number in _CRASH_SIGNALS:
+        return (
+            f"{text}: native code of the environment or a library crashed. With --workers, such a "
+            "simulator is replaced"
+        )
     return text
 
 
 class Error(Exception):
-    """Base class of zpala's errors. The message is one paragraph for the user: what is wrong, then what to do.
+    """Base class of zpala's errors.
+
+    The message is one paragraph for the user. It says what is wrong, then what to do.
+
+    Args:
+        message: The message.
+        exit_code: An exit status that replaces the default of the class.
 
     Attributes:
-        exit_code: Exit status of a command that ends with this error. Each subclass has its own default.
+        exit_code: Exit status of a command that ends with this error.
+
+    Example:
+        ```python
+        try:
+            zpala.evaluate("runs/latest")
+        except zpala.Error as error:
+            print(error)
+        ```
     """
 
     exit_code: int = ExitCode.UNEXPECTED
@@ -82,48 +118,64 @@ class Error(Exception):
 
 
 class ConfigError(Error, ValueError):
-    """The input is invalid: a setting, an option, a run file, hosts.txt, a topology, or the name of an environment or algorithm.
+    """The user's input is invalid.
 
-    It is also a ``ValueError``, so pydantic and typer add the name of the setting or option whose check raised it.
+    The input may be a setting, an option, a run file, hosts.txt, a topology, or the name of an
+    environment or algorithm. This error is also a ``ValueError``, so pydantic and typer add the
+    name of the setting or option whose check raised it.
     """
 
     exit_code = ExitCode.USAGE
 
 
 class UnsupportedEnvironment(ConfigError):
-    """The environment exists, but zpala can't use its spaces, its wrappers or the values that it returns."""
+    """The environment exists, but zpala can't use its spaces, wrappers or returned values."""
 
 
 class RunDirectoryError(Error):
-    """A file of a run is missing, is damaged or can't be written, or the directory belongs to another run."""
+    """A run's file is missing, damaged or not writable, or the directory belongs to another run."""
 
     exit_code = ExitCode.USAGE
 
 
 class NetworkError(Error):
-    """This node's port is in use, hosts.txt has no free line for this machine or several, or the peers did not start in time."""
+    """A node can't open its port or join its peers.
+
+    The port is in use, hosts.txt has no free line or several lines for this machine, or the peers
+    did not start in time.
+    """
 
     exit_code = ExitCode.NETWORK
 
 
 class SecurityError(Error):
-    """A key is missing, unsafe or not that of its line, or other machines could connect without keys and ``--insecure``."""
+    """The connections between nodes can't be secured.
+
+    A key is missing, is stored unsafely or doesn't match its line in hosts.txt. Or other machines
+    could connect without keys, and ``--insecure`` was not given.
+    """
 
     exit_code = ExitCode.SECURITY
 
 
 class EnvironmentFailed(Error):
-    """An environment raised an exception, returned a value that is not finite, or did not return in time, and replacing it didn't help."""
+    """An environment failed, and replacing it with a new one didn't help.
+
+    It raised an exception, returned a value that is not finite, or did not return in time.
+    """
 
     exit_code = ExitCode.ACTORS
 
 
 class Interrupted(Exception):
-    """A signal, or the memory limit, ended a wait. This is no ``Error``: the node catches it and stops in order."""
+    """A signal or the memory limit has ended a wait.
+
+    It is not an ``Error``, because the node catches it and shuts down normally.
+    """
 
 
 def closest(word: str, names: Iterable[str]) -> str:
-    """A sentence with the names that are most similar to ``word``, or with all names."""
+    """Returns a sentence that suggests the ``names`` closest to ``word``, or lists them all."""
     known = sorted(names)
     close = difflib.get_close_matches(word, known, n=3, cutoff=0.5)
     return f"Did you mean {' or '.join(close)}?" if close else f"Known: {', '.join(known)}."

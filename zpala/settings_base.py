@@ -1,4 +1,7 @@
-"""The base class of all settings. Each folder declares its own settings as a subclass, and ``zpala.config`` combines them."""
+"""The base class of all settings.
+
+Each folder declares its settings in a subclass, and ``zpala.config`` combines them.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,11 @@ from pydantic_core import PydanticCustomError
 
 
 class Section(BaseModel):
-    """Frozen settings. Unknown names and wrong types are errors; lists and texts become tuples and paths, because TOML has neither."""
+    """An immutable group of settings, which rejects unknown names and wrong types.
+
+    Lists become tuples and strings become paths where a field needs them, because TOML has neither
+    tuples nor paths.
+    """
 
     model_config = ConfigDict(
         extra="forbid", frozen=True, allow_inf_nan=False, validate_default=True
@@ -18,17 +25,18 @@ class Section(BaseModel):
     @field_validator("*", mode="wrap")
     @classmethod
     def _check_type(cls, value: object, convert: ValidatorFunctionWrapHandler) -> object:
-        """ "5" is not a number, and true is not 1."""
-        found = convert(value)
-        if _changes_number(value, found):
+        """Rejects conversions that pydantic would allow, such as "5" to 5, or true to 1."""
+        converted = convert(value)
+        if _changes_number(value, converted):
             raise PydanticCustomError("type", "wrong type")
-        return found
+        return converted
 
     @classmethod
     def __pydantic_init_subclass__(cls, **kwargs: Any) -> None:
-        """``lr: float = 1e-3`` in a subclass changes only the default; type, limits and description stay.
+        """Lets a subclass change only the default of a field, by writing ``lr: float = 1e-3``.
 
-        To change them, too, use a ``Field`` with a description.
+        The field keeps its parent's type, limits and description. To change those too, use a
+        ``Field`` with a description.
         """
         super().__pydantic_init_subclass__(**kwargs)
         changed = False
@@ -39,21 +47,18 @@ class Section(BaseModel):
                 None,
             )
             if inherited is not None and field.description is None:
-                field.annotation, field.metadata, field.description = (
-                    inherited.annotation,
-                    list(inherited.metadata),
-                    inherited.description,
-                )
+                field.annotation = inherited.annotation
+                field.metadata = list(inherited.metadata)
+                field.description = inherited.description
                 changed = True
         if changed:
             cls.model_rebuild(force=True)
 
 
-def _changes_number(value: object, found: object) -> bool:
-    if isinstance(found, tuple | list) and isinstance(value, tuple | list):
-        return any(map(_changes_number, value, found))
-    return (
-        isinstance(found, int | float)
-        and type(found) is not type(value)
-        and (type(value), type(found)) != (int, float)
-    )
+def _changes_number(value: object, converted: object) -> bool:
+    """Returns whether pydantic made a number or boolean from another type, except int to float."""
+    if isinstance(converted, tuple | list) and isinstance(value, tuple | list):
+        return any(map(_changes_number, value, converted))
+    if not isinstance(converted, int | float) or type(converted) is type(value):
+        return False
+    return (type(value), type(converted)) != (int, float)

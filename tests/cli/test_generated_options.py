@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -38,9 +39,9 @@ def test_node_and_launch_have_the_same_options(run: Run) -> None:
     _, launched, _ = run("launch", "--help")
 
     def options(text: str) -> set[str]:
-        return {word for word in text.split() if word.startswith("--")}
+        return set(re.findall(r"--[a-z-]+", text))
 
-    assert options(node) - {"--peers"} == options(launched) - {"--nodes", "--verbose", "--trust", "--no-resume"}
+    assert options(node) == options(launched) - {"--nodes", "--verbose", "--trust", "--no-resume", "--python", "--data", "--detach"}
     assert "--max-staleness" in node
 
 

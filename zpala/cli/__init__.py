@@ -1,1 +1,1 @@
-"""The command line."""
+"""The command ``zpala``: its subcommands, their options and help, and how they report errors."""

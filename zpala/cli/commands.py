@@ -1,6 +1,7 @@
-"""Every command of ``zpala`` with its own options and its help.
+"""The commands of ``zpala``, with their options and their help.
 
-Each command turns its options into a configuration and calls one function. It imports heavy modules only when it runs.
+A command turns its options into settings and calls one function. It imports slow modules only when
+it runs. The docstring of a command is its text in ``--help``.
 """
 
 from __future__ import annotations
@@ -28,7 +29,8 @@ from zpala.version import __version__
 app = typer.Typer(
     name="zpala",
     cls=Commands,
-    help="Reinforcement learning on several machines: every node learns, and nodes average their models over the network.",
+    help="Reinforcement learning on several machines: every node learns, and nodes average their "
+    "models over the network.",
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},
@@ -45,9 +47,10 @@ app.add_typer(config_app, name="config")
 app.add_typer(keys_app, name="keys")
 
 EPILOG = (
-    "The option of a single setting can also be an environment variable, ZPALA_<OPTION>: ZPALA_NUM_ENVS=8 for --num-envs 8. "
-    "Precedence: command line, variable, run file, preset, default. "
-    "A VALUE can be a number, true, none, \\[1, a] or {a = 1}. Everything else is text. Quotes force text: '\"12\"'."
+    "An option that sets one setting can also be given as an environment variable, "
+    "ZPALA_<OPTION>: ZPALA_NUM_ENVS=8 for --num-envs 8. Precedence: command line, variable, run "
+    "file, preset, default. A VALUE can be a number, true, none, [1, a] or {a = 1}. Everything "
+    "else is a string. Quotes force a string: '\"12\"'."
 )
 BENCH_EPILOG = "The other settings of zpala node can be given too, for example --algorithm ppo."
 AGENT_HELP = "Run directory, a node's folder in it, one checkpoint, or RUN/best."
@@ -57,17 +60,15 @@ RunFile = Annotated[
     typer.Argument(
         metavar="RUN.toml",
         help="Run file (TOML) with settings.",
-        show_default=False,
         parser=user_path,
     ),
 ]
-OtherArguments = Annotated[
+ChangedEnvArgs = Annotated[
     list[str] | None,
     typer.Option(
         "--env-arg",
         metavar="KEY=VALUE",
         help="Argument of the environment that differs from training.",
-        show_default=False,
     ),
 ]
 Checkpoint = Annotated[
@@ -75,20 +76,25 @@ Checkpoint = Annotated[
     typer.Option(
         "--checkpoint",
         metavar="NAME",
-        help="best: the model with the best evaluation during training; or a folder of RUN/nodes/*/checkpoints (default the newest).",
-        show_default=False,
+        help="best: the model with the best evaluation during training; or a folder of "
+        "RUN/nodes/*/checkpoints (default the newest).",
     ),
 ]
 Trust = Annotated[
     bool,
     typer.Option(
         "--trust",
-        help="Execute the code that the run names, even if you have not trained it on this machine.",
+        help="Execute the code that the run names, even if you have not trained it on this "
+        "machine.",
     ),
 ]
+KeyFile = Annotated[
+    Path | None,
+    typer.Option("--key", metavar="FILE", help="Secret key file or folder.", parser=user_path),
+]
 Json = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
-Over = Enum(
-    "Over",
+Axis = Enum(
+    "Axis",
     {"env_steps": "env_steps", "env_steps_per_node": "env_steps_per_node", "minutes": "minutes"},
 )
 
@@ -117,7 +123,8 @@ def node(
             "--peers",
             metavar="HOSTS.txt",
             envvar="ZPALA_PEERS",
-            help="List of all nodes, one line each: '\\[name] host:port \\[key]'. Or slurm: in a job, or dns:NAME:PORT with --wait-for N.",
+            help="File with one line for each node: '[name] host:port [key]'. Instead of a file, "
+            "write slurm: in a Slurm job, or dns:NAME:PORT with --wait-for N.",
             parser=user_path,
         ),
     ],
@@ -126,16 +133,18 @@ def node(
         Resume,
         typer.Option(
             "--resume",
+            metavar="MODE",
             envvar="ZPALA_RESUME",
-            help="unfinished: continue this node's last run with the same settings if it was stopped or killed. never: start a new run. "
-            "auto: resume the newest checkpoint in --run-dir if there is one; must: fail if there is none.",
+            help="unfinished: continue this node's last run with the same settings if it was "
+            "stopped or killed. never: start a new run. auto: resume the newest checkpoint in "
+            "--run-dir if there is one; must: fail if there is none.",
             rich_help_panel="Run",
         ),
     ] = Resume.UNFINISHED,
     *,
     overrides: dict[str, object],
 ) -> None:
-    """Run one node. Start the same command on every machine: each node finds its own line in HOSTS.txt."""
+    """Run one node of a cluster. Start the same command on every machine."""
     settings = load_config(run_file, overrides, os.environ)
     from zpala.node.start import start_node
 
@@ -155,7 +164,6 @@ def launch(
             min=1,
             max=256,
             help="Number of nodes on this machine (default 4; with --resume as before).",
-            show_default=False,
         ),
     ] = None,
     peers: Annotated[
@@ -163,8 +171,8 @@ def launch(
         typer.Option(
             "--peers",
             metavar="HOSTS.txt",
-            help="Start one node for each line '\\[name] host:port' of this file, over ssh, and fetch the results.",
-            show_default=False,
+            help="Start one node for each line '[name] host:port' of this file, over ssh, and "
+            "fetch the results.",
             parser=user_path,
         ),
     ] = None,
@@ -173,8 +181,8 @@ def launch(
         typer.Option(
             "--python",
             metavar="PATH",
-            help="With --peers: the Python that has zpala on the machines (default: the path of this one, else python3).",
-            show_default=False,
+            help="With --peers: the Python that has zpala on the machines (default: the path of "
+            "this one, else python3).",
         ),
     ] = None,
     data: Annotated[
@@ -182,8 +190,8 @@ def launch(
         typer.Option(
             "--data",
             metavar="PATH",
-            help="With --peers: a file or folder that the machines need besides your code. Repeatable.",
-            show_default=False,
+            help="With --peers: a file or folder that the machines need besides your code. "
+            "Repeatable.",
             parser=user_path,
         ),
     ] = None,
@@ -197,9 +205,9 @@ def launch(
         bool | None,
         typer.Option(
             "--resume/--no-resume",
-            help="Resume the run whose run directory is given instead of RUN.toml; options change its settings. --no-resume starts a new "
-            "run. By default the last run with the same settings continues, unless it has finished or is still running.",
-            show_default=False,
+            help="Resume the run whose run directory is given instead of RUN.toml; options "
+            "change its settings. --no-resume starts a new run. By default the last run with the "
+            "same settings continues, unless it has finished or is still running.",
         ),
     ] = None,
     verbose: Annotated[
@@ -214,9 +222,11 @@ def launch(
     from zpala.cluster.preload import preload_nodes
     from zpala.system.signals import end_on_signals
 
-    # until it has nodes; Ctrl-C restores the terminal
+    # Until there are nodes to stop, these signals end the command at once. Ctrl-C is not among
+    # them, because it has to restore the terminal.
     end_on_signals((signal.SIGTERM, signal.SIGUSR1))
-    preload_nodes()  # before the next imports, which take as long as those of the fork server
+    # The fork server starts first, so that its slow imports run in parallel with those below.
+    preload_nodes()
     from zpala.cluster.launch import choose_nodes
     from zpala.cluster.launch import launch as launch_nodes
     from zpala.cluster.remote.start import Machines
@@ -227,14 +237,12 @@ def launch(
         settings, default_nodes = resumed_launch(run_file, overrides, os.environ, trust=trust)
     else:
         settings = load_config(run_file, overrides, os.environ)
-    chosen = choose_nodes(
-        nodes,
-        Machines(peers, python, data or None, detach),
-        settings.run.directory if resume else None,
+    machines = Machines(peers, python, data or None, detach)
+    chosen_nodes = choose_nodes(nodes, machines, settings.run.directory if resume else None)
+    outcome = launch_nodes(
+        settings, nodes=chosen_nodes or default_nodes, resume=resume, verbose=verbose
     )
-    raise typer.Exit(
-        launch_nodes(settings, nodes=chosen or default_nodes, resume=resume, verbose=verbose).status
-    )
+    raise typer.Exit(outcome.status)
 
 
 @app.command("eval")
@@ -252,10 +260,10 @@ def evaluate(
     ] = 30,
     node: Annotated[
         str | None,
-        typer.Option("--node", metavar="NAME", help="Evaluate only this node.", show_default=False),
+        typer.Option("--node", metavar="NAME", help="Evaluate only this node."),
     ] = None,
     checkpoint: Checkpoint = None,
-    env_arg: OtherArguments = None,
+    env_arg: ChangedEnvArgs = None,
     stochastic: Annotated[
         bool,
         typer.Option(
@@ -282,16 +290,16 @@ def evaluate(
             metavar="N",
             min=1,
             max=16,
-            help="Environments at once (default: as in training, at most 16).",
+            help="Number of environments that run at once (default: as in training, at most 16).",
         ),
     ] = None,
-    # a node sets these two
+    # A node passes these two options when it starts an evaluation during training.
     first_instance: Annotated[int | None, typer.Option("--first-instance", hidden=True)] = None,
     instance_folder: Annotated[Path | None, typer.Option("--instance-folder", hidden=True)] = None,
     as_json: Json = False,
     trust: Trust = False,
 ) -> None:
-    """Evaluate the final agents and their average."""
+    """Evaluate the trained agent of every node, and the average of their parameters."""
     from zpala.system.tables_and_progress import progress
 
     overrides = dict(parse_argument("environment.args", text) for text in env_arg or [])
@@ -335,34 +343,35 @@ def plot(
             "--out",
             metavar="FILE",
             help="FILE.png or FILE.svg; the data go to FILE.csv.",
-            show_default=False,
             parser=user_path,
         ),
     ] = None,
     labels: Annotated[
         list[str] | None,
-        typer.Option(
-            "--label",
-            metavar="TEXT",
-            help="Label of a line; repeat it for each line.",
-            show_default=False,
-        ),
+        typer.Option("--label", metavar="TEXT", help="Label of a line; repeat it for each line."),
     ] = None,
-    over: Annotated[Over, typer.Option("--over", help="Horizontal axis.")] = Over.env_steps,
+    over: Annotated[
+        Axis,
+        typer.Option(
+            "--over",
+            metavar="AXIS",
+            help="Horizontal axis: env_steps, env_steps_per_node or minutes.",
+        ),
+    ] = Axis.env_steps,
     metric: Annotated[
         str | None,
         typer.Option(
             "--metric",
             metavar="NAME",
             help="Draw this instead of the return, such as env/is_success.",
-            show_default=False,
         ),
     ] = None,
     sps: Annotated[bool, typer.Option("--sps", help="Also draw env_steps per second.")] = False,
 ) -> None:
     """Plot learning curves, and print the speed of every node.
 
-    Runs that differ only in their seeds become one line: their interquartile mean with its 95 % bootstrap interval.
+    Runs that differ only in their seeds become one curve: their interquartile mean with its 95 %
+    bootstrap interval.
     """
     from zpala.results.plot import plot_runs
 
@@ -380,7 +389,6 @@ def video(
             "--out",
             metavar="FILE",
             help="FILE.mp4 or FILE.gif (default RUN/film.mp4, or beside the checkpoints).",
-            show_default=False,
             parser=user_path,
         ),
     ] = None,
@@ -390,7 +398,10 @@ def video(
     seconds: Annotated[
         float,
         typer.Option(
-            "--seconds", metavar="X", min=0.1, help="Longest duration; a GIF has at most 20 s."
+            "--seconds",
+            metavar="X",
+            min=0.1,
+            help="Longest duration in seconds; a GIF has at most 20 s.",
         ),
     ] = 60.0,
     seed: Annotated[
@@ -400,10 +411,10 @@ def video(
         bool, typer.Option("--stochastic", help="Sample actions instead of taking the best one.")
     ] = False,
     checkpoint: Checkpoint = None,
-    env_arg: OtherArguments = None,
+    env_arg: ChangedEnvArgs = None,
     trust: Trust = False,
 ) -> None:
-    """Film the trained agent with its score."""
+    """Record a video of the trained agent, with its score."""
     from zpala.system.tables_and_progress import progress
 
     overrides = dict(parse_argument("environment.args", text) for text in env_arg or [])
@@ -434,7 +445,6 @@ def export(
             "--out",
             metavar="FILE.onnx",
             help="Default: RUN/policy.onnx, or beside the checkpoints.",
-            show_default=False,
             parser=user_path,
         ),
     ] = None,
@@ -445,11 +455,13 @@ def export(
     from zpala.system.tables_and_progress import progress
 
     with progress("exporting the policy"):
-        from zpala.results.export import export as write
+        from zpala.results.export import export as export_policy
         from zpala.runs.checkpoints import result_path
 
-        text = write(run, out or result_path(run, "policy.onnx"), checkpoint, trust=trust)
-    print_result(text)
+        summary = export_policy(
+            run, out or result_path(run, "policy.onnx"), checkpoint, trust=trust
+        )
+    print_result(summary)
 
 
 @app.command()
@@ -459,27 +471,21 @@ def status(
         typer.Argument(
             metavar="HOSTS.txt",
             envvar="ZPALA_PEERS",
-            help="As for zpala node, or a run directory, such as runs/latest. Without it, check this machine.",
-            show_default=False,
+            help="The file that lists the nodes, or a run directory, such as runs/latest. "
+            "Without it, check this machine.",
             parser=user_path,
         ),
     ] = None,
     watch: Annotated[
         bool, typer.Option("--watch", "-w", help="Refresh every 2 seconds until Ctrl-C.")
     ] = False,
-    key: Annotated[
-        Path | None,
-        typer.Option(
-            "--key",
-            metavar="FILE",
-            help="Secret key file or folder.",
-            show_default=False,
-            parser=user_path,
-        ),
-    ] = None,
+    key: KeyFile = None,
     as_json: Json = False,
 ) -> None:
-    """Show the state of all nodes of a run, with advice, or check this machine. Exit status 3 if a node doesn't answer or average."""
+    """Show the state of all nodes of a run, with advice, or check this machine.
+
+    The exit status is 3 if a node doesn't answer or doesn't average with its peers.
+    """
     from zpala.system.tables_and_progress import progress
 
     if peers is None:
@@ -496,18 +502,17 @@ def status(
         if Path("runs/latest/hosts.txt").exists() and not as_json:
             print_result("\nzpala status runs/latest shows the nodes of the newest run.")
         return
-    from zpala.cluster import status as tool
+    from zpala.cluster import status as cluster_status
 
-    form = tool.as_json if as_json else tool.as_text
+    render = cluster_status.as_json if as_json else cluster_status.as_text
     if watch:
-        tool.watch(peers, key, form)
+        cluster_status.watch(peers, key, render)
         return
     with progress("asking the nodes"):
-        reports = tool.look(peers, key)
-    print_result(form(reports))
-    raise typer.Exit(
-        ExitCode.NETWORK if any(report.advice for report in reports) else ExitCode.FINISHED
-    )
+        reports = cluster_status.look(peers, key)
+    print_result(render(reports))
+    has_problems = any(report.advice for report in reports)
+    raise typer.Exit(ExitCode.NETWORK if has_problems else ExitCode.FINISHED)
 
 
 @app.command()
@@ -517,32 +522,26 @@ def stop(
         typer.Argument(
             metavar="HOSTS.txt",
             envvar="ZPALA_PEERS",
-            help="As for zpala node, or a run directory, such as runs/latest.",
+            help="The file that lists the nodes, or a run directory, such as runs/latest.",
             parser=user_path,
         ),
     ],
-    key: Annotated[
-        Path | None,
-        typer.Option(
-            "--key",
-            metavar="FILE",
-            help="Secret key file or folder.",
-            show_default=False,
-            parser=user_path,
-        ),
-    ] = None,
+    key: KeyFile = None,
 ) -> None:
-    """End all nodes of a run, each with a checkpoint. Exit status 3 if one may still run: it doesn't answer, refuses or hangs."""
+    """Stop all nodes of a run. Each node writes a checkpoint first.
+
+    The exit status is 3 if a node may still be running, because it doesn't answer, refuses or
+    hangs.
+    """
     from zpala.system.tables_and_progress import progress
 
     with progress("stopping the nodes"):
-        from zpala.cluster import stop as tool
+        from zpala.cluster import stop as cluster_stop
 
-        results = tool.stop(peers, key)
-    print_result(tool.as_text(results))
-    raise typer.Exit(
-        ExitCode.FINISHED if all(result.ended for result in results) else ExitCode.NETWORK
-    )
+        results = cluster_stop.stop(peers, key)
+    print_result(cluster_stop.as_text(results))
+    all_ended = all(result.ended for result in results)
+    raise typer.Exit(ExitCode.FINISHED if all_ended else ExitCode.NETWORK)
 
 
 @app.command()
@@ -550,9 +549,8 @@ def dashboard(
     runs: Annotated[
         list[Path] | None,
         typer.Argument(
-            metavar="RUN",
+            metavar="RUN...",
             help="Run directories, of running or finished runs (default runs/latest).",
-            show_default=False,
             parser=user_path,
         ),
     ] = None,
@@ -562,20 +560,10 @@ def dashboard(
             "--peers",
             metavar="HOSTS.txt",
             help="Show a run whose files are on other machines.",
-            show_default=False,
             parser=user_path,
         ),
     ] = None,
-    key: Annotated[
-        Path | None,
-        typer.Option(
-            "--key",
-            metavar="FILE",
-            help="Secret key file or folder.",
-            show_default=False,
-            parser=user_path,
-        ),
-    ] = None,
+    key: KeyFile = None,
     port: Annotated[
         int,
         typer.Option(
@@ -583,16 +571,24 @@ def dashboard(
         ),
     ] = 8265,
 ) -> None:
-    """Show runs on a web page, which only this machine can open: learning curves, the state of every node, alerts."""
+    """Show learning curves, the state of every node, and alerts on a web page.
+
+    Only this machine can open the page.
+    """
     from zpala.cluster.dashboard import serve
 
-    serve(runs or ([] if peers else [Path("runs/latest")]), peers=peers, key=key, port=port)
+    if not runs and not peers:
+        runs = [Path("runs/latest")]
+    serve(runs or [], peers=peers, key=key, port=port)
 
 
 @app.command(epilog=BENCH_EPILOG)
 @with_few_settings
 def bench(run_file: RunFile = None, as_json: Json = False, *, overrides: dict[str, object]) -> None:
-    """Measure the speed of a node on this machine, and name what limits it. Takes half a minute."""
+    """Measure the speed of a node on this machine, and name what limits it.
+
+    The measurement takes half a minute.
+    """
     settings = load_config(run_file, overrides, os.environ)
     from zpala.diagnostics.bench import bench as measure
 
@@ -603,17 +599,15 @@ def bench(run_file: RunFile = None, as_json: Json = False, *, overrides: dict[st
 def env_list(
     word: Annotated[
         str,
-        typer.Argument(
-            metavar="WORD", help="Show only names that contain WORD.", show_default=False
-        ),
+        typer.Argument(metavar="WORD", help="Show only names that contain WORD."),
     ] = "",
     as_json: Json = False,
 ) -> None:
     """List the installed environments."""
     from zpala.diagnostics.environment_list import listing
 
-    found = listing(word)
-    print_result(found.json() if as_json else found.text())
+    environments = listing(word)
+    print_result(environments.json() if as_json else environments.text())
 
 
 @env_app.command("check")
@@ -630,12 +624,11 @@ def env_check(
             "--env-arg",
             metavar="KEY=VALUE",
             help="Keyword argument of the environment. Repeatable.",
-            show_default=False,
         ),
     ] = None,
     wrapper: Annotated[
         list[str] | None,
-        typer.Option("--wrapper", metavar="NAME", help=WRAPPER_HELP, show_default=False),
+        typer.Option("--wrapper", metavar="NAME", help=WRAPPER_HELP),
     ] = None,
     num_envs: Annotated[
         int,
@@ -658,13 +651,16 @@ def env_check(
         typer.Option(
             "--set",
             metavar="environment.FIELD=VALUE",
-            help="Any field of \\[environment]. Repeatable.",
-            show_default=False,
+            help="Any field of [environment]. Repeatable.",
         ),
     ] = None,
     as_json: Json = False,
 ) -> None:
-    """Step an environment with random actions and report problems, and wrappers that solve them. Exit status 2 if zpala can't use it."""
+    """Step an environment with random actions, and report its problems.
+
+    The report names wrappers that solve them. The exit status is 2 if zpala can't use the
+    environment.
+    """
     overrides: dict[str, object] = {"environment.id": name, "environment.num_envs": num_envs}
     if wrapper:
         overrides["environment.wrappers"] = wrapper
@@ -681,7 +677,11 @@ def env_check(
 @config_app.command("show", epilog=EPILOG)
 @with_settings
 def config_show(run_file: RunFile = None, *, overrides: dict[str, object]) -> None:
-    """Print the settings of a run after merging their sources, as a run file: all of the algorithm's, and others without their default."""
+    """Print the settings of a run as a run file, after merging their sources.
+
+    The output has all settings of the algorithm, but leaves out most other settings that no source
+    has set.
+    """
     print_result(load_config(run_file, overrides, os.environ).to_toml(everything=False).rstrip())
 
 
@@ -699,7 +699,6 @@ def keys_new(
             "--dir",
             metavar="DIR",
             help="Folder for the secret key (default ~/.config/zpala).",
-            show_default=False,
             parser=user_path,
         ),
     ] = None,
@@ -709,44 +708,46 @@ def keys_new(
             "--name",
             metavar="NAME",
             help="Name of the key file, NAME.key (default: this machine's name).",
-            show_default=False,
         ),
     ] = None,
 ) -> None:
-    """Create a key pair. Saves the secret key in a private file and prints the public key for hosts.txt."""
-    from zpala.cli.keys import make
+    """Create a key pair.
 
-    public, explanation = make(directory, name)
+    The secret key goes into a private file, and the public key is printed for hosts.txt.
+    """
+    from zpala.cli.keys import create_key_pair
+
+    public, explanation = create_key_pair(directory, name)
     print_result(public)
     print_error(explanation)
 
 
 @keys_app.command("show")
 def keys_show(
-    place: Annotated[
+    location: Annotated[
         Path | None,
         typer.Argument(
             metavar="FILE",
             help="Secret key file or folder (default ~/.config/zpala).",
-            show_default=False,
             parser=user_path,
         ),
     ] = None,
     as_json: Json = False,
 ) -> None:
     """Print the public keys that belong to your secret keys."""
-    from zpala.cli.keys import show
+    from zpala.cli.keys import list_public_keys
 
-    print_result(show(place, as_json=as_json))
+    print_result(list_public_keys(location, as_json=as_json))
 
 
+# Every command gets the same help layout and error handling.
 for _commands in (app, env_app, config_app, keys_app):
     for _command in _commands.registered_commands:
         _command.cls = Command
 
 
 def main() -> NoReturn:
-    """Entry point of ``zpala`` and ``python -m zpala``."""
+    """Runs the command that ``sys.argv`` names, and exits with its status."""
     app()
     sys.exit(ExitCode.FINISHED)
 

@@ -1,4 +1,4 @@
-"""What the user sees when a command fails or doesn't exist: a message and an exit status."""
+"""Turns a failed or unknown command into a message and an exit status."""
 
 from __future__ import annotations
 
@@ -11,13 +11,20 @@ from typing import Any
 import typer
 from typer.core import TyperCommand, TyperGroup
 
+from zpala.cli.help_text import help_text
 from zpala.config.validation import hint_for_option
 from zpala.errors import Error, ExitCode
 from zpala.system.stdio import print_error, separate_output
 
 
 class Commands(TyperGroup):
-    """Lists the commands when one is unknown. Typer only suggests a command for a misspelt one."""
+    """A group of commands that lists them all when the user names an unknown one.
+
+    Typer itself only suggests a command for a misspelt name.
+    """
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        typer.echo(help_text(self, ctx))
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         name = args[0]
@@ -30,27 +37,34 @@ class Commands(TyperGroup):
 
 
 class Command(TyperCommand):
-    """Reserves stdout for zpala's results, and prints an ``Error`` as one paragraph on stderr.
+    """A command that keeps stdout for its results, and prints errors on stderr.
 
-    Prints other exceptions with their traceback, because typer hides some, such as EOFError and BrokenPipeError.
+    An ``Error`` is printed as one paragraph. Other exceptions are printed with their traceback,
+    because typer would hide some of them, such as EOFError and BrokenPipeError.
     """
 
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        typer.echo(help_text(self, ctx))
+
     def parse_args(self, ctx: Any, args: list[str]) -> Any:
-        """Names the setting that an unknown option stands for. Typer would suggest options that only look similar."""
+        """Parses ``args``. For an unknown option, the error names the setting that it stands for.
+
+        Typer would suggest options that only look similar.
+        """
         options = {
             option
             for parameter in self.get_params(ctx)
             for option in (*parameter.opts, *parameter.secondary_opts)
         }
         if "--set" in options and not ctx.resilient_parsing:
-            for option in (
-                argument.partition("=")[0] for argument in args if argument.startswith("--")
-            ):
-                if option not in options and (
-                    hint := hint_for_option(option.removeprefix("--").replace("-", "_"))
-                ):
+            given = [argument.partition("=")[0] for argument in args if argument.startswith("--")]
+            for option in given:
+                if option in options:
+                    continue
+                if hint := hint_for_option(option.removeprefix("--").replace("-", "_")):
                     ctx.fail(
-                        f"No such option: {option}. {hint} Any setting can be given as --set section.field=value"
+                        f"No such option: {option}. {hint} Any setting can be given as --set "
+                        "section.field=value"
                     )
         return super().parse_args(ctx, args)
 
@@ -58,9 +72,9 @@ class Command(TyperCommand):
         from zpala.system.torch_variables import prepare_import
 
         separate_output()
-        # before the settings are read: they import the algorithm, and with it PyTorch
+        # This must come first: reading the settings imports the algorithm, and with it PyTorch.
         prepare_import()
-        os.environ.setdefault("SDL_NO_SIGNAL_HANDLERS", "1")  # pygame would ignore SIGTERM
+        os.environ.setdefault("SDL_NO_SIGNAL_HANDLERS", "1")  # Otherwise pygame ignores SIGTERM.
         try:
             return super().invoke(ctx)
         except (typer.Exit, typer.Abort, typer.BadParameter):
@@ -75,16 +89,21 @@ class Command(TyperCommand):
 
 
 def _explain(error: BaseException) -> tuple[str, ExitCode]:
-    """Text and exit status for an exception that is not zpala's: advice if the user can correct its cause, else the traceback."""
+    """Returns the message and the exit status for an exception that is not zpala's.
+
+    The message is advice if the user can correct the cause, and otherwise the traceback.
+    """
     if isinstance(error, PermissionError) and error.filename is not None:
         return (
-            f"zpala: {error.filename}: permission denied. Ask its owner for access, or name another path.",
+            f"zpala: {error.filename}: permission denied. Ask its owner for access, or name "
+            "another path.",
             ExitCode.USAGE,
         )
-    # of ``tempfile``
+    # The module ``tempfile`` raises this error.
     if isinstance(error, FileNotFoundError) and "temporary directory" in str(error):
         return (
-            "zpala: there is no folder for temporary files. Set the variable TMPDIR to one that you can write.",
+            "zpala: there is no folder for temporary files. Set the variable TMPDIR to one that "
+            "you can write.",
             ExitCode.USAGE,
         )
     if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):

@@ -1,17 +1,17 @@
-"""Generates the options that set fields of the run file, such as ``--lr`` and ``--set``, from ``OPTION_FIELDS``."""
+"""Generates the command-line options that set settings, such as ``--lr`` and ``--set``."""
 
 from __future__ import annotations
 
 import functools
 import inspect
 from collections.abc import Callable, Collection
-from typing import Annotated, Any, get_origin
+from typing import Annotated, Any, NamedTuple, get_origin
 
 import typer
 
 from zpala.config.options_and_variables import (
+    OPTION_ALIASES,
     OPTION_FIELDS,
-    OTHER_NAMES,
     TABLES,
     option_value,
     parse_argument,
@@ -19,153 +19,191 @@ from zpala.config.options_and_variables import (
 )
 from zpala.config.sections import fields
 
-WRAPPER_HELP = "Wrapper of gymnasium.wrappers, or module:Class: 'FrameStackObservation(stack_size=4)'. Repeatable, innermost first."
-CALLBACK_HELP = "Your subclass of zpala.Callback, which runs during training: 'mine.py:Curriculum(step=0.1)'. Repeatable."
-_PANELS = {
+WRAPPER_HELP = (
+    "Wrapper of gymnasium.wrappers, or module:Class: 'FrameStackObservation(stack_size=4)'. "
+    "Repeatable, innermost first."
+)
+CALLBACK_HELP = (
+    "Your subclass of zpala.Callback, which runs during training: "
+    "'mine.py:Curriculum(step=0.1)'. Repeatable."
+)
+_TARGET_HELP = (
+    "Stop when the mean of the cluster's last 100 episodes reaches X: 'return>=475' or "
+    "'env/waiting_time<=10'. Repeatable."
+)
+
+# The heading in --help for the settings of each section of the run file.
+_HEADINGS = {
     "preset": "Run",
     "run": "Run",
     "environment": "Environment",
     "algorithm": "Learner",
     "network": "Learner",
     "gossip": "Gossip",
+    "node": "Node",
 }
 
 
-def _setting(option: str, field: str, hidden: bool) -> inspect.Parameter:
-    """The option of one setting. It accepts any text: ``config`` validates the values of all sources."""
-    model = dict(fields())[field]
-    flag = "--" + option.replace("_", "-")
-    default = (
-        ""
-        if model.is_required() or model.default in (None, "", ())
-        else f" (default {model.default})"
-    )
-    text = f"{model.description}{default}".replace("[", "\\[")  # else rich reads it as markup
-    info: dict[str, Any] = {"help": text, "hidden": hidden, "show_default": False}
-    info["rich_help_panel"] = (
-        "Node" if field == "node.device" else _PANELS.get(field.partition(".")[0], "Network")
-    )
-    if model.annotation is bool:
-        names = flag if option == "insecure" else f"{flag}/--no-{flag[2:]}"
-        annotation: Any = Annotated[bool | None, typer.Option(names, **info)]
-    elif get_origin(model.annotation) is tuple:
-        info["help"] += " Repeatable."
-        annotation = Annotated[list[str] | None, typer.Option(flag, metavar="NAME", **info)]
-    else:
-        names = flag
-        annotation = Annotated[
-            str | None, typer.Option(names, metavar=_metavar(model.annotation), **info)
-        ]
-    return inspect.Parameter(
-        option, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation
-    )
+class _RepeatableOption(NamedTuple):
+    """An option that adds one entry to a list or table of settings each time that it is given."""
+
+    name: str
+    metavar: str
+    heading: str
+    help: str
 
 
-def _metavar(annotation: object) -> str:
-    text = str(annotation)
-    if "all" in text:
-        return "all|N"
-    if "auto" in text and "int" in text:
-        return "auto|N"
-    return (
-        "N"
-        if text in ("<class 'int'>", "int | None")
-        else "X"
-        if "float" in text
-        else "PATH"
-        if "Path" in text
-        else "TEXT"
-    )
-
-
-def _repeated(
-    name: str, flag: str, metavar: str, text: str, panel: str, hidden: bool = False
-) -> inspect.Parameter:
-    info: dict[str, Any] = {
-        "metavar": metavar,
-        "help": text,
-        "rich_help_panel": panel,
-        "show_default": False,
-        "hidden": hidden,
-    }
-    annotation = Annotated[list[str] | None, typer.Option(flag, **info)]
-    return inspect.Parameter(
-        name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation
-    )
+_REPEATABLE_OPTIONS = (
+    _RepeatableOption("target", "NAME>=X", "Run", _TARGET_HELP),
+    _RepeatableOption(
+        "env_arg", "KEY=VALUE", "Environment", "Keyword argument of the environment. Repeatable."
+    ),
+    _RepeatableOption("wrapper", "NAME", "Environment", WRAPPER_HELP),
+    _RepeatableOption("callback", "NAME", "Run", CALLBACK_HELP),
+    _RepeatableOption(
+        "eval_arg",
+        "KEY=VALUE",
+        "Run",
+        "Argument of the environment that differs in evaluations. Repeatable.",
+    ),
+    _RepeatableOption(
+        "network_arg", "KEY=VALUE", "Learner", "Argument of your own network. Repeatable."
+    ),
+    _RepeatableOption(
+        "set",
+        "SETTING=VALUE",
+        "Run",
+        "Any setting of the run file, as section.field=value. Repeatable.",
+    ),
+)
 
 
 def with_settings(
     command: Callable[..., None], shown: Collection[str] | None = None
 ) -> Callable[..., None]:
-    """Add the options of all settings to ``command``, which receives them as ``overrides``.
+    """Adds the options of all settings to ``command``.
 
-    ``shown``: options of single settings that its --help lists; None: all.
+    Args:
+        command: The function of a command. It receives the settings as the argument ``overrides``.
+        shown: Names of the added options that --help lists. By default, it lists them all.
     """
-    own = [
-        parameter
-        for name, parameter in inspect.signature(command, eval_str=True).parameters.items()
-        if name != "overrides"
+
+    def is_hidden(option: str) -> bool:
+        return shown is not None and option not in shown
+
+    signature = inspect.signature(command, eval_str=True)
+    declared = [
+        parameter for name, parameter in signature.parameters.items() if name != "overrides"
     ]
-    settings = [
-        _setting(option, field, hidden=shown is not None and option not in shown)
+    generated = [
+        _setting_parameter(option, field, hidden=is_hidden(option))
         for option, field in OPTION_FIELDS.items()
     ]
-    settings += [
-        _setting(alias, OPTION_FIELDS[option], hidden=True) for alias, option in OTHER_NAMES.items()
+    generated += [
+        _setting_parameter(alias, OPTION_FIELDS[option], hidden=True)
+        for alias, option in OPTION_ALIASES.items()
     ]
-    few = shown is not None
-    text = "Stop when the mean of the cluster's last 100 episodes reaches X: 'return>=475' or 'env/waiting_time<=10'. Repeatable."
-    settings.append(_repeated("target", "--target", "NAME>=X", text, "Run", few))
-    settings.append(
-        _repeated(
-            "env_arg",
-            "--env-arg",
-            "KEY=VALUE",
-            "Keyword argument of the environment. Repeatable.",
-            "Environment",
-            few,
-        )
-    )
-    settings.append(_repeated("wrapper", "--wrapper", "NAME", WRAPPER_HELP, "Environment", few))
-    settings.append(_repeated("callback", "--callback", "NAME", CALLBACK_HELP, "Run", few))
-    text = "Argument of the environment that differs in evaluations. Repeatable."
-    settings.append(_repeated("eval_arg", "--eval-arg", "KEY=VALUE", text, "Run", few))
-    text = "Argument of your own network. Repeatable."
-    settings.append(_repeated("network_arg", "--network-arg", "KEY=VALUE", text, "Learner", few))
-    settings.append(
-        _repeated(
-            "set_", "--set", "SECTION.FIELD=VALUE", "Any field of the run file. Repeatable.", "Run"
-        )
-    )
+    generated += [
+        _repeatable_parameter(option, hidden=is_hidden(option.name))
+        for option in _REPEATABLE_OPTIONS
+    ]
 
     @functools.wraps(command)
     def wrapper(**values: Any) -> None:
-        given = {setting.name: values.pop(setting.name) for setting in settings}
+        given = {parameter.name: values.pop(parameter.name) for parameter in generated}
         command(**values, overrides=_overrides(given))
 
-    parameters = [*own, *settings]
+    # Typer derives the options of a command from its signature.
+    parameters = [*declared, *generated]
     wrapper.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
     wrapper.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
     return wrapper
 
 
-with_few_settings = functools.partial(with_settings, shown=("preset", "env", "num_envs"))
+with_few_settings = functools.partial(with_settings, shown=("preset", "env", "num_envs", "set"))
+
+
+def _setting_parameter(option: str, field: str, hidden: bool) -> inspect.Parameter:
+    """Returns the function parameter from which typer makes the option of one setting.
+
+    The option accepts any string, because ``zpala.config`` validates the values of all sources.
+    """
+    field_info = dict(fields())[field]
+    flag = _flag(option)
+    help_text = field_info.description
+    if not field_info.is_required() and field_info.default not in (None, "", ()):
+        help_text += f" (default {field_info.default})"
+
+    value_type: Any
+    if field_info.annotation is bool:
+        value_type = bool | None
+        metavar = None
+        if option != "insecure":
+            flag += f"/--no-{flag.removeprefix('--')}"
+    elif get_origin(field_info.annotation) is tuple:
+        value_type = list[str] | None
+        metavar = "NAME"
+        help_text += " Repeatable."
+    else:
+        value_type = str | None
+        metavar = _metavar(field_info.annotation)
+    heading = _HEADINGS[field.partition(".")[0]]
+    declaration = typer.Option(
+        flag, metavar=metavar, help=help_text, rich_help_panel=heading, hidden=hidden
+    )
+    return _keyword_parameter(option, Annotated[value_type, declaration])
+
+
+def _repeatable_parameter(option: _RepeatableOption, hidden: bool) -> inspect.Parameter:
+    declaration = typer.Option(
+        _flag(option.name),
+        metavar=option.metavar,
+        help=option.help,
+        rich_help_panel=option.heading,
+        hidden=hidden,
+    )
+    return _keyword_parameter(option.name, Annotated[list[str] | None, declaration])
+
+
+def _keyword_parameter(name: str, annotation: Any) -> inspect.Parameter:
+    return inspect.Parameter(
+        name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation
+    )
+
+
+def _flag(option: str) -> str:
+    return "--" + option.replace("_", "-")
+
+
+def _metavar(annotation: object) -> str:
+    """Returns the placeholder that --help shows for a value of this type, such as N."""
+    type_name = str(annotation)
+    if "all" in type_name:
+        return "all|N"
+    if "auto" in type_name and "int" in type_name:
+        return "auto|N"
+    if type_name in ("<class 'int'>", "int | None"):
+        return "N"
+    if "float" in type_name:
+        return "X"
+    if "Path" in type_name:
+        return "PATH"
+    return "TEXT"
 
 
 def _overrides(given: dict[str, Any]) -> dict[str, object]:
-    """Given options as settings: dotted name -> value."""
+    """Returns the values of the options that the user gave, by the dotted names of the settings."""
     overrides: dict[str, object] = {}
     for option, value in given.items():
-        field = OPTION_FIELDS.get(OTHER_NAMES.get(option, option))
+        field = OPTION_FIELDS.get(OPTION_ALIASES.get(option, option))
         if field is not None and value not in (None, []):
             overrides[field] = value if isinstance(value, bool) else option_value(field, value)
     for table, option in TABLES.items():
-        overrides.update(
-            parse_argument(table, text) for text in given[option.replace("-", "_")] or []
-        )
+        entries = given[option.replace("-", "_")] or []
+        overrides.update(parse_argument(table, entry) for entry in entries)
     for option, field in (("wrapper", "environment.wrappers"), ("callback", "run.callbacks")):
         if given[option]:
             overrides[field] = given[option]
-    for text in given["set_"] or []:
+    for text in given["set"] or []:
         overrides.update([parse_assignment(text)])
     return overrides

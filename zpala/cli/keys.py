@@ -1,4 +1,4 @@
-"""``zpala keys``: creates key pairs and prints public keys for hosts.txt. Never prints secret keys."""
+"""``zpala keys``: creates key pairs and prints public keys, but never secret keys."""
 
 from __future__ import annotations
 
@@ -7,40 +7,47 @@ import shlex
 from pathlib import Path
 
 from zpala.errors import ConfigError
-from zpala.network.keys import SecretKey, default_folder, new_key, secret_keys
+from zpala.network.keys import default_folder, new_key, secret_keys
 
 
-def make(folder: Path | None, name: str | None) -> tuple[str, str]:
-    """Creates a key pair. Returns the public key, 64 hex digits, and a paragraph with the file of the secret key and the next step.
+def create_key_pair(folder: Path | None, name: str | None) -> tuple[str, str]:
+    """Creates a key pair, and saves the secret key as ``name``.key in ``folder``.
 
-    Raises: ConfigError if the file exists already or can't be written.
+    Returns:
+        The public key as 64 hex digits, and a paragraph that tells the user where the secret key is
+            and what to do next.
+
+    Raises:
+        ConfigError: The file exists already, or can't be written.
     """
     key = new_key(folder, name)
-    needs_option = (
-        ""
-        if key.path.parent == default_folder()
-        else f" and start it with --key {shlex.quote(str(key.path))}"
-    )
+    key_advice = ""
+    if key.path.parent != default_folder():
+        key_advice = f" and start it with --key {shlex.quote(str(key.path))}"
     return key.public, (
-        f"The secret key is in {key.path} (mode 600) and stays on this machine. The line on stdout is the public key: write it at the end "
-        f"of this node's line in every copy of hosts.txt{needs_option}."
+        f"The secret key is in {key.path} (mode 600) and stays on this machine. The line on "
+        "stdout is the public key: write it at the end of this node's line in every copy of "
+        f"hosts.txt{key_advice}."
     )
 
 
-def show(place: Path | None, *, as_json: bool) -> str:
-    """One line per secret key in ``place``, a file or a folder (None: the default folder): its public key and its file.
+def list_public_keys(location: Path | None, *, as_json: bool) -> str:
+    """Returns one line for each secret key, with its public key and its path.
 
-    Raises: SecurityError for an invalid file or one that other users can read; ConfigError without any key.
+    Args:
+        location: A key file or a folder of them. None means the default folder.
+        as_json: Whether to return a JSON list instead of lines.
+
+    Raises:
+        SecurityError: A key file is invalid, or other users can read it.
+        ConfigError: There is no key.
     """
-    keys = secret_keys(place)
+    keys = secret_keys(location)
     if not keys:
         raise ConfigError(
-            f"{place or default_folder()}: no secret key here (*.key). Make one with 'zpala keys new'."
+            f"{location or default_folder()}: no secret key here (*.key). Make one with 'zpala "
+            "keys new'."
         )
     if as_json:
         return json.dumps([{"public": key.public, "path": str(key.path)} for key in keys])
-    return "\n".join(_line(key) for key in keys)
-
-
-def _line(key: SecretKey) -> str:
-    return f"{key.public}  {key.path}"
+    return "\n".join(f"{key.public}  {key.path}" for key in keys)

@@ -1,4 +1,7 @@
-"""Translates the names of settings in stable-baselines3, its zoo and CleanRL, because a similar name here often means something else."""
+"""Translates the names of settings in stable-baselines3, its zoo and CleanRL to zpala's.
+
+Suggesting the most similar name would mislead, because it often means something else here.
+"""
 
 from __future__ import annotations
 
@@ -7,12 +10,12 @@ from typing import NamedTuple
 
 
 class Counterpart(NamedTuple):
-    """The setting of zpala for a name of another library.
+    """The setting of zpala that corresponds to a name in another library.
 
     Attributes:
-        setting: Its dotted name; empty if there is none.
+        setting: Dotted name of zpala's setting. It is empty if zpala has none.
         difference: A sentence about what differs besides the name.
-        only_with: The name has this meaning only for algorithms that also have this setting.
+        only_with: A setting that the algorithm must have for this translation to apply.
     """
 
     setting: str = ""
@@ -21,9 +24,10 @@ class Counterpart(NamedTuple):
 
 
 _NO_COUNTERPART = (
-    "action_noise alpha autotune capture_video clip_obs clip_reward exploration_noise noise_clip optimize_memory_usage "
-    "policy_noise replay_buffer_class replay_buffer_kwargs sde_sample_freq stats_window_size target_entropy "
-    "target_noise_clip target_policy_noise tensorboard_log use_sde verbose"
+    "action_noise alpha autotune capture_video clip_obs clip_reward exploration_noise noise_clip "
+    "optimize_memory_usage policy_noise replay_buffer_class replay_buffer_kwargs sde_sample_freq "
+    "stats_window_size target_entropy target_noise_clip target_policy_noise tensorboard_log "
+    "use_sde verbose"
 )
 _EPSILON = Counterpart("algorithm.epsilon", "It is [start, end, fraction of the run].")
 _ONE_RATE = Counterpart("algorithm.lr", "Policy and critics have the same learning rate.")
@@ -114,7 +118,14 @@ COUNTERPARTS: Mapping[str, Counterpart] = {
 
 
 def translation(name: str, settings: Collection[str]) -> str:
-    """Sentences that say which of the dotted ``settings`` replaces ``name``; empty if ``name`` is not one of the other libraries."""
+    """Returns sentences that tell the user which setting replaces another library's ``name``.
+
+    The result is empty if ``name`` is not known from other libraries.
+
+    Args:
+        name: The name that the user gave.
+        settings: Dotted names of the settings that are available.
+    """
     counterpart = COUNTERPARTS.get(name)
     if counterpart is None:
         return ""

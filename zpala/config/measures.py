@@ -1,4 +1,4 @@
-"""Measures by which a run judges its models: the return or a metric of the environment, with the direction in which it is better."""
+"""The measures by which a run judges its models, and the targets that end a run."""
 
 from __future__ import annotations
 
@@ -7,13 +7,21 @@ import re
 from typing import NamedTuple
 
 RETURN = "return"
-AT_LEAST, AT_MOST = ">=", "<="
-# by convention, so their targets need no direction
+AT_LEAST = ">="
+AT_MOST = "<="
+# These measures are better when higher by convention, so their targets need no direction.
 HIGHER_IS_BETTER = (RETURN, "env/is_success", "env/success")
 
 
 class Measure(NamedTuple):
-    """``name`` is "return" or a metric such as "env/waiting_time". Its text is that of ``run.best_by``: "min env/waiting_time"."""
+    """The return or a metric of the environment, with the direction in which it improves.
+
+    As a string, it has the form of the setting ``run.best_by``: "min env/waiting_time".
+
+    Attributes:
+        name: "return", or a metric such as "env/waiting_time".
+        lower_is_better: Whether a lower value means a better model.
+    """
 
     name: str
     lower_is_better: bool = False
@@ -22,12 +30,12 @@ class Measure(NamedTuple):
         return f"{'min' if self.lower_is_better else 'max'} {self.name}"
 
     def merit(self, value: float) -> float:
-        """Returns ``value`` with the sign that makes higher better."""
+        """Returns ``value``, negated if lower is better, so that a higher result is better."""
         return -value if self.lower_is_better else value
 
 
 class Target(NamedTuple):
-    """The mean of ``measure`` that ends a run."""
+    """A goal that ends the run when the mean of ``measure`` reaches ``value``."""
 
     measure: Measure
     value: float
@@ -35,21 +43,29 @@ class Target(NamedTuple):
     def __str__(self) -> str:
         if self.measure.name == RETURN:
             return f"{RETURN} {self.value:g}"
-        return f"{self.measure.name} {AT_MOST if self.measure.lower_is_better else AT_LEAST} {self.value:g}"
+        comparison = AT_MOST if self.measure.lower_is_better else AT_LEAST
+        return f"{self.measure.name} {comparison} {self.value:g}"
 
 
 def parse_measure(text: str) -> Measure:
-    """Parses "max return" or "min env/waiting_time". Raises ValueError."""
+    """Parses a string such as "max return" or "min env/waiting_time", or raises ValueError."""
     match = re.fullmatch(rf"(min|max)\s+({RETURN}|env/\S+)", text.strip())
     if match is None:
         raise ValueError(
-            "expected min or max, then return or a metric of the environment, such as 'min env/waiting_time'"
+            "expected min or max, then return or a metric of the environment, such as 'min "
+            "env/waiting_time'"
         )
     return Measure(match[2], lower_is_better=match[1] == "min")
 
 
 def parse_bound(bound: object) -> tuple[str, float]:
-    """Splits "<= 10" into its comparison and its number. A number alone has the comparison "". Raises ValueError."""
+    """Splits a bound such as "<= 10" into its comparison and its number.
+
+    A number alone has the comparison "".
+
+    Raises:
+        ValueError: The bound has no finite number.
+    """
     text = str(bound).strip()
     comparison = text[:2] if text.startswith((AT_LEAST, AT_MOST)) else ""
     try:
@@ -62,7 +78,14 @@ def parse_bound(bound: object) -> tuple[str, float]:
 
 
 def parse_target(name: str, bound: float | str, best_by: Measure) -> Target:
-    """The target of the measure ``name``. Raises ValueError if neither ``bound``, ``best_by`` nor convention gives its direction."""
+    """Returns the target for the measure ``name``.
+
+    Its direction comes from the comparison in ``bound``, else from ``best_by`` if that is the same
+    measure, else from ``HIGHER_IS_BETTER``.
+
+    Raises:
+        ValueError: None of the three gives the direction.
+    """
     comparison, value = parse_bound(bound)
     if comparison:
         return Target(Measure(name, lower_is_better=comparison == AT_MOST), value)
@@ -71,6 +94,7 @@ def parse_target(name: str, bound: float | str, best_by: Measure) -> Target:
     if name in HIGHER_IS_BETTER:
         return Target(Measure(name), value)
     raise ValueError(
-        f"the target of {name} doesn't say whether lower or higher is better. Write --target '{name}<={value:g}' or "
-        f'\'{name}>={value:g}\', with the quotes; in a run file or in Python, the value is "<= {value:g}" or ">= {value:g}"'
+        f"the target of {name} doesn't say whether lower or higher is better. "
+        f"Write --target '{name}<={value:g}' or '{name}>={value:g}', with the quotes; "
+        f'in a run file or in Python, the value is "<= {value:g}" or ">= {value:g}"'
     )

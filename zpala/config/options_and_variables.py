@@ -1,4 +1,7 @@
-"""Settings from command-line options and ``ZPALA_*`` variables: which option sets which field, and how its text becomes a value."""
+"""Reads settings from command-line options and ``ZPALA_*`` environment variables.
+
+This module says which option sets which setting, and how a string becomes a value.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,8 @@ from zpala.rl.learning.hyperparameters import Schedule
 
 _log = logging.getLogger(__name__)
 
-# Settings with a command-line option of their own: option -> field. ``ZPALA_<OPTION>`` sets the same field.
+# The dotted name of the setting that each command-line option sets. The variable ``ZPALA_<OPTION>``
+# sets the same setting.
 OPTION_FIELDS: Mapping[str, str] = {
     "preset": "preset",
     "env": "environment.id",
@@ -55,7 +59,7 @@ OPTION_FIELDS: Mapping[str, str] = {
     "insecure": "node.insecure",
 }
 
-# Tables with keys of the user's own, and the option that sets one entry.
+# Settings that are tables whose keys the user chooses, and the option that sets one entry of each.
 TABLES: Mapping[str, str] = {
     "environment.args": "env-arg",
     "run.eval_args": "eval-arg",
@@ -63,14 +67,16 @@ TABLES: Mapping[str, str] = {
     "run.target": "target",
 }
 
-# of options, with the same meaning in other libraries
-OTHER_NAMES = {"total_timesteps": "total_env_steps", "env_id": "env"}
+# Aliases that users know from other libraries, and the option that each stands for.
+OPTION_ALIASES = {"total_timesteps": "total_env_steps", "env_id": "env"}
 
-# Kubernetes sets variables for every service. Those of a service named zpala-node begin with ZPALA_NODE_.
+# Kubernetes sets variables for every service. For a service named zpala-node they begin with
+# ZPALA_NODE_, and must not cause a warning.
 _KUBERNETES_VARIABLE = re.compile(r"\w*(_SERVICE_|_PORT_\d|_PORT=\w+://)")
 
 
 def command_line_source(overrides: Mapping[str, object]) -> Source:
+    """Returns ``overrides`` as a source whose error messages name the option of each setting."""
     flags = {
         field: f"--{option.replace('_', '-')} (or --set {field})"
         for option, field in OPTION_FIELDS.items()
@@ -84,7 +90,10 @@ def command_line_source(overrides: Mapping[str, object]) -> Source:
 
 
 def variables_source(environ: Mapping[str, str]) -> Source:
-    """The settings in the variables ``ZPALA_<OPTION>``. Logs a warning for a variable that is named after a section's field instead."""
+    """Returns the settings in the environment variables ``ZPALA_<OPTION>``.
+
+    It logs a warning for a variable that is named after a section and field instead of an option.
+    """
     field_by_variable = {
         f"ZPALA_{option.upper()}": field for option, field in OPTION_FIELDS.items()
     }
@@ -92,53 +101,62 @@ def variables_source(environ: Mapping[str, str]) -> Source:
     values: dict[str, object] = {}
     places: dict[str, str] = {}
     for variable, text in sorted(environ.items()):
+        is_from_kubernetes = _KUBERNETES_VARIABLE.match(f"{variable}={text}")
         if field := field_by_variable.get(variable):
             values[field] = option_value(field, text)
             places[field] = f"environment variable {variable}"
-        elif variable.startswith(section_prefixes) and not _KUBERNETES_VARIABLE.match(
-            f"{variable}={text}"
-        ):
+        elif variable.startswith(section_prefixes) and not is_from_kubernetes:
             _log.warning(
-                "environment variable %s is ignored: no option has this name. Use --set section.field=value.",
+                "environment variable %s is ignored: no option has this name. Use --set "
+                "section.field=value.",
                 variable,
             )
     return Source("", values, places)
 
 
 def parse_assignment(text: str) -> tuple[str, object]:
-    """``section.field=value`` of ``--set`` -> (dotted name, value)."""
+    """Parses the ``section.field=value`` of ``--set`` into the dotted name and the value."""
     name, separator, value = text.partition("=")
     if not separator or not name.strip():
         raise ConfigError(
-            f"--set {text!r}: expected section.field=value, for example --set gossip.max_staleness=32."
+            f"--set {text!r}: expected section.field=value, for example --set "
+            "gossip.max_staleness=32."
         )
     return name.strip(), _setting_value(name.strip(), value)
 
 
 def parse_argument(table: str, text: str) -> tuple[str, object]:
-    """``key=value`` of the option that sets an entry of ``table`` (a name of ``TABLES``) -> (dotted name, value)."""
+    """Parses the ``key=value`` of an option such as ``--env-arg`` into dotted name and value.
+
+    Args:
+        table: The setting that gets the entry, which is a key of ``TABLES``.
+        text: The value of the option.
+    """
     if table == "run.target":
         return _parse_target(text)
     name, separator, value = text.partition("=")
     if not separator or not name.strip().isidentifier():
         option = TABLES[table]
         raise ConfigError(
-            f"--{option} {text!r}: expected key=value with the name of an argument, for example --{option} size=8."
+            f"--{option} {text!r}: expected key=value with the name of an argument, for example "
+            f"--{option} size=8."
         )
     return f"{table}.{name.strip()}", parse_value(value)
 
 
 def _parse_target(text: str) -> tuple[str, object]:
-    """The text of ``--target`` -> (dotted name, value)."""
+    """Parses the value of ``--target``, such as "return>=475", into dotted name and value."""
     match = re.fullmatch(rf"\s*([^<>=\s]+)\s*({AT_LEAST}|{AT_MOST}|=)(.*)", text)
     if match is None:
         raise ConfigError(
-            f"--target {text!r}: expected NAME>=VALUE or NAME<=VALUE, in quotes because of the shell: --target 'env/waiting_time<=10'."
+            f"--target {text!r}: expected NAME>=VALUE or NAME<=VALUE, in quotes because of the "
+            "shell: --target 'env/waiting_time<=10'."
         )
     name, comparison, value = match.groups()
     if name == RETURN and comparison == AT_MOST:
         raise ConfigError(
-            f"--target {text!r}: training increases the return. Use 'return>={value}', or a metric of the environment."
+            f"--target {text!r}: training increases the return. Use 'return>={value}', or a "
+            "metric of the environment."
         )
     if name == RETURN:
         return "run.target_return", parse_value(value)
@@ -146,47 +164,54 @@ def _parse_target(text: str) -> tuple[str, object]:
 
 
 def option_value(field: str, text: str | Sequence[str]) -> object:
-    """Parse the ``text`` of an option or variable for ``field``; of an option that can be repeated, all its texts."""
+    """Parses the string that an option or variable gives for the setting ``field``.
+
+    For a repeatable option, ``text`` holds all its strings, and the result is one flat list.
+    """
     if not isinstance(text, str):
-        values = [parse_value(each) for each in text]
-        return [
-            entry for value in values for entry in (value if isinstance(value, list) else [value])
-        ]
-    return text if _is_text(field) else parse_value(text)
+        entries: list[object] = []
+        for value in map(parse_value, text):
+            entries += value if isinstance(value, list) else [value]
+        return entries
+    return text if _is_string_setting(field) else parse_value(text)
 
 
 def parse_value(text: str) -> object:
-    """Parses a value in the syntax of TOML or Python: 12, .5, true, None, [1, a], {"a": 1}. Everything else is text, dates too.
+    """Parses a value in the syntax of TOML or Python: 12, .5, true, None, [1, a], {"a": 1}.
 
-    A tuple is a list, since a run file has no tuples.
+    Everything else stays a string, and so do dates. A tuple becomes a list, because a run file has
+    no tuples.
     """
     text = text.strip()
     for read in (_toml_values, _python_values):
-        # In a list with a second value, which detects comments and several values, such as "1, 2".
+        # The text is parsed inside a list, before a second value. Then a comment, or several
+        # values such as "1, 2", give an error or a list of another length.
         try:
-            found = read(f"[{text}, 0]")
+            parsed = read(f"[{text}, 0]")
         except (ValueError, SyntaxError, RecursionError, MemoryError):
             continue
-        if len(found) == 2 and not isinstance(found[0], date | time):
-            return found[0]
+        if len(parsed) == 2 and not isinstance(parsed[0], date | time):
+            return parsed[0]
     return text
 
 
 def table_of(key: str) -> str | None:
-    """The table of arguments that ``key`` is an entry of."""
+    """Returns the table in ``TABLES`` that has the dotted name ``key`` as an entry, or None."""
     return next((table for table in TABLES if key.startswith(f"{table}.")), None)
 
 
 def _setting_value(field: str, text: str) -> object:
-    """For a text field, 5 is the string "5"."""
+    """Parses a value of ``--set``. For a setting that is a string, 5 stays the string "5"."""
     value = parse_value(text)
-    return text.strip() if _is_text(field) and not isinstance(value, str | None) else value
+    return (
+        text.strip() if _is_string_setting(field) and not isinstance(value, str | None) else value
+    )
 
 
-def _is_text(key: str) -> bool:
-    """Whether the field is a string, so that ``ZPALA_NAME=5`` means "5"."""
-    known = dict(fields()).get(key)
-    annotation = None if known is None else known.annotation
+def _is_string_setting(key: str) -> bool:
+    """Returns whether the setting is a string or a path, so that ``ZPALA_NAME=5`` means "5"."""
+    field = dict(fields()).get(key)
+    annotation = None if field is None else field.annotation
     return (
         annotation != get_args(Schedule)[0]
         and get_origin(annotation) not in (dict, tuple)
@@ -195,20 +220,22 @@ def _is_text(key: str) -> bool:
 
 
 def _toml_values(text: str) -> list[object]:
-    found: list[object] = restore_none(tomllib.loads(f"values = {text}")["values"])
-    return found
+    parsed: list[object] = restore_none(tomllib.loads(f"values = {text}")["values"])
+    return parsed
 
 
 def _python_values(text: str) -> list[object]:
-    """Parses a Python literal. Bare words are text, except the constants of Python and TOML."""
+    """Parses a Python list. Bare words become strings, except constants such as true and None."""
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # about escapes such as "\\d"
+        warnings.simplefilter("ignore")  # Python warns about unknown escapes such as "\\d".
         tree = ast.parse(text, mode="eval")
-    found: list[object] = _plain(ast.literal_eval(_Words().visit(tree)))
-    return found
+    parsed: list[object] = _tuples_to_lists(ast.literal_eval(_BareWordsToConstants().visit(tree)))
+    return parsed
 
 
-class _Words(ast.NodeTransformer):
+class _BareWordsToConstants(ast.NodeTransformer):
+    """Replaces each bare word in a syntax tree with a constant or a string."""
+
     CONSTANTS: Final = {
         "true": True,
         "false": False,
@@ -221,12 +248,16 @@ class _Words(ast.NodeTransformer):
         return ast.Constant(self.CONSTANTS.get(node.id, node.id))
 
 
-def _plain(value: Any) -> Any:
-    """``value`` with lists instead of tuples. Raises ValueError for types that a run file can't contain, such as complex."""
+def _tuples_to_lists(value: Any) -> Any:
+    """Returns ``value`` with lists instead of tuples.
+
+    Raises:
+        ValueError: It contains a type that a run file can't hold, such as a complex number.
+    """
     if isinstance(value, list | tuple):
-        return [_plain(entry) for entry in value]
+        return [_tuples_to_lists(entry) for entry in value]
     if isinstance(value, dict):
-        return {key: _plain(entry) for key, entry in value.items()}
+        return {key: _tuples_to_lists(entry) for key, entry in value.items()}
     if value is None or isinstance(value, bool | int | float | str):
         return value
     raise ValueError(f"a run file can't contain {value!r}")

@@ -31,7 +31,8 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-# Values that belong to the algorithm of a preset or run file. With another algorithm they are dropped, as all of [algorithm].
+# A preset or run file tunes these settings for its algorithm. If the run uses another algorithm,
+# they are dropped, like the whole section [algorithm].
 TUNED = (
     "network.hidden_sizes",
     "network.activation",
@@ -44,58 +45,58 @@ TUNED = (
 def load_config(
     run_file: Path | Source | None, overrides: Mapping[str, object], environ: Mapping[str, str]
 ) -> Config:
-    """Merge all sources into one Config. ``overrides`` is the command line: dotted name -> value. Raises ConfigError."""
+    """Merges all sources of settings into one validated ``Config``.
+
+    Args:
+        run_file: The path of a run file, the settings that were read from one, or None.
+        overrides: The settings of the command line, by dotted name.
+        environ: The environment variables.
+
+    Raises:
+        ConfigError: A source can't be read, or a setting is unknown or invalid.
+    """
     sources = [command_line_source(overrides), variables_source(environ)]
     if run_file is not None:
         sources.append(run_file if isinstance(run_file, Source) else file_source(run_file))
     for source in sources:
         check_keys(source)
         check_values(source)
-    preset = next(
-        (
-            value
-            for source in sources
-            for value in [source.values.get("preset")]
-            if value is not None
-        ),
-        None,
-    )
-    if preset is not None:
-        sources.append(
-            preset_source(
-                preset,
-                next(source for source in sources if source.values.get("preset") is not None),
-            )
-        )
+    with_preset = [source for source in sources if source.values.get("preset") is not None]
+    if with_preset:
+        sources.append(preset_source(with_preset[0].values["preset"], with_preset[0]))
         check_keys(sources[-1])
-    name, kind = _algorithm(sources)
-    defaults = Source(f"DEFAULTS of {file_label(name)}", kind.DEFAULTS, {})
+    name, algorithm = _choose_algorithm(sources)
+    defaults = Source(f"DEFAULTS of {file_label(name)}", algorithm.DEFAULTS, {})
     check_keys(defaults)
-    sources = [*_without_values_for_others(sources, file_label(name), kind), defaults]
+    sources = [*_without_values_for_others(sources, file_label(name), algorithm), defaults]
 
     tree: dict[str, Any] = {"algorithm": {}}
     origin: dict[str, Source] = {}
     for source in reversed(sources):
-        check_algorithm_keys(source, file_label(name), kind)
+        check_algorithm_keys(source, file_label(name), algorithm)
         for key, value in source.values.items():
             origin[key] = source
             _put(tree, key, value)
     tree["algorithm"]["name"] = name
     try:
-        tree["algorithm"] = kind.Settings.model_validate(tree["algorithm"])
+        tree["algorithm"] = algorithm.Settings.model_validate(tree["algorithm"])
         return Config.model_validate(tree)
     except ValidationError as error:
-        raise ConfigError(explain_invalid_value(error, origin, kind.Settings)) from None
-    except Exception as error:  # from a check of the user's own settings
+        raise ConfigError(explain_invalid_value(error, origin, algorithm.Settings)) from None
+    except Exception as error:  # A validator in the user's own settings has raised it.
         from zpala.system.user_code.imports import raised_at
 
         raise ConfigError(
-            f"{file_label(name)}: invalid settings: {type(error).__name__}: {error}{raised_at(error)}."
+            f"{file_label(name)}: invalid settings: {type(error).__name__}: "
+            f"{error}{raised_at(error)}."
         ) from error
 
 
-def _algorithm(sources: Sequence[Source]) -> tuple[str, type[Algorithm]]:
-    """Name and class of the run's algorithm, by default A2C. The path of a file is absolute."""
+def _choose_algorithm(sources: Sequence[Source]) -> tuple[str, type[Algorithm]]:
+    """Returns the name and the class of the run's algorithm, which is A2C by default.
+
+    If the name has the path of a file, the path is made absolute.
+    """
     from zpala.rl.registry import find_algorithm
 
     source = next(
@@ -110,66 +111,82 @@ def _algorithm(sources: Sequence[Source]) -> tuple[str, type[Algorithm]]:
 
 
 def _without_values_for_others(
-    sources: Sequence[Source], name: str, kind: type[Algorithm]
+    sources: Sequence[Source], name: str, algorithm: type[Algorithm]
 ) -> list[Source]:
-    """``sources`` without the values that the run file or preset has for another algorithm, which a log line names.
+    """Returns ``sources`` without the values that were tuned for another algorithm.
 
-    A subclass keeps the values of its parent. So do values without any algorithm's name.
+    A run file or preset may name another algorithm than the one that the run uses. Its values for
+    that algorithm are dropped, and a warning lists them. They are kept if ``algorithm`` is a
+    subclass of that one, or if neither the source nor one below it names an algorithm.
+
+    Args:
+        sources: The sources, with the highest precedence first.
+        name: Name of the run's algorithm, for the warning.
+        algorithm: Class of the run's algorithm.
     """
-    asked = next(
-        (
-            source.values["algorithm.name"]
-            for source in sources
-            if "algorithm.name" in source.values
-        ),
-        None,
-    )
+    names = [
+        source.values["algorithm.name"] for source in sources if "algorithm.name" in source.values
+    ]
+    requested = names[0] if names else None
     kept: list[Source] = []
-    dropped: list[tuple[str, str, set[str]]] = []
-    chosen_for: object = None
-    for source in reversed(sources):  # the preset first
-        chosen_for = source.values.get("algorithm.name", chosen_for)
-        if source.name and chosen_for not in (None, asked) and not _is_a(kind, str(chosen_for)):
-            tuned = {*TUNED, "environment.num_envs"} if source.name.startswith("preset ") else TUNED
-            keys = {key for key in source.values if key.startswith("algorithm.") or key in tuned}
+    dropped_keys: set[str] = set()
+    dropped_sources: list[str] = []
+    other_algorithms: list[str] = []
+    tuned_for: object = None
+    for source in reversed(sources):  # The preset comes first.
+        tuned_for = source.values.get("algorithm.name", tuned_for)
+        if (
+            source.name
+            and tuned_for not in (None, requested)
+            and not _is_subclass(algorithm, str(tuned_for))
+        ):
+            keys = _tuned_keys(source)
             if keys:
-                dropped.append((source.name, file_label(str(chosen_for)), keys))
-            source = Source(
-                source.name,
-                {key: value for key, value in source.values.items() if key not in keys},
-                source.places,
-            )
+                dropped_keys |= keys
+                dropped_sources.insert(0, source.name)
+                other_algorithms.insert(0, file_label(str(tuned_for)))
+            values = {key: value for key, value in source.values.items() if key not in keys}
+            source = Source(source.name, values, source.places)
         kept.insert(0, source)
-    given = {key for source in kept for key in source.values}
-    known = {key for key, _ in fields(kind.Settings)} - given
-    if missed := sorted({key for *_, keys in dropped for key in keys} & known):
-        files, others = (
-            " and ".join(dict.fromkeys(each))
-            for each in zip(*((file, other) for file, other, _ in reversed(dropped)), strict=True)
-        )
+
+    given_keys = {key for source in kept for key in source.values}
+    keys_with_default = {key for key, _ in fields(algorithm.Settings)} - given_keys
+    if unused_keys := sorted(dropped_keys & keys_with_default):
         _log.warning(
             "%s starts from its own defaults. Not used: the values for %s in %s (%s)",
             name,
-            others,
-            files,
-            ", ".join(missed),
+            " and ".join(dict.fromkeys(other_algorithms)),
+            " and ".join(dict.fromkeys(dropped_sources)),
+            ", ".join(unused_keys),
         )
     return kept
 
 
-def _is_a(kind: type[Algorithm], name: str) -> bool:
-    """Whether ``kind`` is the algorithm ``name`` or a subclass of it."""
+def _tuned_keys(source: Source) -> set[str]:
+    """Returns the dotted names in a run file or preset whose values depend on its algorithm."""
+    tuned = set(TUNED)
+    if source.name.startswith("preset "):
+        tuned.add("environment.num_envs")
+    return {key for key in source.values if key.startswith("algorithm.") or key in tuned}
+
+
+def _is_subclass(algorithm: type[Algorithm], name: str) -> bool:
+    """Returns whether ``algorithm`` is the algorithm called ``name``, or a subclass of it."""
     from zpala.rl.registry import find_algorithm
 
-    if is_stored_object(name):  # each stored copy is a class of its own
-        return file_label(name) in [base.__name__ for base in kind.__mro__]
+    if is_stored_object(name):  # Each stored copy is a distinct class, so compare the names.
+        return file_label(name) in [base.__name__ for base in algorithm.__mro__]
     try:
-        return issubclass(kind, find_algorithm(name))
+        return issubclass(algorithm, find_algorithm(name))
     except ConfigError:
         return False
 
 
 def _put(tree: dict[str, Any], key: str, value: object) -> None:
+    """Stores ``value`` in the nested dict ``tree`` under the dotted name ``key``.
+
+    A table such as ``environment.args`` is merged with the entries that are already there.
+    """
     section, _, field = key.partition(".")
     if not field:
         tree[section] = value

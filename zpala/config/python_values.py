@@ -1,4 +1,4 @@
-"""Converts the values that a Python program passes as settings into those of a run file: numbers, strings, lists and tables."""
+"""Converts the settings that a Python program passes to the types that a run file can hold."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ _LISTS_OF_CODE = ("environment.wrappers", "run.callbacks")
 
 
 def as_settings(values: Mapping[str, object]) -> dict[str, object]:
-    """Returns ``values``, which are by dotted name, with names in place of functions, classes and callbacks, and all others ``plain``.
+    """Returns ``values``, which are settings by dotted name, in a form that a run file can hold.
+
+    Functions, classes and callbacks are replaced with names by which a node can load them. All
+    other values are converted by ``to_builtin_types``.
 
     Raises:
         ConfigError: A value has no such form, or can't be pickled.
@@ -38,27 +41,37 @@ def as_settings(values: Mapping[str, object]) -> dict[str, object]:
         entries.update({f"{field}[{index}]": entry for index, entry in enumerate(value)})
 
     code = {
-        place: found
+        place: code_object
         for place, value in entries.items()
-        if (found := _code(place, value)) is not None
+        if (code_object := _code_object(place, value)) is not None
     }
     names = names_of(code)
-    settings = {place: names.get(place) or plain(place, value) for place, value in entries.items()}
+    settings = {
+        place: names.get(place) or to_builtin_types(place, value)
+        for place, value in entries.items()
+    }
     for field, value in lists.items():
         settings[field] = [settings.pop(f"{field}[{index}]") for index in range(len(value))]
     return settings
 
 
-def plain(place: str, value: object) -> Any:
-    """Returns ``value`` with Python's own numbers, strings in place of paths, and lists in place of arrays, tensors and tuples.
+def to_builtin_types(place: str, value: object) -> Any:
+    """Returns ``value`` made only of Python's built-in types.
+
+    NumPy's numbers become Python's, paths become strings, and arrays, tensors and tuples become
+    lists.
+
+    Args:
+        place: Name of the setting, with which an error message begins.
+        value: The value to convert.
 
     Raises:
-        ConfigError: ``value`` contains another object. The message begins with ``place``.
+        ConfigError: ``value`` contains an object that can't be converted.
     """
     if isinstance(value, np.floating):
         return float(value)
     if isinstance(value, np.generic | np.ndarray | torch.Tensor):
-        return plain(place, value.tolist())
+        return to_builtin_types(place, value.tolist())
     if isinstance(value, Enum) and isinstance(value, str | int):
         return value.value
     if value is None or isinstance(value, str | int | float | date | time):
@@ -66,37 +79,48 @@ def plain(place: str, value: object) -> Any:
     if isinstance(value, os.PathLike):
         return os.fspath(value)
     if isinstance(value, list | tuple | range):
-        return [plain(f"{place}[{index}]", entry) for index, entry in enumerate(value)]
+        return [to_builtin_types(f"{place}[{index}]", entry) for index, entry in enumerate(value)]
     if isinstance(value, Mapping):
-        return {plain(place, key): plain(f"{place}.{key}", entry) for key, entry in value.items()}
-    kind = type(value).__name__
+        return {
+            to_builtin_types(place, key): to_builtin_types(f"{place}.{key}", entry)
+            for key, entry in value.items()
+        }
+    type_name = type(value).__name__
     if place == "environment.id":
         raise ConfigError(
-            f"env: can't be an object of the type {kind}. Give a function that creates it: env=lambda: {kind}(...)."
+            f"env: can't be an object of the type {type_name}. Give a function that creates it: "
+            f"env=lambda: {type_name}(...)."
         )
     raise ConfigError(
-        f"{place}: can't be a {kind}. Use numbers, strings, lists and dicts, or bind it in your own code: env=lambda: Mine(argument)."
+        f"{place}: can't be a {type_name}. Use numbers, strings, lists and dicts, or bind it in "
+        "your own code: env=lambda: Mine(argument)."
     )
 
 
 def _shipped_name(value: object) -> object:
-    """Returns "ppo" for the class ``PPO``, and all values but shipped algorithms unchanged."""
+    """Returns the name of a built-in algorithm, such as "ppo" for ``PPO``, or else ``value``."""
     return next((name for name, algorithm in ALGORITHMS.items() if algorithm is value), value)
 
 
-def _code(place: str, value: object) -> Any:
-    """Returns the object that needs a name for the setting ``place``, or None if ``value`` is data or a name already."""
+def _code_object(place: str, value: object) -> Any:
+    """Returns the function, class or other object that the setting ``place`` needs a name for.
+
+    The result is None if ``value`` is data, or is already a name that a node can load.
+    """
     if place in TABLES or table_of(place) is not None:
         return None
     if isinstance(value, str):
         if place == "environment.id" and _is_registered_by_program(value):
-            return value  # its pickle includes the registration
+            return value  # Its pickle includes the registration.
         return script_attribute(value)
     return value if callable(value) or isinstance(value, Callback) else None
 
 
 def _is_registered_by_program(env_id: str) -> bool:
-    """Returns whether ``env_id`` is in Gymnasium's registry with a class or function in place of an importable name."""
+    """Returns whether ``env_id`` is registered with an entry point that a node can't import.
+
+    Such an entry point is a class or function itself, or a name in the main script.
+    """
     if env_id not in gymnasium.registry:
         return False
     entry_point = gymnasium.registry[env_id].entry_point

@@ -1,9 +1,11 @@
-"""The settings of a run with their defaults and descriptions: one class for each section of the run file, and ``Config`` for all.
+"""The settings of a run, with their defaults and descriptions.
 
-``[algorithm]`` has the settings of the algorithm that it names. Its class declares them, in ``zpala/rl/algorithms/``, as a subclass of
-``zpala.rl.learning.hyperparameters.AlgorithmSettings``. Those of ``[gossip]`` are in ``zpala/gossip/settings.py``.
+Each section of the run file has one class, and ``Config`` combines them. Two sections are declared
+elsewhere: ``[gossip]`` in ``zpala/gossip/settings.py``, and ``[algorithm]`` by the algorithm that
+it names, in ``zpala/rl/algorithms/``.
 
-Names contain the unit: ``_s`` seconds, ``env_steps`` agent decisions. ``examples/settings.md`` is generated from these classes.
+A name contains its unit: ``_s`` means seconds, and ``env_steps`` means decisions of the agent. The
+manual's reference of settings is generated from these classes.
 """
 
 from __future__ import annotations
@@ -35,102 +37,112 @@ from zpala.system.user_code.files import absolute_file, file_label
 if TYPE_CHECKING:
     from zpala.rl.environments.atari import AtariSettings
 
-# The shipped networks; ``zpala.rl.models.trunks`` has them.
+# The names of the built-in networks, which ``zpala.rl.models.trunks`` defines.
 NETWORK_NAMES = ("auto", "mlp", "nature_cnn", "nips_cnn", "impala_resnet")
 
 
-def _separated(value: Any) -> Any:
-    """``"trunk,value"`` and ``["trunk,value"]`` as ``["trunk", "value"]``."""
+def _split_names(value: Any) -> Any:
+    """Splits ``"trunk,value"`` or ``["trunk,value"]`` into ``["trunk", "value"]``."""
     texts = [value] if isinstance(value, str) else value
     if not isinstance(texts, list | tuple) or not all(isinstance(text, str) for text in texts):
         return value
     return [name for text in texts for name in text.replace(",", " ").split()]
 
 
-# Parameters of a network, or parts that have them, with wildcards: "trunk", "*.bias".
-Patterns = Annotated[tuple[str, ...], BeforeValidator(_separated)]
+# Names of a network's parameters or submodules, which may have wildcards: "trunk", "*.bias".
+Patterns = Annotated[tuple[str, ...], BeforeValidator(_split_names)]
 
 
-def _metric(name: str) -> str:
+def _check_metric_name(name: str) -> str:
+    if name == "return":
+        raise ValueError("use target_return")
     if not name.startswith("env/"):
-        raise ValueError(
-            "use target_return"
-            if name == "return"
-            else "expected return or a metric of the environment, such as env/is_success"
-        )
+        raise ValueError("expected return or a metric of the environment, such as env/is_success")
     return name
 
 
-def _bound(bound: object) -> float | str:
-    """The bound of a target in one spelling: 0.9 or "<= 10.0"."""
+def _normalize_bound(bound: object) -> float | str:
+    """Returns the bound of a target in its standard spelling, such as 0.9 or "<= 10.0"."""
     comparison, value = parse_bound(bound)
     return f"{comparison} {value}" if comparison else value
 
 
 class RunConfig(Section):
+    """The section ``[run]``: seed, budget, targets, evaluations, logs and checkpoints."""
+
     seed: int = Field(
         1,
         ge=0,
         lt=2**31,
-        description="Root seed; nodes, actors and environments derive theirs from it.",
+        description="Root seed. Nodes, actors and environments derive their seeds from it.",
     )
     total_env_steps: int = Field(
         1_000_000,
         ge=1,
-        description="Budget of all nodes together, in env_steps (agent decisions, not frames). The last rollouts may exceed it.",
+        description="Budget of all nodes together, in env_steps (agent decisions, not frames). "
+        "The last rollouts may exceed it.",
     )
     target_return: float | None = Field(
         None,
-        description="Stop when the mean raw return of the cluster's last 100 episodes reaches this value.",
+        description="Stop when the mean raw return of the cluster's last 100 episodes reaches "
+        "this value.",
     )
     target: dict[
-        Annotated[str, AfterValidator(_metric)],
-        Annotated[float | str, BeforeValidator(_bound)] | None,
+        Annotated[str, AfterValidator(_check_metric_name)],
+        Annotated[float | str, BeforeValidator(_normalize_bound)] | None,
     ] = Field(
         default_factory=dict,
-        max_length=METRICS_MAX - 1,  # the return may be another one
-        description='Stop when metrics of the environment reach these means, such as "<= 10" or ">= 0.9"; '
-        "--target 'env/waiting_time<=10' sets one. With several targets, all must be reached.",
+        max_length=METRICS_MAX - 1,  # One place stays free for the return.
+        description="Stop when metrics of the environment reach these means, such as '<= 10' or "
+        "'>= 0.9'. --target 'env/waiting_time<=10' sets one. With several targets, all must be "
+        "reached.",
     )
     directory: Path | None = Field(
         None, description="Run directory; by default a new one under runs/."
     )
     init_from: Path | None = Field(
         None,
-        description="Start a new run with the weights and observation statistics of this one: a run directory, a node's folder or a "
-        "checkpoint. A run that resumes ignores it.",
+        description="Start a new run with the weights and observation statistics of an earlier "
+        "run: its directory, a node's folder or a checkpoint. A run that resumes ignores this "
+        "setting.",
     )
     init_parts: Patterns = Field(
         (),
-        description="Take only these parts of the network from init_from, such as trunk or *.bias; the others start anew.",
+        description="Take only these parts of the network from init_from, such as trunk or "
+        "*.bias. The other parts get new initial weights.",
     )
     eval_every: int | None = Field(
         None,
         ge=1,
-        description="Evaluate the model after every so many env_steps of all nodes together, and keep the best one.",
+        description="Evaluate the model every N env_steps of all nodes together, and keep the "
+        "best model.",
     )
-    eval_episodes: int = Field(10, ge=1, description="Episodes of each evaluation.")
+    eval_episodes: int = Field(10, ge=1, description="Number of episodes in each evaluation.")
     eval_envs: int | None = Field(
         None,
         ge=1,
         le=16,
-        description="Environments of each evaluation, in addition to those of training. By default 1 with workers, else num_envs up to 16.",
+        description="Number of environments in each evaluation, in addition to those of "
+        "training. By default 1 with workers, otherwise num_envs but at most 16.",
     )
     eval_args: dict[str, Any] = Field(
         default_factory=dict,
-        description="Arguments of the environment that differ in evaluations; --eval-arg key=value sets one.",
+        description="Arguments of the environment that differ in evaluations; --eval-arg "
+        "key=value sets one.",
     )
     best_by: Annotated[str, AfterValidator(lambda text: str(parse_measure(text)))] = Field(
         "max return",
-        description="The measure by which an evaluation is better, such as 'min env/waiting_time'.",
+        description="The measure that chooses the best model among the evaluations, such as 'min "
+        "env/waiting_time'.",
     )
     eval_patience: int | None = Field(
-        None, ge=1, description="Stop after so many evaluations in a row without a better one."
+        None, ge=1, description="Stop after N evaluations in a row without an improvement."
     )
     log_interval_s: float = Field(
         10.0,
         gt=0,
-        description="Interval of metrics and progress lines. It is shorter in the first half minute.",
+        description="Seconds between two rows of metrics and progress lines. The interval is "
+        "shorter in the first half minute.",
     )
     wandb: str | None = Field(
         None,
@@ -138,31 +150,39 @@ class RunConfig(Section):
         description="Weights & Biases project that gets the metrics; needs the extra wandb.",
     )
     checkpoint_interval_s: float = Field(
-        300.0, gt=0, description="Interval of checkpoints; the end of a run always writes one."
+        300.0,
+        gt=0,
+        description="Seconds between two checkpoints. The end of a run always writes one.",
     )
     checkpoint_keep_h: float = Field(
         6.0,
         gt=0,
-        description="Keep one older checkpoint per this many hours, besides the last three and the best.",
+        description="Keep one older checkpoint for every N hours, besides the last three and the "
+        "best.",
     )
     deterministic: bool = Field(
         False,
-        description="One node only: the same seed gives identical results, also after resuming (dqn, sac: unless keep_replay is false). "
-        "Checkpoints follow checkpoint_updates.",
+        description="Make the same seed give identical results, also after resuming (dqn, sac: "
+        "unless keep_replay is false). This works with one node only. Checkpoints then follow "
+        "checkpoint_updates.",
     )
     checkpoint_updates: int = Field(
         1_000,
         ge=1,
-        description="With deterministic: updates between checkpoints. Each checkpoint restarts all environments.",
+        description="Number of updates between two checkpoints of a deterministic run. Each "
+        "checkpoint restarts all environments.",
     )
 
     callbacks: tuple[str, ...] = Field(
         (),
-        description="Your own subclasses of zpala.Callback, which run during training: path/to/mine.py:Class or module:Class, each with "
-        "arguments if needed: mine.py:Curriculum(step=0.1).",
+        description="Your own subclasses of zpala.Callback, which run during training: "
+        "path/to/mine.py:Class or module:Class, each with arguments if needed: "
+        "mine.py:Curriculum(step=0.1).",
     )
 
-    _home = field_validator("directory")(lambda path: None if path is None else user_path(path))
+    _expand_home = field_validator("directory")(
+        lambda path: None if path is None else user_path(path)
+    )
 
     @field_validator("callbacks")
     @classmethod
@@ -182,29 +202,31 @@ class RunConfig(Section):
         for name in ("eval_patience", "eval_args"):
             if getattr(self, name) and self.eval_every is None:
                 raise ValueError(
-                    f"{name} has no effect without eval_every, the env_steps between two evaluations. Set it, too"
+                    f"{name} has no effect without eval_every, the env_steps between two "
+                    "evaluations. Set it, too"
                 )
         if self.measure != Measure(RETURN) and self.eval_every is None:
             raise ValueError(
-                "best_by has no effect without eval_every, the env_steps between two evaluations. Set it, too"
+                "best_by has no effect without eval_every, the env_steps between two "
+                "evaluations. Set it, too"
             )
         return self
 
     @model_validator(mode="after")
     def _check_directions(self) -> RunConfig:
-        _ = self.targets
+        _ = self.targets  # It raises if a target doesn't say whether lower or higher is better.
         return self
 
     @field_validator("init_from")
     @classmethod
-    def _resolved(cls, path: Path | None) -> Path | None:
-        """Without links, because the new run changes runs/latest."""
+    def _resolve_links(cls, path: Path | None) -> Path | None:
+        """Resolves symbolic links now, because the new run changes the link runs/latest."""
         return None if path is None else user_path(path).resolve()
 
     @field_validator("target")
     @classmethod
-    def _sorted(cls, target: dict[str, float | str | None]) -> dict[str, float | str | None]:
-        """In the same order on all nodes, without those that the command line has set to none."""
+    def _sort_targets(cls, target: dict[str, float | str | None]) -> dict[str, float | str | None]:
+        """Sorts the targets, so that all nodes have the same order, and drops those set to none."""
         return {name: value for name, value in sorted(target.items()) if value is not None}
 
     @property
@@ -214,7 +236,7 @@ class RunConfig(Section):
 
     @property
     def targets(self) -> list[Target]:
-        """All targets, that of the return first."""
+        """All targets of the run. The target for the return, if there is one, comes first."""
         targets = [
             parse_target(name, bound, self.measure)
             for name, bound in self.target.items()
@@ -226,10 +248,13 @@ class RunConfig(Section):
 
 
 class EnvironmentConfig(Section):
+    """The section ``[environment]``: which environment to train on, and how to step it."""
+
     id: str = Field(
         "CartPole-v1",
         min_length=1,
-        description="Gymnasium id, package:id, Atari id, module:factory or path/to/file.py:factory.",
+        description="Gymnasium id, package:id, Atari id, module:factory or "
+        "path/to/file.py:factory.",
     )
     args: dict[str, Any] = Field(
         default_factory=dict,
@@ -237,26 +262,30 @@ class EnvironmentConfig(Section):
     )
     wrappers: tuple[str, ...] = Field(
         (),
-        description="Wrappers of single environments, the innermost first: a name of gymnasium.wrappers, module:Class or "
-        "path/to/file.py:Class, each with arguments if needed: FrameStackObservation(stack_size=4). Reported returns stay those of the "
+        description="Wrappers of single environments, the innermost first: a name of "
+        "gymnasium.wrappers, module:Class or path/to/file.py:Class, each with arguments if "
+        "needed: FrameStackObservation(stack_size=4). Reported returns stay those of the "
         "environment without them.",
     )
     num_envs: int = Field(
         16,
         ge=1,
         le=65_536,
-        description="Number of environments per node. With a2c and nstep_q, nodes divide those that would take turns.",
+        description="Number of environments per node. With a2c and nstep_q, if a node would have "
+        "to step them in turns, the nodes divide this number among themselves.",
     )
     workers: Annotated[int, Field(ge=0, le=1024)] | Literal["auto"] = Field(
         "auto",
-        description="Processes that step a node's environments; 0: the node does it; auto: one for each environment if steps are slow.",
+        description="Number of processes that step a node's environments. 0: the node steps them "
+        "itself. auto: one process for each environment if steps are slow.",
     )
     sticky_action_probability: float = Field(
         0.0, ge=0, lt=1, description="Atari: probability that the last action is repeated."
     )
     life_loss: bool = Field(
         False,
-        description="Atari: treat a lost life as terminated when learning. Reported returns still cover whole episodes.",
+        description="Atari: treat a lost life as terminated when learning. Reported returns "
+        "still cover whole episodes.",
     )
     max_episode_steps: int | None = Field(
         None,
@@ -266,20 +295,21 @@ class EnvironmentConfig(Section):
     timeout_s: float = Field(
         60.0,
         gt=0,
-        description="Timeout of one step or reset. It adapts to environments that have been slower before.",
+        description="Timeout of one step or reset, in seconds. It adapts to environments that "
+        "have been slower before.",
     )
     crash_penalty: float | None = Field(
         None,
         ge=0,
         allow_inf_nan=False,
-        description="Makes a crash of the simulator a terminal step with the reward -crash_penalty, for crashes that actions cause. "
-        "Without it, the episode is truncated.",
+        description="Makes a crash of the simulator a terminal step with the reward "
+        "-crash_penalty, for crashes that actions cause. Without it, the episode is truncated.",
     )
 
     @field_validator("id")
     @classmethod
-    def _absolute(cls, name: str) -> str:
-        """Run directories can be read from any working directory, so paths become absolute."""
+    def _make_id_absolute(cls, name: str) -> str:
+        """Makes a file's path absolute, so that the run works from any working directory."""
         return absolute_file(name)
 
     @field_validator("wrappers")
@@ -294,20 +324,20 @@ class EnvironmentConfig(Section):
 
     @property
     def label(self) -> str:
-        """The id without the folder of a file."""
+        """The id for messages. If the id names a file, the file's folder is left out."""
         return file_label(self.id)
 
     @property
     def worker_count(self) -> int:
-        """The number of workers. It is 0 as long as "auto" is not decided, see ``Config.with_workers``."""
+        """The number of workers. "auto" counts as 0 until ``Config.with_workers`` replaces it."""
         return 0 if self.workers == "auto" else self.workers
 
     def with_args(self, args: Mapping[str, Any]) -> EnvironmentConfig:
-        """These settings with further arguments, or other values of them."""
+        """Returns a copy in which ``args`` add to or replace the environment's arguments."""
         return self.model_copy(update={"args": {**self.args, **args}})
 
     def options(self) -> dict[str, Any]:
-        """Keyword arguments for ``environment_spec`` and ``make_environments`` of ``zpala.rl.environments``."""
+        """Returns the keyword arguments for ``environment_spec`` and ``make_environments``."""
         return {
             "args": self.args,
             "atari": self.atari_settings(),
@@ -318,7 +348,7 @@ class EnvironmentConfig(Section):
         }
 
     def atari_settings(self) -> AtariSettings:
-        """The Atari settings for ``zpala.rl``."""
+        """Returns the settings that apply to Atari games, in the form that ``zpala.rl`` takes."""
         from zpala.rl.environments.atari import AtariSettings
 
         return AtariSettings(
@@ -327,10 +357,12 @@ class EnvironmentConfig(Section):
 
 
 class NetworkConfig(Section):
+    """The section ``[network]``: the architecture of the neural network."""
+
     name: str = Field(
         "auto",
-        description="auto (nature_cnn for images, mlp for vectors), mlp, nature_cnn, nips_cnn, impala_resnet, or your own: "
-        "path/to/mine.py:Class or module:Class.",
+        description="auto (nature_cnn for images, mlp for vectors), mlp, nature_cnn, nips_cnn, "
+        "impala_resnet, or your own: path/to/mine.py:Class or module:Class.",
     )
     args: dict[str, Any] = Field(
         default_factory=dict,
@@ -338,12 +370,14 @@ class NetworkConfig(Section):
     )
     separate_critic: bool | Literal["auto"] = Field(
         "auto",
-        description="Separate network trunks for policy and value; auto: only for the mlp without an LSTM.",
+        description="Use separate network trunks for policy and value. auto: only for the mlp "
+        "without an LSTM.",
     )
     lstm_size: int = Field(
         0,
         ge=0,
-        description="Units of an LSTM between trunk and heads, whose state resets with each episode; 0: none.",
+        description="Number of units of an LSTM between trunk and heads. Its state resets with "
+        "each episode. 0: no LSTM.",
     )
     normalize_observations: bool = Field(
         False,
@@ -351,7 +385,8 @@ class NetworkConfig(Section):
     )
     squash_actions: bool = Field(
         False,
-        description="Box actions: use a tanh-squashed Gaussian instead of clipping a Gaussian; sac always does.",
+        description="Box actions: use a tanh-squashed Gaussian instead of clipping a Gaussian; "
+        "sac always does.",
     )
     dueling: bool = Field(
         False, description="Q-learning: dueling network (state value plus advantages)."
@@ -363,50 +398,60 @@ class NetworkConfig(Section):
     hidden_sizes: tuple[Annotated[int, Field(ge=1)], ...] = Field(
         (64, 64), min_length=1, description="Widths of the hidden layers of the mlp."
     )
-    activation: Literal["tanh", "relu"] = Field("tanh", description="Activation of the mlp.")
+    activation: Literal["tanh", "relu"] = Field(
+        "tanh", description="Activation function of the mlp."
+    )
     freeze: Patterns = Field(
         (),
-        description="Parts of the network that never change, such as trunk or *.bias. inputs.normalizer: the statistics of observations.",
+        description="Parts of the network that training doesn't change, such as trunk or *.bias. "
+        "The part inputs.normalizer holds the statistics of observations.",
     )
     initial_weights: Literal["orthogonal", "contrast"] = Field(
         "orthogonal",
-        description="contrast: zero-mean filters, and a ten times larger first layer; for nature_cnn and nips_cnn.",
+        description="How the weights are initialised. contrast: zero-mean filters and a ten "
+        "times larger first layer, for nature_cnn and nips_cnn.",
     )
 
     @field_validator("name")
     @classmethod
     def _check_name(cls, name: str) -> str:
-        return _shipped_or_own(name)
+        return _check_network_name(name)
 
     def values(self) -> dict[str, Any]:
-        """Keyword arguments of ``build_network``."""
+        """Returns the keyword arguments for ``build_network``."""
         values = self.model_dump(exclude={"initial_weights", "lstm_size", "freeze"})
         core = {"core": "lstm", "core_size": self.lstm_size} if self.lstm_size else {"core": "none"}
         return {**values, **core, "contrast": self.initial_weights == "contrast"}
 
 
 class NodeConfig(Section):
+    """The section ``[node]``: a node's device, limits, address and key."""
+
     device: str = Field(
         "auto",
         pattern=r"^(auto|cpu|cuda(:\d+)?)$",
-        description="cpu, cuda or cuda:1; auto: CUDA if available. The nodes of a machine take its GPUs in turn.",
+        description="cpu, cuda or cuda:1; auto: CUDA if available. The nodes of a machine take "
+        "its GPUs in turn.",
     )
     compile: bool | Literal["auto"] = Field(
         "auto",
-        description="Compile the steps of acting and learning on the CPU, with shipped algorithms and the mlp; needs a C++ compiler. "
-        "auto: if that shortens the run, and not with run.deterministic.",
+        description="Compile the steps of acting and learning on the CPU, with shipped "
+        "algorithms and the mlp; needs a C++ compiler. auto: if that shortens the run, and not "
+        "with run.deterministic.",
     )
     cuda_graphs: bool = Field(
         True, description="Use CUDA graphs on a GPU, with shipped algorithms and networks."
     )
     threads: Annotated[int, Field(ge=1)] | Literal["auto"] = Field(
         "auto",
-        description="Threads of PyTorch and ALE; auto: cores (or quota) / nodes here, 1 for vector observations.",
+        description="Number of threads of PyTorch and of the Atari emulator. auto: this "
+        "machine's cores (or CPU quota) divided by its nodes, or 1 for vector observations.",
     )
     max_memory_mb: Annotated[int, Field(ge=1)] | Literal["auto"] = Field(
         "auto",
-        description="Memory limit in MB; above it the node saves a checkpoint and stops. auto: when all processes together use 90 % of the "
-        "memory of the machine or its control group, or all but 2 GB.",
+        description="Memory limit in MB; above it the node saves a checkpoint and stops. auto: "
+        "when all processes together use 90 % of the memory of the machine or its control group, "
+        "or all but 2 GB.",
     )
     key: Path | None = Field(
         None,
@@ -414,46 +459,52 @@ class NodeConfig(Section):
     )
     insecure: bool = Field(
         False,
-        description="Allow connections from other machines without keys: unencrypted and unauthenticated.",
+        description="Allow connections from other machines without keys: unencrypted and "
+        "unauthenticated.",
     )
     metrics_port: int | None = Field(
         None,
         ge=1,
         le=65_535,
-        description="HTTP port for Prometheus (/metrics) and Kubernetes probes (/healthz, /readyz). "
-        "With zpala launch it is that of the first node, and the others count up.",
+        description="HTTP port for Prometheus (/metrics) and Kubernetes probes (/healthz, "
+        "/readyz). With zpala launch it is that of the first node, and the others count up.",
     )
     listen: str | None = Field(
         None,
-        description="Address to listen on, host:port; by default all addresses of this machine, or only 127.0.0.1 if hosts.txt has it.",
+        description="Address to listen on, host:port; by default all addresses of this machine, "
+        "or only 127.0.0.1 if hosts.txt has it.",
     )
     name: str | None = Field(
         None,
-        description="This node's name or host:port in hosts.txt; by default the first with this machine's address and an unused port.",
+        description="This node's name or host:port in hosts.txt. By default, the node takes the "
+        "first line with this machine's address and an unused port.",
     )
 
-    _home = field_validator("key")(lambda path: None if path is None else user_path(path))
+    _expand_home = field_validator("key")(lambda path: None if path is None else user_path(path))
 
 
 def _absolute_calls(calls: tuple[str, ...]) -> tuple[str, ...]:
-    """``calls``, such as ``path/to/file.py:Class(1)``, with absolute paths."""
+    """Returns ``calls``, such as ``path/to/file.py:Class(1)``, with absolute paths."""
     return tuple(
         absolute_file(name.strip()) + bracket + rest
         for name, bracket, rest in (text.partition("(") for text in calls)
     )
 
 
-def _shipped_or_own(network: str) -> str:
-    """``network``, with an absolute path if it is the user's own. Raises ValueError if it is neither shipped nor a file or module."""
+def _check_network_name(network: str) -> str:
+    """Checks the name of a network, and returns it. The path of a user's file becomes absolute.
+
+    Raises:
+        ValueError: The name is neither a built-in network nor a class in a file or module.
+    """
     if network in NETWORK_NAMES:
         return network
     module, _, attribute = network.rpartition(":")
     if not module or not attribute.isidentifier():
-        close = (
-            [f"{network}:Class"]
-            if network.endswith(".py")
-            else difflib.get_close_matches(network.lower(), NETWORK_NAMES, n=1, cutoff=0.5)
-        )
+        if network.endswith(".py"):
+            close = [f"{network}:Class"]
+        else:
+            close = difflib.get_close_matches(network.lower(), NETWORK_NAMES, n=1, cutoff=0.5)
         hint = f' (did you mean "{close[0]}"?)' if close else ""
         raise ValueError(
             f"expected {', '.join(NETWORK_NAMES)}, path/to/mine.py:Class or module:Class{hint}"
@@ -472,7 +523,8 @@ class Config(Section):
 
     preset: str | None = Field(
         None,
-        description="Name of a preset: settings for one task. zpala config presets lists them.",
+        description="Name of a preset, which has tuned settings for one task. zpala config "
+        "presets lists them.",
     )
     run: RunConfig = RunConfig()
     environment: EnvironmentConfig = EnvironmentConfig()
@@ -484,7 +536,7 @@ class Config(Section):
     @field_validator("algorithm", mode="before")
     @classmethod
     def _settings_by_name(cls, algorithm: object) -> object:
-        """``{"name": "ppo", "epochs": 4}`` becomes ``PPOSettings``."""
+        """Converts a table such as ``{"name": "ppo", "epochs": 4}`` to ``PPOSettings``."""
         if not isinstance(algorithm, Mapping):
             return algorithm
         from zpala.rl.registry import find_algorithm
@@ -493,65 +545,67 @@ class Config(Section):
 
     @field_validator("gossip")
     @classmethod
-    def _absolute(cls, gossip: GossipSettings) -> GossipSettings:
-        """With the absolute path of a topology's file, so that a run can be resumed in any working directory."""
+    def _make_topology_absolute(cls, gossip: GossipSettings) -> GossipSettings:
+        """Makes the path of a topology's file absolute, so that the run can resume anywhere."""
         if not gossip.topology.endswith((".py", ".edges")):
             return gossip
         return gossip.model_copy(update={"topology": os.path.abspath(user_path(gossip.topology))})
 
     @model_validator(mode="after")
-    def _check(self) -> Config:
-        rollout, capacity = (
-            self.algorithm.num_steps * self.environment.num_envs,
-            getattr(self.algorithm, "capacity", None),
-        )
+    def _check_capacity(self) -> Config:
+        rollout = self.algorithm.num_steps * self.environment.num_envs
+        capacity = getattr(self.algorithm, "capacity", None)
         if capacity is not None and capacity < rollout:
             raise ValueError(
-                f"algorithm.capacity = {capacity} is less than one rollout, algorithm.num_steps x environment.num_envs = {rollout}. "
-                f"Set algorithm.capacity to at least {rollout}"
+                f"algorithm.capacity = {capacity} is less than one rollout, algorithm.num_steps x "
+                f"environment.num_envs = {rollout}. Set algorithm.capacity to at least {rollout}"
             )
         return self
 
     def with_workers(self, workers: int) -> Config:
-        """These settings with a number of workers, such as the decision of "auto"."""
+        """Returns a copy with this number of workers, for example once "auto" is decided."""
         return self.model_copy(
             update={"environment": self.environment.model_copy(update={"workers": workers})}
         )
 
     def with_num_envs(self, num_envs: int) -> Config:
-        """These settings with another number of environments, such as one node's share."""
+        """Returns a copy with this number of environments, for example one node's share."""
         return self.model_copy(
             update={"environment": self.environment.model_copy(update={"num_envs": num_envs})}
         )
 
     def own_names(self) -> list[str]:
-        """The settings that may name functions or classes of the user."""
-        called = [
+        """Returns the values of all settings that may name the user's functions or classes."""
+        wrappers_and_callbacks = [
             text.partition("(")[0] for text in (*self.environment.wrappers, *self.run.callbacks)
         ]
-        of_algorithm = [
+        algorithm_names = [
             value
             for value in dict(self.algorithm).values()
             if isinstance(value, str) and ":" in value
         ]
-        return [self.environment.id, self.network.name, *of_algorithm, *called]
+        return [self.environment.id, self.network.name, *algorithm_names, *wrappers_and_callbacks]
 
     def values(self) -> dict[str, object]:
-        """All settings by dotted name, with the types that they have in a run file."""
+        """Returns all settings by dotted name, with the types that they have in a run file."""
         names = [name for name, _ in fields(type(self.algorithm))]
         return dict.fromkeys(names) | dict(toml_source(self.to_toml(), "").values)
 
     def to_toml(self, *, everything: bool = True) -> str:
-        """A run file that loads to this configuration. It has a None only where a source has set it, so that no preset replaces it.
+        """Returns a run file that loads to this configuration.
+
+        A setting that is None is written only if a source has set it, so that no preset replaces
+        it.
 
         Args:
-            everything: also the settings that no source has set, except for those of the algorithm, which are always there.
+            everything: Whether to include the settings that no source has set. The algorithm's
+                settings and those in ``_ALWAYS_WRITTEN`` are always included.
         """
         tables: dict[str, object] = {} if self.preset is None else {"preset": self.preset}
         for name in SECTIONS:
             section = getattr(self, name)
             if name == "algorithm":
-                # TOML has neither the enumerations nor the sets of the user's own settings
+                # A user's algorithm may have enumerations and sets, which TOML can't represent.
                 values = section.model_dump(mode="json")
             elif everything:
                 values = dict(section)
@@ -559,32 +613,37 @@ class Config(Section):
                 values = {
                     field: value
                     for field, value in section
-                    if field in section.model_fields_set or f"{name}.{field}" in _ALWAYS
+                    if field in section.model_fields_set or f"{name}.{field}" in _ALWAYS_WRITTEN
                 }
-            if table := {
+            table = {
                 field: value
                 for field, value in values.items()
                 if value is not None or field in section.model_fields_set
-            }:
+            }
+            if table:
                 tables[name] = table
-        comment = (
-            "# All settings of a zpala run."
-            if everything
-            else "# Settings of this run. All others have their defaults."
-        )
+        if everything:
+            comment = "# All settings of a zpala run."
+        else:
+            comment = "# Settings of this run. All others have their defaults."
         return f"{comment}\n\n{toml_document(tables)}"
 
 
 SECTIONS: tuple[str, ...] = tuple(name for name in Config.model_fields if name != "preset")
-_ALWAYS = ("run.seed", "run.total_env_steps", "environment.id", "environment.num_envs")
+_ALWAYS_WRITTEN = ("run.seed", "run.total_env_steps", "environment.id", "environment.num_envs")
 
 
 def fields(algorithm: type[AlgorithmSettings] = AlgorithmSettings) -> Iterator[tuple[str, Any]]:
-    """(dotted name, pydantic field) of every setting. ``algorithm``: settings of which one; by default those that all have."""
+    """Yields the dotted name and the pydantic field of every setting.
+
+    Args:
+        algorithm: The class for the section ``[algorithm]``. The default has only the settings that
+            all algorithms share.
+    """
     yield "preset", Config.model_fields["preset"]
     for section in SECTIONS:
-        model: Any = (
-            algorithm if section == "algorithm" else Config.model_fields[section].annotation
-        )
+        model: Any = Config.model_fields[section].annotation
+        if section == "algorithm":
+            model = algorithm
         for name, field in model.model_fields.items():
             yield f"{section}.{name}", field

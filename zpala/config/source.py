@@ -1,4 +1,4 @@
-"""One source of settings (command line, variables, run file or preset), which remembers where each value was set."""
+"""One source of settings: the command line, the variables, a run file or a preset."""
 
 from __future__ import annotations
 
@@ -8,12 +8,13 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """Values from one place.
+    """The settings from one source, and the place where each was set, for error messages.
 
-    Args:
-        name: the file's name; "" when ``places`` says it all.
-        values: dotted name (``gossip.topology``) -> value.
-        places: dotted name -> place for errors: "line 3", "--lr", "environment variable ZPALA_LR".
+    Attributes:
+        name: Name of the file or preset. It is empty for the command line and the variables.
+        values: The values by dotted name, such as ``gossip.topology``.
+        places: The place of each dotted name, such as "line 3", "--lr" or "environment variable
+            ZPALA_LR".
     """
 
     name: str
@@ -21,7 +22,7 @@ class Source:
     places: Mapping[str, str]
 
     def place(self, key: str) -> str:
-        """Where ``key``, or else the table around it, was set."""
+        """Returns where ``key`` was set, or if that is unknown, where its table was set."""
         part = key
         while part:
             if part in self.places:

@@ -23,6 +23,7 @@ _ASSIGNMENT = re.compile(rf"\s*({_KEY}(?:\s*\.\s*{_KEY})*)\s*=")
 
 
 def file_source(path: Path) -> Source:
+    """Reads the run file ``path``, or raises ConfigError."""
     try:
         return _read_toml(decode_text(path.read_bytes()), str(path))
     except OSError as error:
@@ -34,6 +35,7 @@ def file_source(path: Path) -> Source:
 
 
 def preset_source(name: object, asked_by: Source) -> Source:
+    """Reads the preset ``name``. If it is unknown, the error names its place in ``asked_by``."""
     names = preset_names()
     if name not in names:
         raise ConfigError(
@@ -53,7 +55,13 @@ def preset_names() -> list[str]:
 
 
 def toml_source(text: str, name: str) -> Source:
-    """The values of a TOML document, one level of tables deep. Raises ``tomllib.TOMLDecodeError``."""
+    """Returns the values of a TOML document by dotted name, such as ``run.seed``.
+
+    Only the top-level tables are flattened. Deeper tables stay dicts.
+
+    Raises:
+        tomllib.TOMLDecodeError: ``text`` is not valid TOML.
+    """
     values: dict[str, object] = {}
     for key, value in tomllib.loads(text).items():
         if isinstance(value, dict):
@@ -64,7 +72,7 @@ def toml_source(text: str, name: str) -> Source:
 
 
 def key_lines(text: str) -> dict[str, int]:
-    """Line numbers of all keys and table headers, for errors. ``text`` must be valid TOML."""
+    """Returns the line number of each key and table header in ``text``, which is valid TOML."""
     lines: dict[str, int] = {}
     table = ""
     for number, line in enumerate(text.split("\n"), start=1):
@@ -78,32 +86,39 @@ def key_lines(text: str) -> dict[str, int]:
 
 
 def toml_document(tables: Mapping[str, object], *, multiline_strings: bool = False) -> str:
-    """``tables`` as a TOML document, from which ``toml_source`` reads the same values. Raises ValueError if TOML can't represent them."""
+    """Returns ``tables`` as a TOML document, from which ``toml_source`` reads the same values.
+
+    Raises:
+        ValueError: TOML can't represent a key or a value.
+    """
     return tomli_w.dumps(_storable(tables), multiline_strings=multiline_strings)
 
 
 def toml_tables(text: str) -> Any:
-    """The reverse of ``toml_document``. Raises ``tomllib.TOMLDecodeError``."""
+    """Parses a document that ``toml_document`` wrote, or raises ``tomllib.TOMLDecodeError``."""
     return restore_none(tomllib.loads(text))
 
 
 def toml_value(value: object) -> str:
-    """``value`` in TOML, for an option such as ``--env-arg``. Raises ValueError if TOML can't represent it."""
-    # tomli-w writes only whole documents, and keeps a table inline only in a list that has another kind of entry, too.
+    """Returns ``value`` in the syntax of TOML, for an option such as ``--env-arg``.
+
+    Raises:
+        ValueError: TOML can't represent the value.
+    """
+    # tomli-w writes only whole documents, and keeps a table inline only in a list that also has
+    # an entry of another type.
     document = tomli_w.dumps({"list": [_storable(value), 0]}, indent=0)
     return document.removeprefix("list = [\n").removesuffix(",\n0,\n]\n")
 
 
 def restore_none(value: Any) -> Any:
-    """``value`` with None for every table { none = true }."""
+    """Returns ``value`` with None for each table ``{ none = true }``, since TOML has no None."""
     if isinstance(value, list):
         return [restore_none(entry) for entry in value]
     if isinstance(value, dict):
-        return (
-            None
-            if value == {"none": True}
-            else {key: restore_none(entry) for key, entry in value.items()}
-        )
+        if value == {"none": True}:
+            return None
+        return {key: restore_none(entry) for key, entry in value.items()}
     return value
 
 
@@ -114,7 +129,7 @@ def _presets() -> Traversable:
 def _read_toml(text: str, name: str) -> Source:
     try:
         return toml_source(text, name)
-    except ValueError as error:  # TOMLDecodeError, or a number of too many digits
+    except ValueError as error:  # The TOML is invalid, or a number has too many digits.
         raise ConfigError(
             f"{name}: invalid TOML: {error}. Write strings in quotes and sections in [brackets]."
         ) from None
@@ -125,7 +140,10 @@ def _dotted(key: str) -> str:
 
 
 def _storable(value: object) -> Any:
-    """``value`` with the types of TOML. None becomes the table { none = true }, and other objects, such as paths, become strings."""
+    """Returns ``value`` made only of the types that TOML has.
+
+    None becomes the table ``{ none = true }``. Other objects, such as paths, become strings.
+    """
     if value is None:
         return {"none": True}
     if isinstance(value, int | float | date | time):
@@ -138,7 +156,11 @@ def _storable(value: object) -> Any:
 
 
 def _utf8_string(text: object) -> str:
-    """``text`` itself. Raises ValueError for the keys and strings that tomli-w would turn into an unreadable file."""
+    """Returns ``text`` unchanged, after checking that it is a string that UTF-8 can encode.
+
+    Raises:
+        ValueError: It is not. tomli-w would turn it into an unreadable file.
+    """
     if not isinstance(text, str):
         raise ValueError(f"the keys of a table must be strings, not {text!r}")
     try:

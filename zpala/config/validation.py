@@ -1,4 +1,7 @@
-"""Rejects unknown names and explains invalid values. Each message names the source and the field, and says what is allowed."""
+"""Rejects unknown settings and explains invalid values.
+
+Each message names the source and the setting, and says what is allowed.
+"""
 
 from __future__ import annotations
 
@@ -23,89 +26,116 @@ from zpala.rl.learning.hyperparameters import AlgorithmSettings
 if TYPE_CHECKING:
     from zpala.rl.learning.algorithm import Algorithm
 
+# The types of pydantic's errors for a number that is outside its limits.
+_LIMIT_ERRORS = {
+    "greater_than",
+    "greater_than_equal",
+    "less_than",
+    "less_than_equal",
+    "finite_number",
+}
+
 
 def check_keys(source: Source) -> None:
-    """Reject unknown names and suggest the closest ones."""
+    """Raises ConfigError for an unknown name in ``source``, and suggests the closest names."""
     for key in source.values:
         section, _, field = key.partition(".")
         place = source.place(key)
-        # the algorithm's own: see below
-        if key in _known() or table_of(key) is not None or (section == "algorithm" and field):
+        # ``check_algorithm_keys`` checks the section [algorithm], once the algorithm is known.
+        if (
+            key in _common_settings()
+            or table_of(key) is not None
+            or (section == "algorithm" and field)
+        ):
             continue
         if (field or section) in COUNTERPARTS:
             raise ConfigError(
                 f"{place}: unknown field {key!r}. {hint_for_option(field or section)}"
             )
         if field and section in SECTIONS:
-            names = [name.partition(".")[2] for name in _known() if name.startswith(section + ".")]
+            names = [
+                name.partition(".")[2]
+                for name in _common_settings()
+                if name.startswith(section + ".")
+            ]
             raise ConfigError(
                 f"{place}: unknown field {field!r} in [{section}]. {closest(field, names)}"
             )
         if section in SECTIONS:
             raise ConfigError(
-                f"{place}: {section} is a section, not a field. Write [{section}] and its fields below it."
+                f"{place}: {section} is a section, not a field. Write [{section}] and its fields "
+                "below it."
             )
-        elsewhere = _called(field or section, _shipped_settings())
+        elsewhere = _settings_named(field or section, _shipped_settings())
         if elsewhere:
             raise ConfigError(
                 f"{place}: unknown field {key!r}. Did you mean {' or '.join(elsewhere)}?"
             )
-        what = f"section [{section}]" if field else f"field {key!r}"
-        raise ConfigError(f"{place}: unknown {what}. {closest(section, ['preset', *SECTIONS])}")
+        subject = f"section [{section}]" if field else f"field {key!r}"
+        raise ConfigError(f"{place}: unknown {subject}. {closest(section, ['preset', *SECTIONS])}")
 
 
-def check_algorithm_keys(source: Source, name: str, kind: type[Algorithm]) -> None:
-    """Reject settings that the algorithm ``name`` doesn't have."""
+def check_algorithm_keys(source: Source, name: str, algorithm: type[Algorithm]) -> None:
+    """Raises ConfigError for a setting in ``[algorithm]`` that this algorithm doesn't have."""
     for key in source.values:
         section, _, field = key.partition(".")
-        if section == "algorithm" and field not in kind.Settings.model_fields:
-            hint = _hint_for_algorithm(field, kind.Settings)
+        if section == "algorithm" and field not in algorithm.Settings.model_fields:
+            hint = _hint_for_algorithm(field, algorithm.Settings)
             raise ConfigError(
                 f"{source.place(key)}: unknown field {field!r} in [algorithm] of {name}. {hint}"
             )
 
 
 def hint_for_option(name: str) -> str:
-    """Sentences about the setting that the unknown option ``name`` stands for, here or in other libraries; empty if there is none."""
+    """Returns sentences about the setting that the user may mean by the unknown option ``name``.
+
+    ``name`` may be a field of zpala or a name from another library. Otherwise the result is empty.
+    """
     settings = _shipped_settings()
-    same_name = " or ".join(_called(name, settings))
+    same_name = " or ".join(_settings_named(name, settings))
     if same_name and name in COUNTERPARTS:
-        return f"Depending on the algorithm, set {same_name} or {COUNTERPARTS[name].setting}. {COUNTERPARTS[name].difference}"
+        return (
+            f"Depending on the algorithm, set {same_name} or {COUNTERPARTS[name].setting}. "
+            f"{COUNTERPARTS[name].difference}"
+        )
     return f"Set {same_name}." if same_name else translation(name, settings)
 
 
 def _hint_for_algorithm(field: str, settings: type[AlgorithmSettings]) -> str:
-    """Sentences about the setting that the user may mean by ``field``. A similar name is only offered for a typing error."""
+    """Returns sentences about the setting that the user may mean by the unknown ``field``.
+
+    A similar name is suggested only if it is close enough to be a typing error.
+    """
     from zpala.rl.registry import ALGORITHMS
 
     if hint := translation(field, dict(fields(settings))):
         return hint
-    if others := [name for name, kind in ALGORITHMS.items() if field in kind.Settings.model_fields]:
+    if others := [
+        name for name, algorithm in ALGORITHMS.items() if field in algorithm.Settings.model_fields
+    ]:
         return f"It is a setting of {', '.join(others)}."
-    close = _called(field, _known()) or difflib.get_close_matches(
+    close = _settings_named(field, _common_settings()) or difflib.get_close_matches(
         field, settings.model_fields, n=1, cutoff=0.75
     )
-    return (
-        f"Did you mean {' or '.join(close)}?"
-        if close
-        else f"Known: {', '.join(sorted(settings.model_fields))}."
-    )
+    if close:
+        return f"Did you mean {' or '.join(close)}?"
+    return f"Known: {', '.join(sorted(settings.model_fields))}."
 
 
-def _called(name: str, settings: Collection[str]) -> list[str]:
-    """The dotted ``settings`` whose field is ``name``."""
+def _settings_named(name: str, settings: Collection[str]) -> list[str]:
+    """Returns the dotted names in ``settings`` whose last part is ``name``."""
     return sorted(setting for setting in settings if setting.endswith(f".{name}"))
 
 
 def _shipped_settings() -> set[str]:
-    """The dotted names of all settings, with those of every shipped algorithm."""
+    """Returns the dotted names of all settings, including those of every built-in algorithm."""
     from zpala.rl.registry import ALGORITHMS
 
-    return {name for kind in ALGORITHMS.values() for name, _ in fields(kind.Settings)}
+    return {name for algorithm in ALGORITHMS.values() for name, _ in fields(algorithm.Settings)}
 
 
 def check_values(source: Source) -> None:
-    """Reject values that TOML can't represent, because config.toml must have all settings."""
+    """Raises ConfigError for a value that TOML can't represent, since config.toml stores all."""
     for key, value in source.values.items():
         try:
             toml_value(value)
@@ -118,73 +148,93 @@ def check_values(source: Source) -> None:
 def explain_invalid_value(
     error: ValidationError, origin: Mapping[str, Source], algorithm: type[AlgorithmSettings]
 ) -> str:
-    """The first invalid value as one paragraph: place, field, value, allowed values."""
-    first = error.errors(include_url=False)[0]
-    path = [*(["algorithm"] if error.title == algorithm.__name__ else []), *map(str, first["loc"])]
-    known = dict(fields(algorithm))
+    """Returns a message about the first invalid value: its place, and what would be allowed.
+
+    Args:
+        error: The error that pydantic raised.
+        origin: The source that has set each dotted name.
+        algorithm: The class of the section ``[algorithm]``.
+    """
+    details = error.errors(include_url=False)[0]
+    path = [str(part) for part in details["loc"]]
+    if error.title == algorithm.__name__:
+        path.insert(0, "algorithm")
+    field_by_name = dict(fields(algorithm))
     key = ".".join(path[:2])
-    # a check of several fields: name the source of each
-    if first["type"] == "value_error" and len(path) < 2:
-        message = str(first["ctx"]["error"])
-        section = path[0] if path else ""
-        mentioned = [
-            name
-            for name in known
-            if re.search(rf"\b{name if not section else name.partition('.')[2]}\b", message)
-        ]
-        places = [
-            origin[name].place(name)
-            for name in mentioned
-            if name in origin and (not section or name.startswith(section + "."))
-        ]
-        return f"{'; '.join(dict.fromkeys(places)) or 'configuration'}: {f'[{section}] ' if section else ''}{message}."
-    # an entry of a table has its own
-    sources = (".".join(path[:3]), key, *(name for name in origin if name.startswith(f"{key}.")))
-    place = next(
-        (origin[name].place(name) for name in sources if name in origin),
-        f"default of {algorithm.__name__}",
-    )
-    if first["type"] == "missing":
+    if details["type"] == "value_error" and len(path) < 2:
+        return _explain_conflict(str(details["ctx"]["error"]), key, field_by_name, origin)
+    if details["type"] == "missing":
         return f"{key} has no default: set it, or give it a default in {algorithm.__name__}."
-    description = f" ({known[key].description})" if known[key].description else ""
-    return f"{place}: {key} = {first['input']!r} is not allowed: {_allowed(known[key], first)}.{description}"
+
+    # An entry of a table, such as environment.args.size, can have another source than its table.
+    entries = [name for name in origin if name.startswith(f"{key}.")]
+    candidates = [".".join(path[:3]), key, *entries]
+    places = [origin[name].place(name) for name in candidates if name in origin]
+    place = places[0] if places else f"default of {algorithm.__name__}"
+    field = field_by_name[key]
+    description = f" ({field.description})" if field.description else ""
+    return (
+        f"{place}: {key} = {details['input']!r} is not allowed: "
+        f"{_describe_allowed(field, details)}.{description}"
+    )
+
+
+def _explain_conflict(
+    message: str, section: str, settings: Collection[str], origin: Mapping[str, Source]
+) -> str:
+    """Returns the ``message`` of a check of several settings, after the places that set them.
+
+    Args:
+        message: The check's error message, which mentions the settings.
+        section: The section that the check belongs to. It is empty for a check across sections.
+        settings: The dotted names of all settings.
+        origin: The source that has set each dotted name.
+    """
+    prefix = f"{section}." if section else ""
+    places = [
+        origin[name].place(name)
+        for name in settings
+        if name in origin
+        and name.startswith(prefix)
+        and re.search(rf"\b{name.removeprefix(prefix)}\b", message)
+    ]
+    place = "; ".join(dict.fromkeys(places)) or "configuration"
+    return f"{place}: [{section}] {message}." if section else f"{place}: {message}."
 
 
 @cache
-def _known() -> frozenset[str]:
+def _common_settings() -> frozenset[str]:
+    """Returns the dotted names of the settings that exist with any algorithm."""
     return frozenset(name for name, _ in fields())
 
 
-def _allowed(field: Any, first: Any) -> str:
-    if first["type"] == "value_error":  # from a validator of that field
-        return str(first["ctx"]["error"])
+def _describe_allowed(field: Any, details: Any) -> str:
+    """Returns which values the pydantic ``field`` allows, given the ``details`` of its error."""
+    if details["type"] == "value_error":  # The field's own validator has raised it.
+        return str(details["ctx"]["error"])
     choices = () if get_origin(field.annotation) in (dict, tuple) else get_args(field.annotation)
     words = [text for argument in (field.annotation, *choices) for text in _type_words(argument)]
-    if get_origin(field.annotation) is dict and first["type"].startswith("float"):  # an entry
+    # In a table, the error is about one entry.
+    if get_origin(field.annotation) is dict and details["type"].startswith("float"):
         return "expected a number"
-    if first["type"] == "string_pattern_mismatch":
+    if details["type"] == "string_pattern_mismatch":
         return 'expected "auto", "cpu", "cuda" or "cuda:<number>"'
-    if first["type"] == "string_too_short":
+    if details["type"] == "string_too_short":
         return "expected a non-empty string"
-    if first["type"] in {
-        "greater_than",
-        "greater_than_equal",
-        "less_than",
-        "less_than_equal",
-        "finite_number",
-    }:
-        limit = str(first["msg"]).removeprefix("Input should be ")
+    if details["type"] in _LIMIT_ERRORS:
+        limit = str(details["msg"]).removeprefix("Input should be ")
         return f"expected {limit[:1].lower()}{limit[1:]}"
-    text = f"expected {' or '.join(dict.fromkeys(words))}" if words else str(first["msg"])
+    text = f"expected {' or '.join(dict.fromkeys(words))}" if words else str(details["msg"])
     names = [word.strip('"') for word in words if word.startswith('"')]
-    if isinstance(first["input"], str) and (
-        close := difflib.get_close_matches(first["input"].lower(), names, n=1, cutoff=0.5)
-    ):
-        text += f' (did you mean "{close[0]}"?)'
+    if isinstance(details["input"], str):
+        close = difflib.get_close_matches(details["input"].lower(), names, n=1, cutoff=0.5)
+        if close:
+            text += f' (did you mean "{close[0]}"?)'
     return text
 
 
 def _type_words(annotation: object) -> list[str]:
+    """Returns the words for a type in an error message, such as ["a number"] for float."""
     if get_origin(annotation) is Annotated:
         annotation = get_args(annotation)[0]
     if getattr(annotation, "__origin__", None) is Literal:

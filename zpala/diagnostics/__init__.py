@@ -1,1 +1,4 @@
-"""Checks an environment or a machine before a run: ``zpala env``, ``zpala bench`` and ``zpala status`` without peers."""
+"""Checks an environment or a machine before a run.
+
+The commands are ``zpala env``, ``zpala bench``, and ``zpala status`` without an argument.
+"""

@@ -1,4 +1,4 @@
-"""``zpala bench``: how fast a node is on this machine, and what limits it."""
+"""``zpala bench``: measures how fast a node is on this machine, and what limits it."""
 
 from __future__ import annotations
 
@@ -24,15 +24,16 @@ from zpala.system.cgroups import available_cores, cpu_name
 from zpala.system.child_process import ChildProcess, run_command
 from zpala.system.tables_and_progress import progress
 
-SECONDS, WARMUP_S = 10.0, 3.0  # of the measurement, and of the training before it
-LIMIT_S = 300.0  # for the start of the node and the measurement
-STOP_LIMIT_S = 15.0  # after SIGTERM, then the node is killed
-ROW_INTERVAL_S = 0.5
-ENDLESS = 10**12  # env_steps
-SHOWN_LINES = 30  # of a node that failed
-BUSY_LOAD_PER_CORE = 0.25
+SECONDS = 10.0  # Duration of the measurement.
+WARMUP_S = 3.0  # Duration of the training before the measurement.
+LIMIT_S = 300.0  # Timeout for starting the node and measuring it.
+STOP_LIMIT_S = 15.0  # The node is killed if it still runs this long after SIGTERM.
+ROW_INTERVAL_S = 0.5  # Time between two rows of metrics.
+ENDLESS = 10**12  # A budget of env_steps that no measurement reaches.
+SHOWN_LINES = 30  # Number of output lines that are shown if the node fails.
+BUSY_LOAD_PER_CORE = 0.25  # Above this load average per core, the report has a warning.
 
-# time/<stage>_ms in a row of metrics
+# The name in the report for each metric ``time/<stage>_ms``.
 STAGES = {"env_step": "environment", "inference": "inference", "learn": "learning"}
 ADVICE = {
     "environment": "more cores or a faster simulator make the node faster.",
@@ -46,13 +47,13 @@ Row = Mapping[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class NodeSpeed:
-    """One node over the measured interval.
+    """The speed of one node during the measured interval.
 
     Attributes:
-        sps: env_steps per second.
-        stages_ms: wall time of an update by stage; "other" is the rest of it.
-        cores: number of busy cores.
-        rss_mb: memory at the end.
+        sps: Number of env_steps per second.
+        stages_ms: Wall time of each stage of an update, in milliseconds. "other" is the remainder.
+        cores: Mean number of busy cores.
+        rss_mb: Resident memory at the end, in MB.
     """
 
     sps: float
@@ -62,32 +63,38 @@ class NodeSpeed:
 
 
 def bench(config: Config, *, as_json: bool = False) -> str:
-    """Measures one node without peers. Raises Error if it fails, with its last output."""
-    facts = machine()  # before the measurement, which increases the load
+    """Measures one node without peers, and returns the report as text or JSON.
+
+    Raises:
+        Error: The node failed or hung. After a failure, the message has its last output.
+    """
+    facts = machine()  # This comes first, because the measurement increases the load.
     speed = measure(config)
-    e, a = config.environment, config.algorithm
+    environment = config.environment
+    algorithm = config.algorithm
     update_ms = sum(speed.stages_ms.values())
     stages = {name: {"share": ms / update_ms, "ms": ms} for name, ms in speed.stages_ms.items()}
     limit = max(speed.stages_ms, key=speed.stages_ms.__getitem__)
     if as_json:
         settings = {
-            "environment": e.id,
-            "num_envs": e.num_envs,
-            "algorithm": a.label,
-            "num_steps": a.num_steps,
+            "environment": environment.id,
+            "num_envs": environment.num_envs,
+            "algorithm": algorithm.label,
+            "num_steps": algorithm.num_steps,
             "preset": config.preset,
         }
-        found = {
+        results = {
             "steps_per_second": speed.sps,
             "limit": limit,
             "stages": stages,
             "cores_busy": speed.cores,
             "machine": facts,
         }
-        return json.dumps({**settings, **found})
+        return json.dumps({**settings, **results})
     return "\n".join(
         [
-            f"{e.num_envs} environments of {e.id}, {a.label}, {a.num_steps} steps per update",
+            f"{environment.num_envs} environments of {environment.id}, {algorithm.label}, "
+            f"{algorithm.num_steps} steps per update",
             "",
             f"{speed.sps:,.0f} env_steps/s, {speed.cores:.1f} cores busy, {speed.rss_mb:,.0f} MB",
             "",
@@ -104,10 +111,12 @@ def bench(config: Config, *, as_json: bool = False) -> str:
 
 
 def measure(config: Config) -> NodeSpeed:
-    """Runs a node in a process of its own until it is measured. Raises Error."""
+    """Runs a node in a child process until its speed is measured, or raises Error."""
     with tempfile.TemporaryDirectory(prefix="zpala-bench-") as name:
         folder = Path(name)
-        run_file, hosts, errors = folder / "run.toml", folder / "hosts.txt", folder / "errors.txt"
+        run_file = folder / "run.toml"
+        hosts = folder / "hosts.txt"
+        errors = folder / "errors.txt"
         run_file.write_text(endless(config).to_toml(), encoding="utf-8")
         hosts.write_text(f"n0 127.0.0.1:{free_ports(1)[0]}\n", encoding="utf-8")
         arguments = ["node", "--peers", str(hosts), str(run_file), "--run-dir", str(folder / "run")]
@@ -122,33 +131,34 @@ def measure(config: Config) -> NodeSpeed:
             ) as node,
         ):
             try:
-                return speed_of(_rows(node, folder / "run/nodes/n0/metrics.jsonl", errors))
+                return speed_of(_wait_for_rows(node, folder / "run/nodes/n0/metrics.jsonl", errors))
             finally:
-                node.send_signal(signal.SIGTERM)  # so that it closes its environments
+                node.send_signal(signal.SIGTERM)  # This lets it close its environments.
                 node.wait(STOP_LIMIT_S)
 
 
-def _rows(node: ChildProcess, metrics: Path, errors: Path) -> Sequence[Row]:
-    """The rows of the measured interval, as soon as the node has written them."""
+def _wait_for_rows(node: ChildProcess, metrics: Path, errors: Path) -> Sequence[Row]:
+    """Waits until the node has written the metrics of the measured interval, and returns them."""
     deadline = time.monotonic() + LIMIT_S
     with progress("measuring a node") as advance:
         while True:
-            ended = node.poll()
+            exit_status = node.poll()
             rows = list(read_rows(metrics)) if metrics.exists() else []
             if interval := measured(rows, SECONDS, WARMUP_S):
                 return interval
-            if ended is not None:
-                status = ended or int(ExitCode.UNEXPECTED)
-                last = "\n".join(
-                    errors.read_text(encoding="utf-8", errors="replace").splitlines()[-SHOWN_LINES:]
-                )
+            if exit_status is not None:
+                status = exit_status or int(ExitCode.UNEXPECTED)
+                output = errors.read_text(encoding="utf-8", errors="replace")
+                last_lines = "\n".join(output.splitlines()[-SHOWN_LINES:])
                 raise Error(
-                    f"the node ended with exit status {status} ({describe_status(status)}). Its last output:\n{last}",
+                    f"the node ended with exit status {status} ({describe_status(status)}). Its "
+                    f"last output:\n{last_lines}",
                     status,
                 )
             if time.monotonic() > deadline:
                 raise Error(
-                    f"the node was not measured within {LIMIT_S:g} s: it hangs, or an update takes too long. Lower --num-envs."
+                    f"the node was not measured within {LIMIT_S:g} s: it hangs, or an update "
+                    "takes too long. Lower --num-envs."
                 )
             if rows:
                 advance(min(rows[-1]["time_s"] / (WARMUP_S + SECONDS), 1.0))
@@ -156,7 +166,7 @@ def _rows(node: ChildProcess, metrics: Path, errors: Path) -> Sequence[Row]:
 
 
 def endless(config: Config) -> Config:
-    """``config`` for a measurement: without an end, with frequent rows of metrics and default addresses."""
+    """Returns ``config`` for a measurement: no end, frequent metrics, and default addresses."""
     run: dict[str, object] = {
         "directory": None,
         "total_env_steps": ENDLESS,
@@ -177,41 +187,41 @@ def endless(config: Config) -> Config:
 
 
 def measured(rows: Sequence[Row], seconds: float, warmup_s: float) -> Sequence[Row]:
-    """The rows from the first one after ``warmup_s`` to the first one ``seconds`` later; empty while that one is missing."""
-    late = [row for row in rows if row["time_s"] >= warmup_s]
-    for index, row in enumerate(late):
-        if row["time_s"] >= late[0]["time_s"] + seconds and row["env_steps"] > late[0]["env_steps"]:
-            return late[: index + 1]
+    """Returns the rows of metrics that make up the measurement, or none while it is incomplete.
+
+    They begin with the first row after ``warmup_s``, and end with the first row that is ``seconds``
+    later and has more env_steps.
+    """
+    after_warmup = [row for row in rows if row["time_s"] >= warmup_s]
+    for index, row in enumerate(after_warmup):
+        first = after_warmup[0]
+        if row["time_s"] >= first["time_s"] + seconds and row["env_steps"] > first["env_steps"]:
+            return after_warmup[: index + 1]
     return []
 
 
 def speed_of(rows: Sequence[Row]) -> NodeSpeed:
-    """The speed between the first and the last of ``rows``."""
+    """Returns the speed between the first and the last of ``rows``."""
     first, last = rows[0], rows[-1]
     seconds: float = last["time_s"] - first["time_s"]
     updates = np.diff([row["updates"] for row in rows])
-    stages = {
-        name: float(
-            np.average([row.get(f"time/{stage}_ms", 0.0) for row in rows[1:]], weights=updates)
-        )
-        for stage, name in STAGES.items()
-    }
+    stages = {}
+    for stage, name in STAGES.items():
+        times_ms = [row.get(f"time/{stage}_ms", 0.0) for row in rows[1:]]
+        stages[name] = float(np.average(times_ms, weights=updates))
     stages["other"] = max(0.0, 1000 * seconds / float(updates.sum()) - sum(stages.values()))
+    busy_cores = [row["system/cpu_share"] for row in rows[1:]]
+    intervals_s = np.diff([row["time_s"] for row in rows])
     return NodeSpeed(
         sps=(last["env_steps"] - first["env_steps"]) / seconds,
         stages_ms=stages,
-        cores=float(
-            np.average(
-                [row["system/cpu_share"] for row in rows[1:]],
-                weights=np.diff([row["time_s"] for row in rows]),
-            )
-        ),
+        cores=float(np.average(busy_cores, weights=intervals_s)),
         rss_mb=last["system/rss_mb"],
     )
 
 
 def machine() -> dict[str, Any]:
-    """Facts about this machine and the code, with which measurements can be compared."""
+    """Returns the facts about this machine and the code that a comparison of speeds needs."""
     facts = process_facts()
     load = round(os.getloadavg()[0], 2)
     return {
@@ -224,9 +234,13 @@ def machine() -> dict[str, Any]:
 
 
 def machine_text(facts: Mapping[str, Any]) -> str:
-    """One line, and a warning when other processes used the cores."""
+    """Returns ``facts`` in one line, with a warning below if other processes used the cores."""
     versions = ", ".join(f"{name} {facts['versions'][name]}" for name in ("zpala", "torch"))
-    text = f"{facts['cpu']}, {facts['cores']} cores; {versions}, commit {str(facts['commit'] or 'unknown')[:9]}"
+    commit = str(facts["commit"] or "unknown")[:9]
+    text = f"{facts['cpu']}, {facts['cores']} cores; {versions}, commit {commit}"
     if facts["load"] > BUSY_LOAD_PER_CORE * facts["cores"]:
-        text += f"\nWarning: other processes used this machine (load {facts['load']:g}). Repeat the measurement when it is idle."
+        text += (
+            f"\nWarning: other processes used this machine (load {facts['load']:g}). Repeat the "
+            "measurement when it is idle."
+        )
     return text

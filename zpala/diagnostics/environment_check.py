@@ -1,7 +1,10 @@
-"""``zpala env check``: steps environments with random actions, exactly as a node does, and reports what it finds.
+"""``zpala env check``: steps environments with random actions, and reports problems.
 
-An error would stop a run or make it learn from wrong data; the report has wrappers that solve it. Everything else is a warning.
-The check runs in a child process, so that it ends with a reason whatever the environment does to its process.
+A problem is an error if it would stop a run or make it learn from wrong data. The report then names
+wrappers or options that solve it. Every other problem is a warning.
+
+The check runs in a child process, so that it can give a reason even if the environment crashes or
+ends its process.
 """
 
 from __future__ import annotations
@@ -55,22 +58,24 @@ from zpala.system.stdio import end_process, print_error, separate_output
 from zpala.system.threads import call_in_thread
 from zpala.system.user_code.imports import describe
 
-STEPS = 4_000  # of all environments together
-LIMIT_S = 5.0  # slow environments take fewer steps within this time
-LARGE_OBSERVATION = 100.0
-LARGE_IMAGE = 160 * 160  # pixels
-# beyond environment.timeout_s, after which the child itself names the call that hangs
+STEPS = 4_000  # Number of random steps, of all environments together.
+LIMIT_S = 5.0  # Stepping ends after this time, so slow environments make fewer steps.
+LARGE_OBSERVATION = 100.0  # Observations with a larger absolute value cause a warning.
+LARGE_IMAGE = 160 * 160  # Images with more pixels cause a warning.
+# The parent waits this much longer than environment.timeout_s, so that the child has time to report
+# which call hangs.
 MARGIN_S = 10.0
-ADVICE_LIMIT_S = 20.0  # for the search for wrappers and options that help, when there is an error
+ADVICE_LIMIT_S = 20.0  # Timeout of the search for wrappers and options that solve an error.
 _FIRST_SEED = 1_000
 # Warnings of Gymnasium's checker that don't matter here.
 _HARMLESS = re.compile(
-    r"infinity|symmetric|unwrapped|render|passive|deprecat|out of date|not having a spec|cannot be recreated"
+    r"infinity|symmetric|unwrapped|render|passive|deprecat|"
+    r"out of date|not having a spec|cannot be recreated"
 )
 
 
 class Stage(StrEnum):
-    """The stages of a check. A value tells the user when the environment crashed or hung."""
+    """The stages of a check. If the environment crashes or hangs, the report has the value."""
 
     CREATING = "when it was imported or created"
     STEPPING = "when it was stepped"
@@ -100,115 +105,140 @@ class Rejected:
 
 
 def _alive() -> None:
-    """Called when environments have returned from a call; ``_examine_for_parent`` replaces it."""
+    """Tells the parent that a call has returned. Only the child replaces this empty function."""
 
 
 @dataclass(slots=True)
-class Played:
-    """Steps of n environments. ``first``: of environment 0, a checksum of everything that each step returned."""
+class RandomPlay:
+    """The results of random steps in several environments.
 
-    vector: bool
-    first: list[int] = field(default_factory=list)
+    Attributes:
+        is_vector: Whether one vector environment has made the steps of all environments.
+        checksums: For each step of environment 0, a checksum of everything that it returned.
+        rewards: The rewards of all steps of all environments.
+        episodes: The episodes that have ended.
+        largest: The largest absolute value in each part of the observations, except uint8 parts.
+        used_global_random: Whether the environments used Python's or NumPy's global generator.
+        seconds: Duration of all steps.
+        step_s: Median duration of one environment's step. On a busy machine, the mean would be
+            much higher.
+    """
+
+    is_vector: bool
+    checksums: list[int] = field(default_factory=list)
     rewards: list[float] = field(default_factory=list)
     episodes: list[Episode] = field(default_factory=list)
-    largest: dict[str, float] = field(default_factory=dict)  # absolute values of vectors, by part
-    global_random: bool = False  # whether Python's or NumPy's global random numbers were used
+    largest: dict[str, float] = field(default_factory=dict)
+    used_global_random: bool = False
     seconds: float = 0.0
-    # the median of one environment's step: on a busy machine much less than the mean
     step_s: float = 0.0
 
 
 def examine(
     config: EnvironmentConfig,
     steps: int = STEPS,
-    reached: Callable[[Stage, Examination], None] = lambda stage, found: None,
+    reached: Callable[[Stage, Examination], None] = lambda stage, findings: None,
 ) -> Examination:
-    """Checks the environment that ``config`` names.
+    """Checks the environment that ``config`` names, in this process, and returns the findings.
 
     Args:
-        reached: called with the findings so far before every stage, which may crash or hang.
+        config: The settings of the environment.
+        steps: Number of random steps, of all environments together.
+        reached: A function that gets the findings so far before each stage, because the stage may
+            crash or hang.
 
     Raises:
-        ConfigError: the name is unknown.
+        ConfigError: The environment's name is unknown.
     """
-    found = Examination(config.id, config.wrappers, num_envs=config.num_envs)
+    findings = Examination(config.id, config.wrappers, num_envs=config.num_envs)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         masked = False
         stage = Stage.CREATING
         try:
             spec = specification(config)
-            found.observation, found.action = spec.observation(), spec.actions.describe()
-            found.num_envs = spec.own_size or config.num_envs
-            found.agents = spec.agents
+            findings.observation = spec.observation()
+            findings.action = spec.actions.describe()
+            findings.num_envs = spec.own_size or config.num_envs
+            findings.agents = spec.agents
             masked = spec.masked is not None
             check_parts(Config(environment=config), spec)
             stage = Stage.STEPPING
-            reached(Stage.STEPPING, found)
-            played = _play(
-                config, spec, config.num_envs, max(2, steps // spec.node_columns(config.num_envs))
-            )
-            _summarise(config, spec, played, found)
-            found.warnings += [
-                f"{part.name!r} is no action mask: the agent may take any action. Return one number for each action as info['action_mask']"
+            reached(Stage.STEPPING, findings)
+            steps_per_env = max(2, steps // spec.node_columns(config.num_envs))
+            played = _play(config, spec, config.num_envs, steps_per_env)
+            _summarise(config, spec, played, findings)
+            findings.warnings += [
+                f"{part.name!r} is no action mask: the agent may take any action. Return one "
+                "number for each action as info['action_mask']"
                 for part in spec.parts
                 if not masked and part.name.endswith(MASK) and not isinstance(spec.actions, Box)
             ]
-            reached(Stage.REPEATING, found)
-            _repeat(config, spec, played, found)
-        except Exception as error:  # of the environment
-            # ``specification`` has added the setting's name to it
+            reached(Stage.REPEATING, findings)
+            _check_repeatability(config, spec, played, findings)
+        except Exception as error:  # The environment may raise any exception.
+            # ``specification`` wraps the original error, to add the name of the setting.
             cause = error.__cause__ if stage == Stage.CREATING else None
-            if type(cause) is ConfigError:  # the name is unknown, so there is nothing to report on
+            if type(cause) is ConfigError:  # The name is unknown, so there is nothing to report.
                 raise
-            found.errors.append(describe(error))
-            reached(stage, found)
+            findings.errors.append(describe(error))
+            reached(stage, findings)
+            timed_out = isinstance(error, TimeoutError) or isinstance(cause, TimeoutError)
             if isinstance(cause, UnsupportedEnvironment):
-                found.use = _find_wrappers(config)
-            elif not isinstance(cause, TimeoutError | ImportError) and not isinstance(
-                error, TimeoutError
-            ):
-                found.use = _find_workers(config, max(2, steps // config.num_envs))
-        if not found.errors and not masked:  # it takes any action
-            reached(Stage.CHECKING, found)
+                findings.use = _find_wrappers(config)
+            elif not timed_out and not isinstance(cause, ImportError):
+                findings.use = _find_workers(config, max(2, steps // config.num_envs))
+        # Gymnasium's checker ignores action masks, so it would take illegal actions.
+        if not findings.errors and not masked:
+            reached(Stage.CHECKING, findings)
             with temporary_instances(1) as (instance,):
-                found.warnings += _warnings_alone(config, instance)
-    return found
+                findings.warnings += _single_environment_warnings(config, instance)
+    return findings
 
 
-def _play(config: EnvironmentConfig, spec: EnvironmentSpec, n: int, steps: int) -> Played:
-    """Makes ``steps`` random steps in n environments, fewer if ``LIMIT_S`` passes. Environment i has the same seed and actions for any n.
+def _play(
+    config: EnvironmentConfig, spec: EnvironmentSpec, num_envs: int, steps: int
+) -> RandomPlay:
+    """Makes ``steps`` random steps in each environment, or fewer if ``LIMIT_S`` passes.
 
-    Runs in a new thread, as in a node, because some libraries work only in the main thread. Raises TimeoutError if an environment hangs.
+    Environment i gets the same seed and actions for any ``num_envs``. The steps run in a new
+    thread, as in a node, to detect libraries that work only in the main thread.
+
+    Raises:
+        TimeoutError: An environment hangs.
     """
     returned = threading.Event()
 
     def progress() -> bool:
-        if progress := returned.is_set():
+        has_returned = returned.is_set()
+        if has_returned:
             returned.clear()
             _alive()
-        return progress
+        return has_returned
 
-    with temporary_instances(n) as instances:
+    with temporary_instances(num_envs) as instances:
         return call_in_thread(
-            lambda: _steps(config, spec, instances, steps, returned.set), config.timeout_s, progress
+            lambda: _step_randomly(config, spec, instances, steps, returned.set),
+            config.timeout_s,
+            progress,
         )
 
 
-def _steps(
+def _step_randomly(
     config: EnvironmentConfig,
     spec: EnvironmentSpec,
     instances: list[Instance],
     steps: int,
     alive: Callable[[], None],
-) -> Played:
-    n = len(instances)
-    seeds = [_FIRST_SEED + i for i in range(n)]
+) -> RandomPlay:
+    """Creates one environment for each instance, steps them all, and closes them."""
+    num_envs = len(instances)
+    seeds = [_FIRST_SEED + i for i in range(num_envs)]
     masked = spec.masked is not None
-    # without a monitor, so a crash is reported and not hidden by a replacement
+    # There is no crash monitor here, because replacing a crashed simulator would hide the crash.
     environments = make_environments(
         config.id,
-        n,
+        num_envs,
         seeds=seeds,
         instances=instances,
         action_masks=masked,
@@ -223,10 +253,11 @@ def _steps(
         actions = np.stack(
             [spec.actions.sample(np.random.default_rng(i), steps) for i in range(columns)], axis=1
         )
-        played = Played(isinstance(environments, VectorEnvironments) or spec.own_size > 0)
-        random_before = _global_random()
+        played = RandomPlay(isinstance(environments, VectorEnvironments) or spec.own_size > 0)
+        random_before = _global_random_state()
         environments.reset(rollout.observation(0, 0, columns))
-        begin, taken = time.perf_counter(), []
+        step_durations_s = []
+        begin = time.perf_counter()
         for t in range(steps):
             if spec.masked is not None:
                 masks = unpack(spec.masked, rollout.observation(min(t, 1), 0, columns))[MASK]
@@ -236,23 +267,17 @@ def _steps(
                 ]
             before = time.perf_counter()
             played.episodes += environments.step(actions[t], row)
-            taken.append((time.perf_counter() - before) / n)
+            step_durations_s.append((time.perf_counter() - before) / num_envs)
             played.rewards += row.reward[row.valid].tolist()
             ended = bool(row.terminated[0] or row.truncated[0])
-            seen = [
-                row.next_observation,
-                row.reward,
-                row.terminated,
-                row.truncated,
-                *([row.final_observation] if ended else []),
-            ]
-            played.first.append(zlib.crc32(b"".join(array[0].tobytes() for array in seen)))
-            shown = (
-                row.next_observation
-                if spec.masked is None
-                else unpack(spec.masked[:1], row.next_observation)["observation"]
-            )
-            parts = unpack(spec.parts, shown) if spec.parts else {"": shown}
+            outputs = [row.next_observation, row.reward, row.terminated, row.truncated]
+            if ended:
+                outputs.append(row.final_observation)
+            played.checksums.append(zlib.crc32(b"".join(array[0].tobytes() for array in outputs)))
+            observation = row.next_observation
+            if spec.masked is not None:
+                observation = unpack(spec.masked[:1], observation)["observation"]
+            parts = unpack(spec.parts, observation) if spec.parts else {"": observation}
             for name, array in parts.items():
                 if array.dtype != np.uint8:
                     played.largest[name] = max(
@@ -260,141 +285,160 @@ def _steps(
                     )
             if time.perf_counter() - begin > LIMIT_S:
                 break
-        played.global_random = _global_random() != random_before
-        played.seconds, played.step_s = time.perf_counter() - begin, float(np.median(taken))
+        played.used_global_random = _global_random_state() != random_before
+        played.seconds = time.perf_counter() - begin
+        played.step_s = float(np.median(step_durations_s))
         return played
     finally:
         environments.close()
 
 
-def _global_random() -> tuple[object, ...]:
-    """The state of the random numbers that all code of a process shares."""
+def _global_random_state() -> tuple[object, ...]:
+    """Returns the state of Python's and NumPy's global random generators."""
     state = np.random.get_state(legacy=False)["state"]
     return random.getstate(), bytes(state["key"]), state["pos"]
 
 
-def _has_limit(config: EnvironmentConfig) -> bool:
-    """Whether a time limit ends every episode."""
+def _has_time_limit(config: EnvironmentConfig) -> bool:
+    """Returns whether the settings or the registry limit the length of an episode."""
     named = resolve(config.id)
     registered = gymnasium.registry[named].max_episode_steps if isinstance(named, str) else None
     return config.max_episode_steps is not None or registered is not None
 
 
 def _summarise(
-    config: EnvironmentConfig, spec: EnvironmentSpec, played: Played, found: Examination
+    config: EnvironmentConfig, spec: EnvironmentSpec, played: RandomPlay, findings: Examination
 ) -> None:
-    found.steps, found.episodes = len(played.rewards), len(played.episodes)
-    found.reward_min, found.reward_max = min(played.rewards), max(played.rewards)
-    found.steps_per_s = found.steps / played.seconds
+    """Adds the statistics of ``played`` to ``findings``, with the warnings that they cause."""
+    findings.steps = len(played.rewards)
+    findings.episodes = len(played.episodes)
+    findings.reward_min, findings.reward_max = min(played.rewards), max(played.rewards)
+    findings.steps_per_s = findings.steps / played.seconds
     if played.episodes:
         lengths = [episode.length for episode in played.episodes]
-        found.length_min, found.length_max = min(lengths), max(lengths)
-        found.return_mean = float(np.mean([episode.return_ for episode in played.episodes]))
-    elif not _has_limit(config):
-        found.warnings.append(
-            f"no episode ended within {len(played.first):,} steps. If they never do, set a limit: --set environment.max_episode_steps=1000"
+        findings.length_min, findings.length_max = min(lengths), max(lengths)
+        findings.return_mean = float(np.mean([episode.return_ for episode in played.episodes]))
+    elif not _has_time_limit(config):
+        findings.warnings.append(
+            f"no episode ended within {len(played.checksums):,} steps. If they never do, set a "
+            "limit: --set environment.max_episode_steps=1000"
         )
     for name, largest in played.largest.items():
         if largest > LARGE_OBSERVATION:
-            found.warnings.append(
-                f"{f'{name!r}: ' if name else ''}observations reach {largest:,.6g}, and networks learn best from numbers around 1. "
-                "Use --set network.normalize_observations=true"
+            prefix = f"{name!r}: " if name else ""
+            findings.warnings.append(
+                f"{prefix}observations reach {largest:,.6g}, and networks learn best from numbers "
+                "around 1. Use --set network.normalize_observations=true"
             )
-    seen = spec.without_masks()
-    resizable = (
-        not (spec.parts or played.vector or spec.parallel) and seen.observation_dtype == np.uint8
-    )
-    resize = (
-        'for example with --wrapper "ResizeObservation((84, 84))"'
-        if resizable
-        else "in the environment or in a wrapper of your own"
-    )
-    for shape in [part.shape for part in spec.parts] or [seen.observation_shape]:
+    unmasked_spec = spec.without_masks()
+    is_single_array = not (spec.parts or played.is_vector or spec.parallel)
+    if is_single_array and unmasked_spec.observation_dtype == np.uint8:
+        resize_advice = 'for example with --wrapper "ResizeObservation((84, 84))"'
+    else:
+        resize_advice = "in the environment or in a wrapper of your own"
+    for shape in [part.shape for part in spec.parts] or [unmasked_spec.observation_shape]:
         if is_image(shape) and math.prod(shape[1:]) > LARGE_IMAGE:
-            found.warnings.append(
-                f"images of {shape[1]} x {shape[2]} pixels need a large, slow network. Shrink them to about 84 x 84, {resize}"
+            findings.warnings.append(
+                f"images of {shape[1]} x {shape[2]} pixels need a large, slow network. Shrink "
+                f"them to about 84 x 84, {resize_advice}"
             )
     if (
         played.step_s > SLOW_STEP_S
-        and not played.vector
+        and not played.is_vector
         and not config.worker_count
         and available_cores() > 1
     ):
-        found.warnings.append(
-            f"a step takes {1000 * played.step_s:.1f} ms. --workers N steps the environments in N processes"
+        findings.warnings.append(
+            f"a step takes {1000 * played.step_s:.1f} ms. --workers N steps the environments in N "
+            "processes"
         )
 
 
-def _repeat(
-    config: EnvironmentConfig, spec: EnvironmentSpec, played: Played, found: Examination
+def _check_repeatability(
+    config: EnvironmentConfig, spec: EnvironmentSpec, played: RandomPlay, findings: Examination
 ) -> None:
-    """Repeats environment 0 with the same seed and actions; alone, unless a vector environment shares its random numbers."""
+    """Repeats the steps of environment 0, and adds a finding if their results differ.
 
-    def first_steps(config: EnvironmentConfig, n: int) -> list[int]:
+    The seed and the actions are the same. The environment now runs alone, unless it is part of a
+    vector environment, whose members share their random numbers.
+    """
+
+    def checksums_of_first(config: EnvironmentConfig, num_envs: int) -> list[int]:
         random.seed(0)
         np.random.seed(0)
-        return _play(config, spec, n, len(played.first)).first
+        return _play(config, spec, num_envs, len(played.checksums)).checksums
 
     def first_difference(one: list[int], other: list[int]) -> int | None:
         return next((t for t, (a, b) in enumerate(zip(one, other, strict=False)) if a != b), None)
 
-    together, alone = played.first, first_steps(config, config.num_envs if played.vector else 1)
-    differs = first_difference(together, alone)
-    if differs is None:
+    together = played.checksums
+    alone = checksums_of_first(config, config.num_envs if played.is_vector else 1)
+    differing_step = first_difference(together, alone)
+    if differing_step is None:
         return
-    # Gymnasium's wrappers can't separate those
-    if not played.vector and not (played.global_random and spec.parallel):
-        apart = config
-        # which differ because others draw them, too, but may hide that they share more
-        if played.global_random:
-            apart = config.model_copy(
-                update={"wrappers": (*config.wrappers, f"{__name__}:{OwnRandomNumbers.__name__}")}
+    # The test below may need a Gymnasium wrapper around each environment. That is impossible for a
+    # vector environment or for PettingZoo's.
+    if not played.is_vector and not (played.used_global_random and spec.parallel):
+        isolated = config
+        # Global random numbers differ when other environments draw them too. That could hide other
+        # shared state, so each environment gets its own generators.
+        if played.used_global_random:
+            isolated = config.model_copy(
+                update={
+                    "wrappers": (*config.wrappers, f"{__name__}:{IsolatedRandomState.__name__}")
+                }
             )
-            together, alone = first_steps(apart, config.num_envs), first_steps(apart, 1)
-        influenced = first_difference(together, alone)
-        if influenced is not None and first_difference(alone, first_steps(apart, 1)) is None:
-            found.errors.append(
-                f"environments influence each other: step {influenced} of one differs when others are stepped beside it. Look for a class "
-                "attribute or a global that they share"
+            together = checksums_of_first(isolated, config.num_envs)
+            alone = checksums_of_first(isolated, 1)
+        influenced_step = first_difference(together, alone)
+        if (
+            influenced_step is not None
+            and first_difference(alone, checksums_of_first(isolated, 1)) is None
+        ):
+            findings.errors.append(
+                f"environments influence each other: step {influenced_step} of one differs when "
+                "others are stepped beside it. Look for a class attribute or a global that they "
+                "share"
             )
-            found.use = _find_workers(config, len(played.first))
+            findings.use = _find_workers(config, len(played.checksums))
             return
-    found.warnings.append(
-        f"not deterministic: with the same seed and actions, step {differs} differs, so runs can't be repeated. Draw random numbers "
-        "only from self.np_random, after super().reset(seed=seed)"
+    findings.warnings.append(
+        f"not deterministic: with the same seed and actions, step {differing_step} differs, so "
+        "runs can't be repeated. Draw random numbers only from self.np_random, after "
+        "super().reset(seed=seed)"
     )
 
 
-class OwnRandomNumbers(gymnasium.Wrapper[Any, Any, Any, Any]):
-    """An environment that doesn't share Python's and NumPy's global random numbers with others."""
+class IsolatedRandomState(gymnasium.Wrapper[Any, Any, Any, Any]):
+    """Gives an environment its own state of Python's and NumPy's global random generators."""
 
     def __init__(self, env: gymnasium.Env[Any, Any]) -> None:
         super().__init__(env)
-        self._own = random.Random(0).getstate(), np.random.RandomState(0).get_state()
+        self._stored_state = random.Random(0).getstate(), np.random.RandomState(0).get_state()
 
     def reset(self, **options: Any) -> Any:
-        self._exchange()
+        self._swap_random_state()
         try:
             return self.env.reset(**options)
         finally:
-            self._exchange()
+            self._swap_random_state()
 
     def step(self, action: Any) -> Any:
-        self._exchange()
+        self._swap_random_state()
         try:
             return self.env.step(action)
         finally:
-            self._exchange()
+            self._swap_random_state()
 
-    def _exchange(self) -> None:
+    def _swap_random_state(self) -> None:
         others = random.getstate(), np.random.get_state()
-        random.setstate(self._own[0])
-        np.random.set_state(self._own[1])
-        self._own = others
+        random.setstate(self._stored_state[0])
+        np.random.set_state(self._stored_state[1])
+        self._stored_state = others
 
 
 def _find_wrappers(config: EnvironmentConfig) -> list[str]:
-    """Options for wrappers with which the environment works."""
+    """Returns the ``--wrapper`` options with which the environment works."""
     try:
         with temporary_instances(1) as (instance,):
             env = plain_environment(
@@ -404,34 +448,38 @@ def _find_wrappers(config: EnvironmentConfig) -> list[str]:
                 return []
             candidates = helpful_wrappers(env.observation_space)
             env.close()
-    except Exception:  # the error is known already
+    except Exception:  # The report already has the error.
         return []
-    found = []
+    options = []
     for wrapper in candidates:
-        with_it = config.model_copy(update={"wrappers": (*config.wrappers, wrapper)})
-        with suppress(Exception):  # then it doesn't help
-            spec = specification(with_it)
-            check_parts(Config(environment=with_it), spec)
-            _play(with_it, spec, 2, 100)
-            found.append(f'--wrapper "{wrapper}"')
-    return found
+        wrapped = config.model_copy(update={"wrappers": (*config.wrappers, wrapper)})
+        with suppress(Exception):  # An exception means that it doesn't help.
+            spec = specification(wrapped)
+            check_parts(Config(environment=wrapped), spec)
+            _play(wrapped, spec, 2, 100)
+            options.append(f'--wrapper "{wrapper}"')
+    return options
 
 
 def _find_workers(config: EnvironmentConfig, steps: int) -> list[str]:
-    """The option that helps if a process can have only one such environment, or needs it in the main thread."""
-    n = config.num_envs
-    if n > 1 and config.worker_count < n:
-        with suppress(Exception):  # then it doesn't help
-            with_workers = config.model_copy(update={"workers": n})
-            _play(with_workers, specification(with_workers), n, steps)
+    """Returns the options for one worker process per environment, if the environment works so.
+
+    They help if a process can hold only one such environment, or needs it in the main thread.
+    """
+    num_envs = config.num_envs
+    if num_envs > 1 and config.worker_count < num_envs:
+        with suppress(Exception):  # An exception means that it doesn't help.
+            with_workers = config.model_copy(update={"workers": num_envs})
+            _play(with_workers, specification(with_workers), num_envs, steps)
             return [
-                f"--num-envs {n} --set environment.workers={n}: as many processes as environments"
+                f"--num-envs {num_envs} --set environment.workers={num_envs}: as many processes "
+                "as environments"
             ]
     return []
 
 
-def _warnings_alone(config: EnvironmentConfig, instance: Instance) -> list[str]:
-    """Warnings about a single environment: ignored action masks, and those of Gymnasium's checker."""
+def _single_environment_warnings(config: EnvironmentConfig, instance: Instance) -> list[str]:
+    """Creates one environment, and returns warnings from Gymnasium's checker and about masks."""
     env = plain_environment(
         config.id, config.args, config.max_episode_steps, config.wrappers, instance
     )
@@ -440,49 +488,51 @@ def _warnings_alone(config: EnvironmentConfig, instance: Instance) -> list[str]:
     if isinstance(env, Simulation | VectorEnv):
         env.close()
         return []
-    found = []
+    problems = []
     if (
         isinstance(env.action_space, gymnasium.spaces.Box)
         and mask_of(env, *env.reset(seed=_FIRST_SEED)) is not None
     ):
-        found.append("action masks are ignored: zpala uses them only for discrete actions")
+        problems.append("action masks are ignored: zpala uses them only for discrete actions")
     with warnings.catch_warnings(record=True) as warned:
         warnings.simplefilter("always")
-        refusal: list[BaseException] = []
+        errors: list[BaseException] = []
         try:
-            # that would create a second one
+            # The skipped checks would create a second environment.
             check_env(env, skip_render_check=True, skip_close_check=True)
         except (Exception, SystemExit) as error:
-            # AssertionError and whatever the environment raises
-            refusal = [error]
+            # The checker raises AssertionError, and the environment may raise anything.
+            errors = [error]
         finally:
             with suppress(Exception):
                 env.close()
     texts = dict.fromkeys(
-        _plain_text(text) for text in (*refusal, *(warning.message for warning in warned))
+        _plain_text(text) for text in (*errors, *(warning.message for warning in warned))
     )
-    return found + [f"Gymnasium's checker: {text}" for text in texts if not _HARMLESS.search(text)]
+    return problems + [
+        f"Gymnasium's checker: {text}" for text in texts if not _HARMLESS.search(text)
+    ]
 
 
 def _plain_text(value: object) -> str:
-    """In one line, without the colours of a terminal."""
+    """Returns ``value`` as one line of text, without a terminal's colour codes."""
     text = re.sub(r"\x1b\[[0-9;]*m", "", str(value))
     return re.sub(r"\s+", " ", text).removeprefix("WARN: ").strip()
 
 
 def examine_in_child(config: EnvironmentConfig, steps: int) -> Examination:
-    """Runs ``examine`` in a child process, and prints the last output of the environment on stderr.
+    """Runs ``examine`` in a child process, and prints the environment's last output on stderr.
 
     With ``workers = "auto"``, the environments get the workers that a run would give them.
 
     Raises:
-        ConfigError: The name is unknown.
+        ConfigError: The environment's name is unknown.
     """
     decision = None
     if config.workers == "auto":
-        with suppress(ConfigError):  # the check explains it
+        with suppress(ConfigError):  # The check itself explains this error.
             probe = probe_environment(Config(environment=config), FIRST_OF_COMMANDS)
-            if not probe.failed:  # workers would hide the failure that the check is to report
+            if not probe.failed:  # Workers would hide a failure that the check should report.
                 config = config.model_copy(
                     update={"workers": probe.workers(config.num_envs, free_bytes())}
                 )
@@ -501,24 +551,28 @@ def examine_in_child(config: EnvironmentConfig, steps: int) -> Examination:
         status = child.poll()
     stage, findings = last.stage, last.findings
     findings.workers = decision
-    # otherwise the output is that of a failed search for advice
+    # With errors but no DONE, the output comes from a failed search for advice and would mislead.
     if stage is Stage.DONE or not findings.errors:
         for line in output:
             print_error(line)
     if stage is not Stage.DONE and not findings.errors:
         problems = findings.warnings if stage is Stage.CHECKING else findings.errors
-        problems.append(f"{stage}: {_failure(status, config.timeout_s)}")
+        problems.append(f"{stage}: {_describe_failure(status, config.timeout_s)}")
     return findings
 
 
 def _messages(
     child: ChildProcess, limit_s: float, output: deque[str]
 ) -> Iterator[Reached | Rejected]:
-    """Yields the child's messages until it ends or is silent for ``limit_s`` seconds. Appends the lines of its stderr to ``output``."""
-    assert child.stderr is not None  # noqa: S101  # it is a pipe
+    """Yields the child's messages until it ends or is silent for ``limit_s`` seconds.
+
+    Meanwhile, the lines of the child's stderr are appended to ``output``.
+    """
+    assert child.stderr is not None  # noqa: S101  # It is a pipe.
     sources: list[Any] = [child.connection, child.stderr]
     lines = Lines(LINE_MAX)
-    deadline, advice_deadline = time.monotonic() + START_LIMIT_S, math.inf
+    deadline = time.monotonic() + START_LIMIT_S
+    advice_deadline = math.inf
     while time.monotonic() < min(deadline, advice_deadline):
         has_ended = child.poll() is not None
         ready: list[Any] = wait(sources, timeout=0.1)
@@ -536,7 +590,7 @@ def _messages(
                 sources.remove(child.connection)
                 continue
             deadline = time.monotonic() + limit_s
-            # the child now looks for wrappers and options that help
+            # After an error, the child searches for wrappers and options that solve it.
             if isinstance(message, Reached) and message.findings.errors:
                 advice_deadline = min(advice_deadline, time.monotonic() + ADVICE_LIMIT_S)
             if not isinstance(message, Alive):
@@ -544,10 +598,13 @@ def _messages(
     output.extend(lines.end())
 
 
-def _failure(status: int | None, timeout_s: float) -> str:
-    """Explains why a child didn't finish its check. ``status`` is its exit status, or None if it hangs."""
+def _describe_failure(status: int | None, timeout_s: float) -> str:
+    """Explains why the child didn't finish. ``status`` is its exit status, or None if it hangs."""
     if status is None:
-        return f"it has not returned from a call for {timeout_s:g} s. If it is just slow, increase environment.timeout_s"
+        return (
+            f"it has not returned from a call for {timeout_s:g} s. If it is just slow, increase "
+            "environment.timeout_s"
+        )
     if status == 0:
         return "it called exit()"
     if status > 128:
@@ -556,13 +613,13 @@ def _failure(status: int | None, timeout_s: float) -> str:
 
 
 def _examine_for_parent(parent: Connection, config: EnvironmentConfig, steps: int) -> None:
-    """Runs in the child, and sends the findings as they come."""
+    """Runs the check in the child, and sends the findings to the parent before each stage."""
     global _alive
 
     def reached(stage: Stage, findings: Examination) -> None:
         parent.send(Reached(stage, findings))
 
-    # so that the report names the signal, and not the exit status of a stopped node
+    # With the default handler, the report names SIGTERM instead of the status of a stopped node.
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     separate_output()
     _alive = partial(parent.send, Alive())

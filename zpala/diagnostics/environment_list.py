@@ -16,12 +16,15 @@ from zpala.rl.environments.make import environment_spec
 from zpala.rl.environments.names import PACKAGE_EXAMPLE
 from zpala.rl.environments.simulators import plain_environment
 
-CUSTOM = "module:factory or path/to/file.py:factory; the factory returns a gymnasium.Env, a VectorEnv or a pettingzoo.ParallelEnv"
+CUSTOM = (
+    "module:factory or path/to/file.py:factory; the factory returns a gymnasium.Env, a VectorEnv "
+    "or a pettingzoo.ParallelEnv"
+)
 
 
 @dataclass(frozen=True, slots=True)
 class Game:
-    """An Atari game: its own name and the ids that mean the same, the newest first."""
+    """An Atari game, with its ROM's name as ``id`` and its Gymnasium ids, the newest first."""
 
     id: str
     names: tuple[str, ...]
@@ -29,7 +32,7 @@ class Game:
 
 @dataclass(frozen=True, slots=True)
 class Registered:
-    """An installed Gymnasium id. ``problem``: why zpala can't use it, or ""."""
+    """An installed Gymnasium environment. ``problem`` says why zpala can't use it, or is empty."""
 
     id: str
     observation: str
@@ -39,34 +42,34 @@ class Registered:
 
 @dataclass(frozen=True, slots=True)
 class Listing:
-    """Installed environments, and the number of ids whose packages are missing."""
+    """The installed environments, and the number of ids whose packages are missing."""
 
     atari: tuple[Game, ...]
     gymnasium: tuple[Registered, ...]
     not_installed: int
 
     def text(self) -> str:
-        """One line per environment, in three groups."""
+        """Returns one line per environment: Atari games first, then the other Gymnasium ids."""
         lines = []
         if self.atari:
             lines += [
-                "Atari: all names of a game mean the same; frame skip and sticky actions are settings",
+                "Atari: all names of a game mean the same; frame skip and sticky actions are "
+                "settings",
                 "",
             ]
-            lines += [
-                f"  {game.id:<20} {game.names[0] if game.names else ''}".rstrip()
-                for game in self.atari
-            ] + [""]
+            for game in self.atari:
+                newest_name = game.names[0] if game.names else ""
+                lines.append(f"  {game.id:<20} {newest_name}".rstrip())
+            lines.append("")
         if self.gymnasium:
             lines += ["Gymnasium", ""]
             width = max(len(entry.id) for entry in self.gymnasium)
             for entry in self.gymnasium:
-                use = (
-                    f"observation {entry.observation}, action {entry.action}"
-                    if not entry.problem
-                    else f"not supported: {entry.problem}"
-                )
-                lines.append(f"  {entry.id:<{width}} {use}")
+                if entry.problem:
+                    summary = f"not supported: {entry.problem}"
+                else:
+                    summary = f"observation {entry.observation}, action {entry.action}"
+                lines.append(f"  {entry.id:<{width}} {summary}")
             lines.append("")
         if self.not_installed:
             lines += [
@@ -82,15 +85,15 @@ class Listing:
         )
 
     def json(self) -> str:
-        """The same as one JSON document."""
+        """Returns the listing as one JSON document."""
         return json.dumps({**asdict(self), "custom": CUSTOM}, indent=2)
 
 
 def listing(word: str = "") -> Listing:
-    """The environments with ``word`` in one of their names, ignoring case.
+    """Returns the environments that have ``word`` in one of their names, ignoring case.
 
     Raises:
-        ConfigError: no name contains it, or none of those environments can be created.
+        ConfigError: No name contains ``word``, or none of those environments can be created.
     """
     games = tuple(
         game
@@ -102,18 +105,20 @@ def listing(word: str = "") -> Listing:
         for name, spec in gymnasium.registry.items()
         if not str(spec.entry_point).startswith(ale_py.__name__)
     ]
-    named = [name for name in ids if word.lower() in name.lower()]
-    found = [entry for entry in map(_look_at, named) if entry is not None]
-    if named and not games and not found:
+    matching_ids = [name for name in ids if word.lower() in name.lower()]
+    installed = [entry for entry in map(_inspect, matching_ids) if entry is not None]
+    if matching_ids and not games and not installed:
         raise ConfigError(
-            f"{', '.join(named)}: can't be created here. 'zpala env check {named[0]}' tells why, such as a missing package."
+            f"{', '.join(matching_ids)}: can't be created here. 'zpala env check "
+            f"{matching_ids[0]}' tells why, such as a missing package."
         )
-    if not games and not found:
+    if not games and not installed:
         raise ConfigError(
-            f"no installed environment has {word!r} in its name. {closest(word, [*roms.get_all_rom_ids(), *ids])}"
+            f"no installed environment has {word!r} in its name. "
+            f"{closest(word, [*roms.get_all_rom_ids(), *ids])}"
         )
-    missing = 0 if word else len(ids) - len(found)
-    return Listing(games, tuple(found), missing)
+    missing = 0 if word else len(ids) - len(installed)
+    return Listing(games, tuple(installed), missing)
 
 
 def _games() -> Sequence[Game]:
@@ -130,22 +135,23 @@ def _games() -> Sequence[Game]:
     ]
 
 
-def _look_at(name: str) -> Registered | None:
-    """None if the environment can't be created here."""
+def _inspect(name: str) -> Registered | None:
+    """Creates the environment ``name`` and describes it. Returns None if it can't be created."""
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # of old versions
+        warnings.simplefilter("ignore")  # Gymnasium warns about old versions of environments.
         try:
             env = plain_environment(name)
-        except Exception:  # missing packages cause many types of exceptions
+        except Exception:  # Missing packages cause many types of exceptions.
             return None
         if env is None:
             return None
-        observation, action = str(env.observation_space).replace("\n", ""), str(env.action_space)
+        observation = str(env.observation_space).replace("\n", "")
+        action = str(env.action_space)
         env.close()
         try:
             spec = environment_spec(name)
         except UnsupportedEnvironment as error:
-            return Registered(
-                name, observation, action, str(error).partition(": ")[2].partition(". ")[0]
-            )
+            # The reason is the first sentence after the environment's name.
+            problem = str(error).partition(": ")[2].partition(". ")[0]
+            return Registered(name, observation, action, problem)
         return Registered(name, spec.observation(), spec.actions.describe(), "")

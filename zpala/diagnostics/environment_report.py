@@ -8,7 +8,16 @@ from dataclasses import asdict, dataclass, field
 
 @dataclass(slots=True)
 class Examination:
-    """One environment with all findings. Unknown fields are None."""
+    """What the check has found out about one environment. A field is None while it is unknown.
+
+    Attributes:
+        agents: Number of agents in each environment.
+        workers: The number of workers that "auto" has chosen, with the reason.
+        steps: Number of random steps that the check has made.
+        errors: Problems that would stop a run or make it learn from wrong data.
+        warnings: Problems with which a run can still train.
+        use: Command-line options with which the environment works despite ``errors``.
+    """
 
     id: str
     wrappers: tuple[str, ...] = ()
@@ -16,7 +25,7 @@ class Examination:
     action: str | None = None
     num_envs: int = 1
     agents: int = 1
-    workers: str | None = None  # the decision of "auto" with its reason
+    workers: str | None = None
     steps: int = 0
     reward_min: float | None = None
     reward_max: float | None = None
@@ -35,21 +44,23 @@ class Examination:
         return not self.errors
 
     def text(self) -> str:
-        """The properties, then errors and warnings."""
-        rewards = episodes = speed = None
+        """Returns the report as text: the properties first, then errors and warnings."""
+        agents = rewards = episodes = speed = None
+        if self.agents > 1:
+            agents = f"{self.agents} in each environment, with one policy"
         if self.steps:
             rewards = f"{self.reward_min:g} to {self.reward_max:g} in {self.steps:,} random steps"
             speed = f"{self.steps_per_s:,.0f} env_steps/s with {self.num_envs} environments"
         if self.episodes:
             unit = "steps" if self.agents > 1 else "env_steps"
-            episodes = f"{self.episodes:,} of {self.length_min:,} to {self.length_max:,} {unit}, mean return {self.return_mean:.4g}"
+            episodes = (
+                f"{self.episodes:,} of {self.length_min:,} to {self.length_max:,} {unit}, mean "
+                f"return {self.return_mean:.4g}"
+            )
         rows: list[tuple[str, str | None]] = [
             ("environment", " in ".join([self.id, *self.wrappers])),
             ("usable", "yes" if self.usable else "no"),
-            (
-                "agents",
-                f"{self.agents} in each environment, with one policy" if self.agents > 1 else None,
-            ),
+            ("agents", agents),
             ("observation", self.observation),
             ("action", self.action),
             ("reward", rewards),
@@ -63,5 +74,5 @@ class Examination:
         return "\n".join(f"{name:<12} {text}" for name, text in rows if text is not None)
 
     def json(self) -> str:
-        """The same as one JSON document."""
+        """Returns the report as one JSON document."""
         return json.dumps({**asdict(self), "usable": self.usable}, indent=2)

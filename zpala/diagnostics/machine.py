@@ -25,7 +25,7 @@ MEMORY_MIN_BYTES = 2_000_000_000
 
 
 class Finding(NamedTuple):
-    """``advice`` is empty if there is no problem."""
+    """One fact about this machine. ``advice`` is empty if the fact is not a problem."""
 
     subject: str
     value: str
@@ -33,18 +33,24 @@ class Finding(NamedTuple):
 
 
 def examine(root: Path = Path("/")) -> list[Finding]:
-    """Findings about this machine. ``root``: for tests."""
-    cores, quota, memory = available_cores(root), cpu_quota(root), available_bytes(root)
+    """Returns the findings about this machine.
+
+    Args:
+        root: The root of the file system from which limits are read. Tests pass another folder.
+    """
+    cores = available_cores(root)
+    quota = cpu_quota(root)
+    memory = available_bytes(root)
     files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     disk = shutil.disk_usage(Path.cwd()).free
     devices = [torch.cuda.get_device_name(i) for i in range(torch.cuda.device_count())]
-    limit = (
-        "" if quota is None else f", because the quota of this container or batch job is {quota:g}"
-    )
+    quota_note = ""
+    if quota is not None:
+        quota_note = f", because the quota of this container or batch job is {quota:g}"
     return [
         Finding("zpala", __version__),
         Finding("Python, PyTorch", f"{platform.python_version()}, {torch.__version__}"),
-        Finding("cores", f"{cores}{limit}"),
+        Finding("cores", f"{cores}{quota_note}"),
         Finding(
             "memory",
             _gigabytes(memory),
@@ -66,7 +72,7 @@ def examine(root: Path = Path("/")) -> list[Finding]:
 
 
 def as_text(findings: list[Finding]) -> str:
-    """One row each."""
+    """Returns the findings as a table with one row for each."""
     table = Table("this machine", "", "advice", box=box.SIMPLE_HEAD, pad_edge=False)
     for finding in findings:
         table.add_row(*finding)
@@ -74,7 +80,7 @@ def as_text(findings: list[Finding]) -> str:
 
 
 def as_json(findings: list[Finding]) -> str:
-    """One JSON document."""
+    """Returns the findings as one JSON document."""
     return json.dumps({"machine": [finding._asdict() for finding in findings]}, indent=2)
 
 
