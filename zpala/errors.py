@@ -174,7 +174,7 @@ class Interrupted(Exception):
     """
 
 
-def closest(word: str, names: Iterable[str]) -> str:
+def suggest_names(word: str, names: Iterable[str]) -> str:
     """Returns a sentence that suggests the ``names`` closest to ``word``, or lists them all."""
     known = sorted(names)
     close = difflib.get_close_matches(word, known, n=3, cutoff=0.5)

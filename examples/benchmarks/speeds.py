@@ -15,7 +15,7 @@ from pathlib import Path
 from tests.programs import run_program
 from zpala.config.sections import Config
 from zpala.diagnostics import bench
-from zpala.diagnostics.bench import NodeSpeed, Row, endless, measured
+from zpala.diagnostics.bench import NodeSpeed, Row, endless, measured_rows
 from zpala.network.binding import free_ports
 from zpala.runs.metrics_log import read_rows
 from zpala.system.child_process import ChildProcess
@@ -88,7 +88,7 @@ def measure(programs: Sequence[Program], *, seconds: float, warmup_s: float) -> 
         for program in programs:
             child = ChildProcess(run_program, program.command, stdout=output.fileno(), stderr=output.fileno(), variables=program.variables)
             children.append(stack.enter_context(child))
-        while not all(intervals := [measured(_rows(program.metrics), seconds, warmup_s) for program in programs]):
+        while not all(intervals := [measured_rows(_rows(program.metrics), seconds, warmup_s) for program in programs]):
             statuses = [child.poll() for child in children]
             if time.monotonic() > deadline or any(status is not None for status in statuses):
                 text = Path(output.name).read_text(encoding="utf-8", errors="replace")

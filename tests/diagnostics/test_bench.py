@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 
 from zpala.cli import commands as cli
 from zpala.diagnostics import bench
-from zpala.diagnostics.bench import measured, speed_of
+from zpala.diagnostics.bench import measured_rows, speed_of
 from zpala.errors import ExitCode
 
 
@@ -23,10 +23,10 @@ def row(time_s: float, updates: int, learn_ms: float = 2.0) -> dict[str, Any]:
 
 def test_a_speed_is_measured_after_the_warm_up() -> None:
     rows = [row(second, 10 * second) for second in range(1, 20)]
-    interval = measured(rows, 10.0, 4.5)
+    interval = measured_rows(rows, 10.0, 4.5)
     assert (interval[0]["time_s"], interval[-1]["time_s"]) == (5, 15)
-    assert not measured(rows[:14], 10.0, 4.5)
-    assert not measured([row(second, 7) for second in range(20)], 5.0, 1.0)  # it makes no updates
+    assert not measured_rows(rows[:14], 10.0, 4.5)
+    assert not measured_rows([row(second, 7) for second in range(20)], 5.0, 1.0)  # it makes no updates
 
 
 def test_the_speed_between_rows() -> None:

@@ -105,7 +105,6 @@ def _parameter_row(parameter: Any) -> str:
         usage += f" {parameter.metavar}"
     default = parameter.default
     if isinstance(default, Enum):
-        meaning += f" One of {', '.join(f'`{choice.value}`' for choice in type(default))}."
         default = default.value
     if parameter.show_default and default is not None and not parameter.is_flag:
         meaning += f" Default: `{default}`."
@@ -115,7 +114,7 @@ def _parameter_row(parameter: Any) -> str:
 
 def _text(text: str) -> str:
     """Returns a text of ``--help`` as one line of Markdown."""
-    line = " ".join(text.replace("\\[", "[").split())
+    line = " ".join(text.split())
     return re.sub(r"[|*]", r"\\\g<0>", line).replace("<", "&lt;")
 
 

@@ -574,7 +574,7 @@ class Config(Section):
             update={"environment": self.environment.model_copy(update={"num_envs": num_envs})}
         )
 
-    def own_names(self) -> list[str]:
+    def user_code_names(self) -> list[str]:
         """Returns the values of all settings that may name the user's functions or classes."""
         wrappers_and_callbacks = [
             text.partition("(")[0] for text in (*self.environment.wrappers, *self.run.callbacks)

@@ -14,7 +14,7 @@ from typing import Any
 import tomli_w
 
 from zpala.config.source import Source
-from zpala.errors import ConfigError, closest
+from zpala.errors import ConfigError, suggest_names
 from zpala.system.paths import decode_text
 
 _KEY = r"""(?:[A-Za-z0-9_-]+|"[^"]*"|'[^']*')"""
@@ -39,7 +39,8 @@ def preset_source(name: object, asked_by: Source) -> Source:
     names = preset_names()
     if name not in names:
         raise ConfigError(
-            f"{asked_by.place('preset')}: unknown preset {name!r}. {closest(str(name), names)}"
+            f"{asked_by.place('preset')}: unknown preset {name!r}. "
+            f"{suggest_names(str(name), names)}"
         )
     return _read_toml(
         _presets().joinpath(f"{name}.toml").read_text(encoding="utf-8"), f"preset {name}"

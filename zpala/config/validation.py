@@ -20,7 +20,7 @@ from zpala.config.options_and_variables import table_of
 from zpala.config.sections import SECTIONS, fields
 from zpala.config.source import Source
 from zpala.config.toml_files import toml_value
-from zpala.errors import ConfigError, closest
+from zpala.errors import ConfigError, suggest_names
 from zpala.rl.learning.hyperparameters import AlgorithmSettings
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ def check_keys(source: Source) -> None:
                 if name.startswith(section + ".")
             ]
             raise ConfigError(
-                f"{place}: unknown field {field!r} in [{section}]. {closest(field, names)}"
+                f"{place}: unknown field {field!r} in [{section}]. {suggest_names(field, names)}"
             )
         if section in SECTIONS:
             raise ConfigError(
@@ -72,7 +72,9 @@ def check_keys(source: Source) -> None:
                 f"{place}: unknown field {key!r}. Did you mean {' or '.join(elsewhere)}?"
             )
         subject = f"section [{section}]" if field else f"field {key!r}"
-        raise ConfigError(f"{place}: unknown {subject}. {closest(section, ['preset', *SECTIONS])}")
+        raise ConfigError(
+            f"{place}: unknown {subject}. {suggest_names(section, ['preset', *SECTIONS])}"
+        )
 
 
 def check_algorithm_keys(source: Source, name: str, algorithm: type[Algorithm]) -> None:

@@ -144,7 +144,7 @@ def _wait_for_rows(node: ChildProcess, metrics: Path, errors: Path) -> Sequence[
         while True:
             exit_status = node.poll()
             rows = list(read_rows(metrics)) if metrics.exists() else []
-            if interval := measured(rows, SECONDS, WARMUP_S):
+            if interval := measured_rows(rows, SECONDS, WARMUP_S):
                 return interval
             if exit_status is not None:
                 status = exit_status or int(ExitCode.UNEXPECTED)
@@ -186,7 +186,7 @@ def endless(config: Config) -> Config:
     )
 
 
-def measured(rows: Sequence[Row], seconds: float, warmup_s: float) -> Sequence[Row]:
+def measured_rows(rows: Sequence[Row], seconds: float, warmup_s: float) -> Sequence[Row]:
     """Returns the rows of metrics that make up the measurement, or none while it is incomplete.
 
     They begin with the first row after ``warmup_s``, and end with the first row that is ``seconds``

@@ -11,7 +11,7 @@ import ale_py
 import gymnasium
 from ale_py import roms
 
-from zpala.errors import ConfigError, UnsupportedEnvironment, closest
+from zpala.errors import ConfigError, UnsupportedEnvironment, suggest_names
 from zpala.rl.environments.make import environment_spec
 from zpala.rl.environments.names import PACKAGE_EXAMPLE
 from zpala.rl.environments.simulators import plain_environment
@@ -115,7 +115,7 @@ def listing(word: str = "") -> Listing:
     if not games and not installed:
         raise ConfigError(
             f"no installed environment has {word!r} in its name. "
-            f"{closest(word, [*roms.get_all_rom_ids(), *ids])}"
+            f"{suggest_names(word, [*roms.get_all_rom_ids(), *ids])}"
         )
     missing = 0 if word else len(ids) - len(installed)
     return Listing(games, tuple(installed), missing)

@@ -116,7 +116,7 @@ class Record(BaseModel, frozen=True):
 
 def make_record(config: Config, spec: EnvironmentSpec) -> Record:
     """Returns the record of a run with ``config``. Call it after importing the user's code."""
-    names = config.own_names()
+    names = config.user_code_names()
     return Record(
         task=_task_checksum(config),
         settings=config.values(),

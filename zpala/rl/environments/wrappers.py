@@ -13,7 +13,7 @@ from typing import Any
 import gymnasium
 import gymnasium.wrappers
 
-from zpala.errors import UnsupportedEnvironment, closest
+from zpala.errors import UnsupportedEnvironment, suggest_names
 from zpala.rl.environments.agents import Simulation
 from zpala.rl.environments.inner_rewards import InnerRewards
 from zpala.rl.environments.layers import is_parallel
@@ -31,8 +31,8 @@ def parse_wrapper(text: str) -> tuple[str, list[Any], dict[str, Any]]:
     name, args, kwargs = parse_call(text)
     if ":" not in name and name not in _gymnasium_wrappers():
         raise ValueError(
-            f"gymnasium.wrappers has no {name!r}. {closest(name, _gymnasium_wrappers())} Write "
-            "your own as module:Class or file.py:Class"
+            f"gymnasium.wrappers has no {name!r}. {suggest_names(name, _gymnasium_wrappers())} "
+            "Write your own as module:Class or file.py:Class"
         )
     return name, args, kwargs
 
