@@ -1,1 +1,4 @@
-"""The gossip protocol as pure state machines: messages in, actions out. Contains no sockets, threads, clocks or PyTorch."""
+"""The gossip protocol as pure state machines, which take messages and return actions.
+
+This package contains no sockets, threads, clocks or PyTorch.
+"""

@@ -12,7 +12,8 @@ from zpala.gossip.settings import GossipSettings
 from zpala.gossip.snapshots import Vector
 from zpala.gossip.topology import Topology
 
-# the learner's next snapshot, the shadow, its frozen predecessor, two deltas, and one that is being sent
+# The buffers hold the learner's next snapshot, the shadow (see ``snapshots``), the shadow's frozen
+# predecessor, two deltas, and one snapshot that is being sent.
 BUFFERS_MIN = 6
 
 
@@ -22,9 +23,10 @@ class Identity:
 
     Attributes:
         rank: The node's index in ``Cluster.hosts``.
-        incarnation: A number that grows with every restart (wall-clock nanoseconds at the start), at most 2**63 - 1.
-        nonce: Eight bytes, the time and random ones, that identify the run if this process starts it. Of two runs, the one with the
-            smaller nonce is older.
+        incarnation: A number that grows with every restart of the node, at most 2**63 - 1. It is
+            the wall-clock time of the start in nanoseconds.
+        nonce: The id that the run gets if this process starts it. Its eight bytes are the time
+            followed by random bytes, so the older of two runs has the smaller id.
     """
 
     rank: int
@@ -37,9 +39,14 @@ class Cluster:
     """The nodes of a run at its start, and the rules by which they average.
 
     Attributes:
-        agreement: The settings that must be equal on all nodes, as strings by name. The fields "hosts" (``HostList.agreed`` of all lines)
-            and "topology graph" (its digest) follow when hosts.txt grows.
-        versions: The versions of Python and packages on this node. A peer with other versions gives a warning.
+        hosts: The nodes in hosts.txt.
+        topology: The graph that says which nodes average with each other.
+        settings: The ``[gossip]`` section of the run's settings.
+        agreement: The settings that must be equal on all nodes, as strings by name. The protocol
+            updates the fields "hosts" (``HostList.agreed`` of all nodes) and "topology graph"
+            (``Topology.digest``) when hosts.txt grows.
+        versions: The versions of Python and packages on this node. A peer with other versions
+            causes a warning.
     """
 
     hosts: HostList
@@ -55,7 +62,9 @@ class Goal:
 
     Attributes:
         budget: The number of env_steps of the whole cluster.
-        targets: The lowest means of the cluster's last 100 episodes that end the run, in the order of ``Published.metrics``.
+        targets: One threshold per metric, in the order of ``Published.metrics``. A target is
+            reached when the metric's mean over the cluster's last 100 episodes is at least that
+            high.
     """
 
     budget: int
@@ -67,12 +76,14 @@ class History:
     """The training that preceded this process. The defaults describe a new model in a new run.
 
     Attributes:
-        version: The number of updates in the model. At the start of a run, all nodes take the model with the highest version.
+        version: The number of updates in the model. At the start of a run, all nodes take the model
+            with the highest version.
         optimizer_steps: The number of steps that the model's optimiser has made.
-        resumed: The record of the run that this node resumes. That run continues with its nonce and its counts, unless other nodes are
-            already running it.
-        starts_anew: Whether this node is meant to start a new run. It then refuses a run in which an earlier process of its line has
-            trained: that is the old run, which an overlooked node has kept alive.
+        resumed: The record of the run that this node resumes. That run continues with its run id
+            and its counts of env_steps, unless other nodes are already running it.
+        starts_anew: Whether this node is meant to start a new run. It then refuses to join a run in
+            which an earlier process of its rank has trained. Such a run is the old one, which an
+            overlooked node has kept alive.
     """
 
     version: int = 0
@@ -87,12 +98,13 @@ class ModelMemory:
 
     Attributes:
         schema: The layout of the parameters.
-        buffers: At least ``BUFFERS_MIN`` arrays f32[numel] for snapshots and deltas. ``Payload``, ``SnapshotLent`` and ``DeltaQueued``
-            lend them by their index.
-        state_parts: The arrays for the state that a new node copies: "parameters" first, then the optimiser's vectors. Every node has the
-            same names in the same order.
+        buffers: At least ``BUFFERS_MIN`` arrays f32[numel] for snapshots and deltas. ``Payload``,
+            ``SnapshotLent`` and ``DeltaQueued`` refer to them by their index.
+        state_parts: The arrays for the state that a new node copies: "parameters" first, then the
+            optimiser's vectors. Every node has the same names in the same order.
+
     Raises:
-        ValueError: There are too few buffers, or one has another size than the schema.
+        ValueError: There are too few buffers, or the size of one differs from the schema's.
     """
 
     schema: Schema

@@ -1,14 +1,20 @@
 """Events between the protocol and the learner, and the protocol's actions for the proxy.
 
-Events don't contain vectors. A delta is in the buffer pool at index ``buffer``, a state in the state parts, and the event passes their
-*ownership* to the other thread:
+A *snapshot* is a copy of a node's parameters. A *delta* is the difference that an exchange with a
+peer adds to them. Events don't contain these vectors. A snapshot or delta is in the buffer pool at
+index ``buffer``, and a node's whole state is in ``ModelMemory.state_parts``. The event passes the
+*ownership* of these arrays to the other thread:
 
-* ``SnapshotLent`` lends buffer ``buffer`` to the learner for writing its next snapshot, until it is published;
-* ``DeltaQueued`` lends buffer ``buffer`` to the learner for reading, until a ``Published`` whose ``applied_through`` reaches ``sequence``;
-* ``CaptureState`` lends the state parts to the learner for writing, until ``StateCaptured`` with the same ``state_id``;
-* ``AdoptState`` lends the state parts to the learner for reading, until it reports "adopted".
+* ``SnapshotLent`` lends a buffer to the learner for writing, until the learner publishes its next
+  snapshot in it.
+* ``DeltaQueued`` lends a buffer to the learner for reading, until a ``Published`` whose
+  ``applied_through`` reaches ``sequence``.
+* ``CaptureState`` lends the state parts to the learner for writing, until ``StateCaptured`` with
+  the same ``state_id``.
+* ``AdoptState`` lends the state parts to the learner for reading, until ``Protocol.on_adopted``.
 
-Fields of learner events are int, float, str, bool or tuples of them. The proxy carries out the actions of one event in their order.
+The fields of the learner's events are immutable values. The proxy carries out the actions of one
+event in their order.
 """
 
 from __future__ import annotations
@@ -26,20 +32,22 @@ from zpala.gossip.messages import (
     UpMessage,
 )
 
-# ---- to the learner -----------------------------------------------------------------------------------------------------------------
+# ---- to the learner ------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Start:
-    """The run has started: publish the parameters, then learn."""
+    """Tells the learner that the run has started: it publishes its parameters, then learns."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AdoptState:
-    """The state parts hold a valid state of another node: install it, take its version, and report "adopted".
+    """Tells the learner to install the state of another node, which is now in the state parts.
 
-    A learner that is learning already does so at an update boundary: it drops the deltas that it has not applied (they belong to the
-    parameters that it gives up), keeps its own version when that is higher, and publishes. One that has finished does nothing.
+    The learner also takes the state's version, and then calls ``Protocol.on_adopted``. A learner
+    that is already learning does this between two updates. It drops the deltas that it has not
+    applied, because they belong to the parameters that it gives up. It keeps its own version if
+    that is higher, and publishes. A learner that has finished does nothing.
     """
 
     version: int
@@ -48,63 +56,108 @@ class AdoptState:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SnapshotLent:
-    """Lends pool buffer ``buffer`` (f32[numel]) to the learner, which writes its next snapshot into it."""
+    """Lends a pool buffer (f32[numel]) to the learner, which writes its next snapshot into it."""
 
     buffer: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeltaQueued:
-    """Add pool buffer ``buffer`` (f32[numel]) to the parameters at the next update boundary, in the order of ``sequence`` (1, 2, ...)."""
+    """Tells the learner to add the result of an exchange to its parameters, between two updates.
+
+    Attributes:
+        sequence: The number of the delta (1, 2, ...). The learner adds deltas in this order.
+        buffer: The index of the pool buffer (f32[numel]) that holds the delta.
+        rank: The rank of the peer in the exchange.
+        peer_version: The number of updates in the peer's parameters.
+        distance: The relative distance between the snapshots of the two nodes.
+    """
 
     sequence: int
     buffer: int
     rank: int
     peer_version: int
-    distance: float  # relative distance between the two snapshots
+    distance: float
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class View:
-    """State of the cluster for the learner; sent when ``eligible``, ``rounds`` or ``finish_reason`` changes, and at every heartbeat."""
+    """The state of the cluster, as the protocol reports it to the learner.
 
-    eligible: tuple[int, ...] = ()  # ranks that may hold the gate
-    # rank and round of every healthy neighbour that learns in rounds
+    A view is sent with every heartbeat, and when ``eligible``, ``rounds`` or ``finish_reason``
+    changes.
+
+    Attributes:
+        eligible: The ranks that the learner may wait for at its staleness limit.
+        rounds: The rank and the round of every healthy neighbour that learns in rounds.
+        live: The number of other live nodes in this run.
+        joining: The number of live neighbours that don't learn yet.
+        preferring_whole: The number of live neighbours that vote against dividing the batch.
+        first: Whether this node has the lowest rank of the live nodes that learn. That node
+            evaluates the model.
+        neighbours_live: The number of live nodes that are neighbours in the topology.
+        averaged: The number of live neighbours that this node has averaged with in the last 30 s.
+        other_env_steps: The env_steps of all other processes. The learner adds its own exact count.
+        cluster_rate: The env_steps per second of all live nodes together.
+        phase: The phase of this node, a value of ``membership.Phase``.
+        exchanges: The number of exchanges that have given this node a delta.
+        unconfirmed: The number of exchanges whose delta only the peer may have added.
+        rejected: The number of snapshots of peers that this node has rejected.
+        distance: The relative distance between the two snapshots of the last exchange.
+        exchange_p50_s: The median duration of the last 64 exchanges, up to queueing the delta.
+        exchange_min_s: The shortest of these durations. It depends on the network, and not on the
+            machine's load.
+        unknown: Whether a peer's hosts.txt doesn't list this node yet, so that this node waits.
+        return_mean: The mean return of about the last 100 episodes of all live nodes.
+        return_count: The number of episodes in that mean.
+        crashed_share: The share of these episodes that a crash of the simulator has ended.
+        return_share: The number of episodes whose means the learner should report.
+        decides: Whether this node's callbacks decide for the cluster. They do if it has the lowest
+            rank of all live nodes, including those that are about to join.
+        decision: The newest decision of the callbacks that this node knows.
+        finish_reason: An empty string during the run. Otherwise the learner must stop learning,
+            publish, and call ``Protocol.on_finished``.
+    """
+
+    eligible: tuple[int, ...] = ()
     rounds: tuple[tuple[int, Round], ...] = ()
-    live: int = 0  # live nodes of this run beside this one
-    joining: int = 0  # live neighbours that don't learn yet
-    preferring_whole: int = 0  # live neighbours that vote against dividing the batch
-    first: bool = True  # of the live nodes that learn, this one has the lowest rank: it evaluates
-    neighbours_live: int = 0  # those of them that are neighbours in the topology
-    averaged: int = 0  # those of them whose delta was queued within the last 30 s
-    other_env_steps: int = 0  # of all other processes; the learner adds its own exact count
-    cluster_rate: float = 0.0  # env_steps per second, all live nodes
+    live: int = 0
+    joining: int = 0
+    preferring_whole: int = 0
+    first: bool = True
+    neighbours_live: int = 0
+    averaged: int = 0
+    other_env_steps: int = 0
+    cluster_rate: float = 0.0
     phase: str = ""
-    exchanges: int = 0  # applied
-    unconfirmed: int = 0  # exchanges that only the peer may have added
+    exchanges: int = 0
+    unconfirmed: int = 0
     rejected: int = 0
-    distance: float = 0.0  # relative distance at the last exchange
-    exchange_p50_s: float = 0.0  # from freezing to queueing the delta, last 64 exchanges
-    # the shortest of these, which depends on the network and not on the machine's load
+    distance: float = 0.0
+    exchange_p50_s: float = 0.0
     exchange_min_s: float = 0.0
-    # a peer's hosts.txt doesn't have this node's line yet, so this node waits
     unknown: bool = False
-    return_mean: float = 0.0  # of about the last 100 episodes of all live nodes
-    return_count: int = 0  # so many episodes
-    crashed_share: float = 0.0  # share of these episodes that a crash of the simulator has ended
-    return_share: int = RETURNS  # the learner reports the mean of so many episodes
-    # of all live nodes, also those that are about to join, this one has the lowest rank: its callbacks decide
+    return_mean: float = 0.0
+    return_count: int = 0
+    crashed_share: float = 0.0
+    return_share: int = RETURNS
     decides: bool = True
-    decision: Decision = UNDECIDED  # the newest known one
-    finish_reason: str = ""  # "" during the run; else stop learning, publish, and report "finished"
+    decision: Decision = UNDECIDED
+    finish_reason: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunRecord:
-    """The state of the run for checkpoints, so that a resumed run continues with its budget; sent at every heartbeat.
+    """The state of the run that checkpoints store, so that a resumed run continues its budget.
 
-    ``nonce``: identifies the run. ``rank``, ``incarnation``: this process. ``counts``: (rank, incarnation, env_steps) of every process.
-    ``decision``: the newest one.
+    The learner gets a record with every heartbeat.
+
+    Attributes:
+        nonce: The id of the run.
+        rank: The rank of this node.
+        incarnation: The restart number of this process; see ``arguments.Identity``.
+        counts: The (rank, incarnation, env_steps) of every process of the run.
+        decision: The newest decision of the callbacks.
     """
 
     nonce: bytes
@@ -116,47 +169,69 @@ class RunRecord:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CaptureState:
-    """Copy parameters and optimiser state into the state parts at the next update boundary and answer StateCaptured."""
+    """Tells the learner to copy its parameters and optimiser state into the state parts.
+
+    The learner does so between two updates, and answers with ``StateCaptured``.
+    """
 
     state_id: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Drained:
-    """The proxy has sent LEAVE to all peers; the run is over for this node. All deltas are applied unless the drain timed out."""
+    """Tells the learner that the run is over for this node, which has sent LEAVE to all peers.
+
+    After a finished run, all deltas have been applied, unless the final averaging timed out.
+    """
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fatal:
-    """This node must exit with ``exit_code``; ``text`` is one paragraph for the user."""
+    """Tells the learner to exit with ``exit_code``. ``text`` is one paragraph for the user."""
 
     exit_code: int
     text: str
 
 
-# ---- from the learner ---------------------------------------------------------------------------------------------------------------
+# ---- from the learner ----------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Published:
-    """A snapshot of the parameters, taken after the deltas up to ``applied_through`` had been added."""
+    """The learner's report that comes with a new snapshot of its parameters.
+
+    Attributes:
+        version: The number of updates in the parameters.
+        updates: The number of updates that the learner has made.
+        applied_through: The sequence number of the last delta that the snapshot contains.
+        env_steps: The env_steps of this process since it started.
+        return_mean: The mean return of this node's share of the cluster's last 100 episodes.
+        return_count: The number of episodes in that mean.
+        metrics: The means of the targets' metrics over the same episodes, in the targets' order.
+        crashes: The number of these episodes that a crash of the simulator has ended.
+        prefers_whole: Whether this node votes against dividing the batch among the nodes.
+        waiting: Whether the learner waits at its staleness limit, and so has made no update since
+            its last snapshot.
+    """
 
     version: int
     updates: int
     applied_through: int
-    env_steps: int = 0  # of this node, since it started
-    return_mean: float = 0.0  # of this node's share of the cluster's last 100 episodes
+    env_steps: int = 0
+    return_mean: float = 0.0
     return_count: int = 0
-    metrics: tuple[MetricMean, ...] = ()  # over the same episodes, in the order of the targets
-    crashes: int = 0  # number of these episodes that have crashed
-    prefers_whole: bool = False  # this node votes against dividing the batch
-    waiting: bool = False  # published from inside the gate (no update since the last one)
+    metrics: tuple[MetricMean, ...] = ()
+    crashes: int = 0
+    prefers_whole: bool = False
+    waiting: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StateCaptured:
+    """The learner's answer to ``CaptureState``: the state parts now hold its state."""
+
     state_id: int
     version: int
     optimizer_steps: int
@@ -175,24 +250,28 @@ ToLearnerEvent = (
 )
 
 
-# ---- for the proxy ------------------------------------------------------------------------------------------------------------------
+# ---- for the proxy -------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Payload:
-    """Names the array that travels as the last frame; ``Protocol.payload_array`` gives the array itself.
+    """Names the array that is sent as a message's last frame; see ``Protocol.payload_array``.
 
-    A buffer stays untouched until the proxy has called ``Protocol.on_sent`` with this very value, once per SendDown, also when the send
-    failed. A state part stays until the actions of the event have been carried out.
+    A buffer stays unchanged until the proxy has called ``Protocol.on_sent`` with this payload. The
+    proxy must do so once per ``SendDown``, even if sending failed. A state part stays unchanged
+    until the actions of the event have been carried out.
     """
 
     kind: Literal["buffer", "state"]
-    index: int  # of the buffer pool, or of the state parts in their order
+    index: int  # The position in the buffer pool, or among the state parts.
 
 
 @dataclass(frozen=True, slots=True)
 class SendUp:
-    """Send on this node's DEALER to ``rank``; a send that would block is dropped (and reported by ``on_link_lost``)."""
+    """Tells the proxy to send a message on this node's DEALER socket to ``rank``.
+
+    If sending would block, the proxy drops the message and calls ``Protocol.on_link_lost``.
+    """
 
     rank: int
     message: UpMessage
@@ -200,7 +279,7 @@ class SendUp:
 
 @dataclass(frozen=True, slots=True)
 class SendDown:
-    """Send on this node's ROUTER to the DEALER with routing id ``link``."""
+    """Tells the proxy to send a message on its ROUTER to the DEALER with routing id ``link``."""
 
     link: bytes
     message: DownMessage
@@ -209,33 +288,33 @@ class SendDown:
 
 @dataclass(frozen=True, slots=True)
 class Dial:
-    """Open a DEALER to the host of ``rank``. No effect when there is one."""
+    """Tells the proxy to open a DEALER socket to the host of ``rank``, unless it has one."""
 
     rank: int
 
 
 @dataclass(frozen=True, slots=True)
 class Hangup:
-    """Close the DEALER to ``rank``. No effect when there is none."""
+    """Tells the proxy to close its DEALER socket to ``rank``, if it has one."""
 
     rank: int
 
 
 @dataclass(frozen=True, slots=True)
 class Terminate:
-    """End this process as SIGTERM does."""
+    """Tells the proxy to end this process as SIGTERM does."""
 
 
 @dataclass(frozen=True, slots=True)
 class ToLearner:
-    """An event for the learner thread. Events arrive in order."""
+    """Tells the proxy to pass an event to the learner thread. Events arrive in order."""
 
     event: ToLearnerEvent
 
 
 @dataclass(frozen=True, slots=True)
 class Log:
-    """A line for the node's log; ``level`` is a name of the logging module."""
+    """Tells the proxy to log ``text``. ``level`` names a level of the logging module."""
 
     level: Literal["debug", "info", "warning", "error"]
     text: str
@@ -245,15 +324,17 @@ Action = SendUp | SendDown | Dial | Hangup | Terminate | ToLearner | Log
 
 
 class Outbox(list[Action]):
-    """The actions of one event; the parts of the protocol write, ``Protocol`` empties it."""
+    """The actions of one event. The parts of the protocol add them, and ``Protocol`` takes them."""
 
     def learner(self, event: ToLearnerEvent) -> None:
+        """Adds an event for the learner."""
         self.append(ToLearner(event))
 
     def log(self, level: Literal["debug", "info", "warning", "error"], text: str) -> None:
         self.append(Log(level, text))
 
     def take(self) -> list[Action]:
+        """Returns all actions and empties the outbox."""
         actions = list(self)
         self.clear()
         return actions

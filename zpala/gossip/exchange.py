@@ -1,18 +1,20 @@
-"""Exchanges: two nodes average their parameters. Runs in the proxy thread.
+"""Exchanges, in which two nodes average their parameters. This module runs in the proxy thread.
 
-A node takes part in one exchange at a time. A starts it, B answers::
+A node takes part in one exchange at a time. A starts it, B answers, and w is ``MIXING_WEIGHT``::
 
-    A -> B  OFFER      B freezes a copy of its parameters; if it is busy, it answers DONE with the reason
+    A -> B  OFFER      B freezes a copy of its parameters; if it is busy, it answers DONE instead
     B -> A  DATA       A freezes its own copy and checks B's
     A -> B  DATA       B checks A's copy and adds w (A - B)
     B -> A  DONE       A adds w (B - A)
 
-Instead of an answer, each side may send DONE with a reason; then neither adds. A connection delivers messages in order or breaks, so
-nothing is repeated. DATA of an exchange that has ended is answered by DONE, and other late messages are ignored.
+Instead of an answer, each side may send DONE with a reason; then neither adds anything. A
+connection delivers messages in order or breaks, so no message is repeated. DATA of an exchange that
+has ended is answered by DONE, and other late messages are ignored.
 
-B adds at most ``exchange_timeout_s`` after it froze its copy, and A waits for twice that time, so a slow transfer can't make only B add.
-One case is left: B has added, and the connection breaks, or stalls until A's timeout, before A gets DONE. Then A's half is missing, and A
-counts the exchange as unconfirmed. The average of n models then moves by w (A - B) / n; ``tests/sim`` measures it.
+B adds at most ``exchange_timeout_s`` after it froze its copy, and A waits for twice that time, so a
+slow transfer can't make only B add. One case is left: B has added, and the connection breaks, or
+stalls until A's timeout, before A gets DONE. Then A's half is missing, and A counts the exchange as
+unconfirmed. The average of n models then moves by w (A - B) / n; ``tests/sim`` measures it.
 """
 
 from __future__ import annotations
@@ -29,25 +31,43 @@ from zpala.gossip.messages import Data, Done, ExchangeId, Offer
 from zpala.gossip.schema import Schema
 from zpala.gossip.snapshots import BufferPool, Shadow, Snapshot, Snapshots
 
-DURATIONS = 64
-FIRST_DURATION_S = 0.01  # taken for the median before there is one
-TIMEOUT, CONNECTION = "timeout", "connection"  # reasons why an exchange ended
+DURATIONS_KEPT = 64  # The number of recent exchanges whose durations are kept.
+FIRST_DURATION_S = 0.01  # The assumed median duration before the first exchange.
+# Two of the reasons why an exchange can end.
+TIMEOUT = "timeout"
+CONNECTION = "connection"
 
 
 class State(Enum):
-    """Of an exchange, on one side."""
+    """State of one side of an exchange. A is the node that started it, and B is its peer."""
 
-    OFFERED = auto()  # A waits for B's copy
-    ANSWERED = auto()  # B has sent its copy and waits for A's
-    SENT = auto()  # A has sent its copy, too, and waits for DONE
+    OFFERED = auto()  # A waits for B's copy.
+    ANSWERED = auto()  # B has sent its copy and waits for A's.
+    SENT = auto()  # A has sent its copy, too, and waits for DONE.
     ENDED = auto()
 
 
 @dataclass(slots=True, eq=False)
 class Exchange:
-    """One side of one exchange.
+    """This node's side of one exchange.
 
-    ``delta``: pool buffer for the difference that this side adds. ``final``: both nodes had finished training when it began.
+    Attributes:
+        xid: The id of the exchange.
+        peer: The other node.
+        state: The step that this side has reached.
+        delta: The index of the pool buffer for the difference that this side adds.
+        final: Whether both nodes had finished training when the exchange began.
+        started_at: The time at which the exchange began, in monotonic seconds.
+        deadline: The time at which this side gives up.
+        link: The connection from the peer at the time when the exchange began.
+        version: The number of updates in this node's parameters at that time.
+        peer_version: The number of updates in the peer's parameters; -1 until it is known.
+        own: The frozen copy of this node's parameters.
+        distance: The relative distance between the two copies.
+        added: Whether this side has queued its delta for the learner.
+        reason: The reason why the exchange ended without a delta.
+        refused_by_peer: Whether the peer ended the exchange with that reason.
+        unconfirmed: Whether this side gave up although the peer may have added its delta.
     """
 
     xid: ExchangeId
@@ -57,29 +77,35 @@ class Exchange:
     final: bool
     started_at: float
     deadline: float
-    link: bytes | None  # connection from the peer when it began
-    version: int  # of this side's parameters, and of the peer's, as both know them
+    link: bytes | None
+    version: int
     peer_version: int = -1
-    own: Snapshot | None = None  # frozen copy
-    distance: float = math.inf  # relative, between the copies
+    own: Snapshot | None = None
+    distance: float = math.inf
     added: bool = False
-    reason: str = ""  # why it ended without adding
+    reason: str = ""
     refused_by_peer: bool = False
-    unconfirmed: bool = False  # the peer may have added
+    unconfirmed: bool = False
 
 
 class Exchanges:
-    """All exchanges of one node.
+    """Carries out the exchanges of one node, one at a time.
 
-    ``ended`` is called once per exchange that ends, with the time, after its buffers have been given back. ``Partners`` sets it.
+    Attributes:
+        current: The exchange in progress, if there is one.
+        ended: A function that is called with every exchange that ends, and with the time, after the
+            buffers of the exchange have been released. ``Partners`` sets it.
+        last_distance: The relative distance between the copies in the last successful exchange.
+        median_s: The median duration of recent exchanges, from their start to queueing the delta.
+        shortest_s: The shortest of these durations.
     """
 
     def __init__(self, node: NodeState, schema: Schema, pool: BufferPool, shadow: Shadow) -> None:
         self.current: Exchange | None = None
         self.ended: Callable[[Exchange, float], None] = lambda exchange, now: None
         self.last_distance = 0.0
-        self.median_s = FIRST_DURATION_S  # from the beginning to queueing the delta
-        self.shortest_s = 0.0  # of the same durations
+        self.median_s = FIRST_DURATION_S
+        self.shortest_s = 0.0
         self._node = node
         self._counters = node.counters
         self._nbytes = schema.nbytes
@@ -88,39 +114,36 @@ class Exchanges:
         self._timeout_s = node.settings.exchange_timeout_s
         self._number = 0
         self._snapshots = Snapshots(schema, pool, shadow)
-        self._durations: deque[float] = deque(maxlen=DURATIONS)
+        self._durations: deque[float] = deque(maxlen=DURATIONS_KEPT)
 
     @property
     def can_start(self) -> bool:
-        return self.current is None and self._unready is None
+        return self.current is None and self._unready_reason is None
 
     @property
-    def _unready(self) -> str | None:
-        """Why this node can't average now, whoever asks."""
+    def _unready_reason(self) -> str | None:
+        """The reason why this node can't average with any peer now, or None if it can."""
         if not self._shadow.ready:
             return "not_running"
         if self._shadow.full:
             return "deltas"
-        # One for the delta, and a spare one for the learner's next snapshot while the present one is frozen.
-        return None if self._pool.free >= 2 + self._shadow.moves else "buffers"
+        # The delta needs one buffer. The learner's next snapshot needs another, because the current
+        # snapshot will be frozen.
+        needed = 3 if self._shadow.moves else 2
+        return None if self._pool.free >= needed else "buffers"
 
     def deadline(self) -> float:
-        """When ``on_timer`` must be called next, in monotonic seconds; inf when nothing is open."""
+        """Returns when ``on_timer`` is due, in monotonic seconds; inf without an exchange."""
         return math.inf if self.current is None else self.current.deadline
 
-    # ---- A --------------------------------------------------------------------------------------------------------------------------
+    # ---- the side that starts (A) ----------------------------------------------------------------
 
     def offer(self, member: Member, final: bool, now: float) -> None:
-        """Starts an exchange; ``can_start`` must hold."""
+        """Starts an exchange with ``member``. The caller must have checked ``can_start``."""
         self._number += 1
         self._counters["offers"] += 1
-        exchange = self._begin(
-            ExchangeId(self._node.rank, self._node.incarnation, self._number),
-            member,
-            State.OFFERED,
-            final,
-            now,
-        )
+        xid = ExchangeId(self._node.rank, self._node.incarnation, self._number)
+        exchange = self._begin(xid, member, State.OFFERED, final, now)
         self._node.send(
             member, Offer(session=member.session_out, xid=exchange.xid, version=exchange.version)
         )
@@ -132,47 +155,64 @@ class Exchanges:
         if delta is None:
             raise ValueError("no buffers: can_start was not asked")
         self.current = Exchange(
-            xid,
-            member,
-            state,
-            delta,
-            final,
-            now,
-            now + self._timeout_s,
-            member.link,
-            self._shadow.version,
+            xid=xid,
+            peer=member,
+            state=state,
+            delta=delta,
+            final=final,
+            started_at=now,
+            deadline=now + self._timeout_s,
+            link=member.link,
+            version=self._shadow.version,
         )
         return self.current
 
-    # ---- B --------------------------------------------------------------------------------------------------------------------------
+    # ---- the side that answers (B) ---------------------------------------------------------------
 
     def on_offer(
         self, member: Member, message: Offer, refusal: str | None, final: bool, now: float
     ) -> None:
-        """``refusal``: the protocol's own reason to decline, if it has one."""
-        # a copy of the message must not end the exchange
+        """Answers an offer with this node's parameters, or declines it.
+
+        Args:
+            member: The peer that has sent the offer.
+            message: The offer.
+            refusal: The caller's reason to decline the offer, if it has one.
+            final: Whether both nodes have finished training.
+            now: The time in monotonic seconds.
+        """
+        # A duplicate of the offer must not end the exchange.
         if self._find(member, message.xid) is not None:
             return
-        refusal = refusal or ("not_running" if not member.session_out else None)
-        refusal = refusal or ("busy" if self.current is not None else self._unready)
+        if not refusal:
+            if not member.session_out:
+                refusal = "not_running"
+            elif self.current is not None:
+                refusal = "busy"
+            else:
+                refusal = self._unready_reason
         if refusal is not None:
             self._counters["busy_sent"] += 1
-            self._done(member, message.xid, refusal)
+            self._send_done(member, message.xid, refusal)
             return
         exchange = self._begin(message.xid, member, State.ANSWERED, final, now)
         exchange.peer_version = message.version
-        own = self._freeze(exchange, now)
-        if own is not None:
-            self._send_data(exchange, own)
+        snapshot = self._freeze(exchange, now)
+        if snapshot is not None:
+            self._send_data(exchange, snapshot)
 
     def _freeze(self, exchange: Exchange, now: float) -> Snapshot | None:
-        """Freezes this node's copy; None, and the exchange ends, if it is not finite or no buffer is free."""
-        if self._pool.free < 1 + self._shadow.moves or not self._shadow.ready:
+        """Freezes a copy of this node's parameters and returns it.
+
+        If the copy is not finite, or no buffer is free, this ends the exchange and returns None.
+        """
+        needed = 2 if self._shadow.moves else 1
+        if self._pool.free < needed or not self._shadow.ready:
             self._refuse(exchange, "buffers", now)
             return None
-        own = exchange.own = self._snapshots.freeze()
-        if own.finite:
-            return own
+        snapshot = exchange.own = self._snapshots.freeze()
+        if snapshot.finite:
+            return snapshot
         self._counters["own_nonfinite"] += 1
         if self._counters["own_nonfinite"] == 1:
             self._node.out.log(
@@ -181,27 +221,30 @@ class Exchanges:
         self._refuse(exchange, "not_running", now)
         return None
 
-    # ---- both -------------------------------------------------------------------------------------------------------------------------
+    # ---- both sides ------------------------------------------------------------------------------
 
     def on_data(
         self, member: Member, message: Data, payload: memoryview | None, now: float
     ) -> None:
-        """``payload``: the bytes that came with it; they are not kept."""
+        """Checks the peer's parameters in ``payload``, computes the delta, and answers.
+
+        The bytes of ``payload`` are not used after the call.
+        """
         exchange = self._find(member, message.xid)
         if exchange is None or exchange.state is State.SENT:
             self._counters["late"] += 1
-            self._done(member, message.xid, "late")
+            self._send_done(member, message.xid, "late")
             return
-        if now >= exchange.deadline:  # A may have given up
+        if now >= exchange.deadline:  # The peer may have given up already.
             self._expire(exchange, now)
             return
         self._counters["bytes_received"] += self._nbytes
-        own = exchange.own or self._freeze(exchange, now)
-        if own is None:
+        snapshot = exchange.own or self._freeze(exchange, now)
+        if snapshot is None:
             return
         exchange.peer_version = message.version
         exchange.distance, problem = self._snapshots.compare(
-            own, payload, message.checksum, exchange.delta
+            snapshot, payload, message.checksum, exchange.delta
         )
         if problem is not None:
             self._counters[f"rejected_{problem}"] += 1
@@ -209,15 +252,16 @@ class Exchanges:
         elif exchange.state is State.OFFERED:
             exchange.state = State.SENT
             exchange.deadline = now + 2 * self._timeout_s
-            self._send_data(exchange, own)
+            self._send_data(exchange, snapshot)
         elif member.link != exchange.link:
-            # the connection that would confirm to A has been replaced
+            # The connection on which A would get the confirmation has been replaced.
             self._refuse(exchange, CONNECTION, now)
         else:
-            self._done(member, exchange.xid, "")
+            self._send_done(member, exchange.xid, "")
             self._add(exchange, now)
 
     def on_done(self, member: Member, message: Done, now: float) -> None:
+        """Ends the exchange, and queues the delta if the peer has queued its own."""
         exchange = self._find(member, message.xid)
         if exchange is None:
             return
@@ -229,13 +273,11 @@ class Exchanges:
 
     def _find(self, member: Member, xid: ExchangeId) -> Exchange | None:
         current = self.current
-        return (
-            current
-            if current is not None and current.xid == xid and current.peer is member
-            else None
-        )
+        if current is not None and current.xid == xid and current.peer is member:
+            return current
+        return None
 
-    # ---- time and loss ----------------------------------------------------------------------------------------------------------------
+    # ---- time and loss ---------------------------------------------------------------------------
 
     def on_timer(self, now: float) -> None:
         if self.current is not None and now >= self.current.deadline:
@@ -246,12 +288,15 @@ class Exchanges:
         self._give_up(exchange, TIMEOUT, now)
 
     def woke(self, now: float) -> None:
-        """This process was paused: DONE may have arrived meanwhile, and isn't read yet."""
+        """Extends the wait for DONE after this process was paused: DONE may be there, unread."""
         if self.current is not None and self.current.state is State.SENT:
             self.current.deadline = max(self.current.deadline, now + self._timeout_s)
 
     def silent(self, member: Member, now: float) -> None:
-        """The peer is suspected: frees this node for others before the timeout, unless the peer may have added."""
+        """Ends the exchange with a silent peer early, so that this node can average with others.
+
+        The exchange continues if the peer may already have added its delta.
+        """
         if (
             self.current is not None
             and self.current.peer is member
@@ -260,28 +305,30 @@ class Exchanges:
             self._refuse(self.current, TIMEOUT, now)
 
     def disconnected(self, member: Member, now: float) -> None:
-        """The connection to ``member`` was lost, or its process has ended: no answer will come."""
+        """Ends the exchange with ``member``, whose connection was lost or whose process ended."""
         if self.current is not None and self.current.peer is member:
             self._give_up(self.current, CONNECTION, now)
 
     def leave(self, now: float) -> None:
-        """This node leaves the run."""
+        """Ends the current exchange, because this node leaves the run."""
         if self.current is not None:
             self._give_up(self.current, "leaving", now)
 
     def _give_up(self, exchange: Exchange, reason: str, now: float) -> None:
         exchange.unconfirmed = exchange.state is State.SENT
-        self._counters["unconfirmed"] += exchange.unconfirmed
+        if exchange.unconfirmed:
+            self._counters["unconfirmed"] += 1
         self._refuse(exchange, reason, now)
 
-    # ---- endings ----------------------------------------------------------------------------------------------------------------------
+    # ---- endings ---------------------------------------------------------------------------------
 
     def _refuse(self, exchange: Exchange, reason: str, now: float) -> None:
-        """Ends the exchange, which the peer doesn't know yet."""
-        self._done(exchange.peer, exchange.xid, reason)
+        """Ends the exchange without a delta, and tells the peer the reason."""
+        self._send_done(exchange.peer, exchange.xid, reason)
         self._end(exchange, reason, now)
 
     def _add(self, exchange: Exchange, now: float) -> None:
+        """Queues the delta for the learner, and ends the exchange."""
         exchange.added = True
         self._counters["applied"] += 1
         self.last_distance = exchange.distance
@@ -300,7 +347,8 @@ class Exchanges:
         self._end(exchange, "", now)
 
     def _end(self, exchange: Exchange, reason: str, now: float) -> None:
-        exchange.state, exchange.reason = State.ENDED, reason
+        exchange.state = State.ENDED
+        exchange.reason = reason
         self.current = None
         if not exchange.added:
             self._pool.release(exchange.delta)
@@ -308,18 +356,18 @@ class Exchanges:
             self._pool.release(exchange.own.buffer)
         self.ended(exchange, now)
 
-    # ---- sending ----------------------------------------------------------------------------------------------------------------------
+    # ---- sending ---------------------------------------------------------------------------------
 
-    def _done(self, member: Member, xid: ExchangeId, reason: str) -> None:
+    def _send_done(self, member: Member, xid: ExchangeId, reason: str) -> None:
         self._node.answer(member, Done(session=member.session_in, xid=xid, reason=reason))
 
-    def _send_data(self, exchange: Exchange, own: Snapshot) -> None:
+    def _send_data(self, exchange: Exchange, snapshot: Snapshot) -> None:
         data = Data(
             session=exchange.peer.session_in,
             xid=exchange.xid,
-            version=own.version,
-            checksum=own.checksum,
+            version=snapshot.version,
+            checksum=snapshot.checksum,
         )
-        if self._node.answer(exchange.peer, data, Payload("buffer", own.buffer)):
-            self._pool.share(own.buffer)
+        if self._node.answer(exchange.peer, data, Payload("buffer", snapshot.buffer)):
+            self._pool.share(snapshot.buffer)
             self._counters["bytes_sent"] += self._nbytes

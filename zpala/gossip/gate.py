@@ -1,29 +1,38 @@
-"""The gate: how many updates a learner may make without new parameters from a neighbour. Runs in the learner thread.
+"""The staleness limit: how many updates a learner may make without a neighbour's parameters.
 
-An update here is whatever raises the version: an optimiser step in a round or with a given ``gossip.max_staleness``, and otherwise all
-optimiser steps of one rollout. In a round, the eligible neighbours are those that learn in the same round.
+This module runs in the learner thread. An update here is whatever raises the model's version. In a
+round, or with a number for ``gossip.max_staleness``, that is one optimiser step. Otherwise it is
+all optimiser steps of one rollout. A neighbour is *eligible* if this node may wait for it. In a
+round, the eligible neighbours are those that learn in the same round.
 
-Update u+1 may start if u - u_fresh < max_staleness, if there is no eligible neighbour, or if the wait has lasted ``gate_limit_s``.
-u_fresh becomes u when a delta is applied whose peer version is newer than the last one applied from that peer.
+Update u+1 may start if u - u_fresh < max_staleness, if there is no eligible neighbour, or if the
+wait has lasted ``gate_limit_s``. u_fresh becomes u when the learner applies a delta whose peer
+version is newer than the last one that it applied from that peer.
 
-Why a closed gate opens
------------------------
-Versions only grow, by one per update. A waiting learner has published its current version, so its proxy can always send it. Write v_A for
-A's version and seen_A(B) for the last version of B that A applied.
+Why every wait ends
+-------------------
+Versions only grow, by one per update. A waiting learner has published its current version, so its
+proxy can always send it. Write v_A for A's version, and seen_A(B) for the last version of B that A
+applied.
 
-*Lemma.* If the gates of A and B are both closed, then v_B > seen_A(B) or v_A > seen_B(A): one of them has news for the other. Suppose
-neither. Let E0 be the exchange by which A first applied B's version seen_A(B) = v_B; it made A fresh. A is closed now, so A has made at
-least max_staleness >= 1 updates since E0, and v_A is newer than A's version in E0. Let E1 be the exchange by which B first applied version
-v_A. It was frozen after E0 and made B fresh, so B too has made an update since E1: v_B is newer than B's version in E1. But versions only
-grow: B's version in E1 >= B's version in E0 = v_B. Contradiction.
+*Lemma.* If A and B both wait, then v_B > seen_A(B) or v_A > seen_B(A): one of them has new
+parameters for the other. Suppose that neither has. Let E0 be the exchange by which A first applied
+B's version seen_A(B) = v_B; it reset A's staleness. A waits now, so A has made at least
+max_staleness >= 1 updates since E0, and v_A is newer than A's version in E0. Let E1 be the exchange
+by which B first applied version v_A. It was frozen after E0 and reset B's staleness, so B too has
+made an update since E1: v_B is newer than B's version in E1. But versions only grow: B's version in
+E1 >= B's version in E0 = v_B. This is a contradiction.
 
-Take a closed node A and an eligible neighbour B, in an exchange with each other. If v_B > seen_A(B), A opens. Otherwise B is open, or the
-lemma says that the exchange opens B. An open B makes an update and publishes a newer version, and the next exchange opens A. So no set of
-healthy nodes can close one another for good, in any topology. A waits at most about one update of its fastest eligible neighbour plus two
-exchanges. Nothing in an exchange waits for a learner, and every state of an exchange has a deadline, so the exchanges do happen.
+Take a waiting node A and an eligible neighbour B, in an exchange with each other. If v_B >
+seen_A(B), A continues. Otherwise B isn't waiting, or the lemma says that the exchange ends B's
+wait. B then makes an update and publishes a newer version, and the next exchange ends A's wait. So
+no set of healthy nodes can block one another forever, in any topology. A waits at most about one
+update of its fastest eligible neighbour plus two exchanges. Nothing in an exchange waits for a
+learner, and every state of an exchange has a deadline, so the exchanges do happen.
 
-Failed neighbours stop being eligible after a local timeout (``Membership.holds_gate``), and ``gate_limit_s`` limits every single wait.
-A restarted peer may come back with smaller versions, so a rank that is no longer eligible is forgotten. Its version may then count as fresh
+Failed neighbours stop being eligible after a local timeout (``Membership.holds_gate``), and
+``gate_limit_s`` limits every single wait. A restarted peer may come back with smaller versions, so
+the version of a rank that is no longer eligible is forgotten. That version may then count as new
 once more. Each return of a peer thus allows at most ``max_staleness`` extra updates.
 """
 
@@ -33,62 +42,85 @@ import math
 from collections.abc import Iterable
 from typing import Literal
 
-AUTO_UPDATES = 16  # the limit of "auto" outside of rounds
-ROUND_STEPS_MIN = 2  # averaging after every optimiser step gains nothing
-# of a round's time, for exchanges of the shortest duration; a usual wait takes two or three times as long
+AUTO_UPDATES = 16  # The staleness limit that "auto" means outside of rounds.
+# The lowest limit in a round: averaging after every optimiser step gains nothing.
+ROUND_STEPS_MIN = 2
+# The share of a round's time that exchanges may take if all are as short as the shortest one. A
+# usual wait takes two or three times as long.
 EXCHANGE_SHARE = 0.05
 
 
 def affordable_staleness(steps: int, working_s: float, exchange_s: float) -> int:
-    """Returns the smallest limit, in optimiser steps, at which exchanges take at most ``EXCHANGE_SHARE`` of a round.
+    """Returns the lowest limit at which exchanges take at most ``EXCHANGE_SHARE`` of a round.
+
+    The limit counts optimiser steps, and is at least ``ROUND_STEPS_MIN``.
 
     Args:
         steps: The number of optimiser steps in a round.
-        working_s: The duration of its rollout and its update, without waits.
+        working_s: The duration of the round's rollout and update, without waits.
         exchange_s: The shortest duration of an exchange.
     """
     return max(ROUND_STEPS_MIN, math.ceil(steps * exchange_s / (EXCHANGE_SHARE * working_s)))
 
 
 class Gate:
-    """``max_staleness`` in updates (>= 1), ``gate_limit_s`` in seconds (> 0). The limit of "auto" may be changed at any time."""
+    """Decides whether the learner may make its next update, or must wait for a neighbour.
+
+    Attributes:
+        max_staleness: The number of updates (>= 1) that the learner may make without new
+            parameters. With "auto", the caller may change it at any time.
+        gate_limit_s: The longest duration of one wait, in seconds (> 0).
+        waited_s: The total duration of all waits, up to the last call of ``ask``.
+        waits: The number of waits so far.
+        forced: The number of waits that ended only because they had lasted ``gate_limit_s``.
+        holders: The ranks that the learner waited for in its last wait.
+    """
 
     def __init__(self, max_staleness: int | Literal["auto"], gate_limit_s: float) -> None:
         self.max_staleness = AUTO_UPDATES if max_staleness == "auto" else max_staleness
         self.gate_limit_s = gate_limit_s
-        self.waited_s = 0.0  # all waits together, up to the last ``ask``
+        self.waited_s = 0.0
         self.waits = 0
-        self.forced = 0  # waits that lasted ``gate_limit_s``
-        self.holders: tuple[int, ...] = ()  # ranks that the last wait was for
+        self.forced = 0
+        self.holders: tuple[int, ...] = ()
         self._eligible: frozenset[int] = frozenset()
-        self._seen: dict[int, int] = {}
-        self._fresh_at = 0
+        self._applied_versions: dict[int, int] = {}
+        self._fresh_at_update = 0
         self._wait_since: float | None = None
         self._asked_at = 0.0
 
     def view(self, eligible: Iterable[int]) -> None:
-        """Takes the ranks that this node may wait for, from ``View``."""
+        """Sets the ranks that this node may wait for."""
         self._eligible = frozenset(eligible)
-        for rank in self._seen.keys() - self._eligible:
-            del self._seen[rank]
+        for rank in self._applied_versions.keys() - self._eligible:
+            del self._applied_versions[rank]
 
     def mixed(self, rank: int, peer_version: int, updates: int) -> bool:
-        """A delta from ``rank`` was applied after ``updates`` updates; True if it had new parameters."""
-        if peer_version <= self._seen.get(rank, -1):
+        """Records that the learner has applied a delta from ``rank`` after ``updates`` updates.
+
+        Returns:
+            Whether the delta came from newer parameters than the last one of that peer.
+        """
+        if peer_version <= self._applied_versions.get(rank, -1):
             return False
-        self._seen[rank] = peer_version
-        self._fresh_at = updates
+        self._applied_versions[rank] = peer_version
+        self._fresh_at_update = updates
         return True
 
     def staleness(self, updates: int) -> int:
-        """Updates since the last new parameters."""
-        return updates - self._fresh_at
+        """Returns the number of updates since the learner last got new parameters."""
+        return updates - self._fresh_at_update
 
     def ask(self, updates: int, now: float) -> float | None:
-        """None: the next update may start. Otherwise the caller applies deltas, publishes, and asks again by the returned time.
+        """Starts, continues or ends a wait before the next update.
 
         Args:
-            now: monotonic seconds, as the result.
+            updates: The number of updates so far.
+            now: The time in monotonic seconds.
+
+        Returns:
+            None if the next update may start. Otherwise the time at which the wait ends at the
+                latest. The caller then applies deltas, publishes, and asks again by that time.
         """
         if self._wait_since is not None:
             self.waited_s += now - self._asked_at

@@ -1,14 +1,18 @@
-"""Heartbeats: progress and liveness of all nodes. Runs in the proxy thread.
+"""Heartbeats, which spread the progress and liveness of all nodes. They run in the proxy thread.
 
-A node has sessions with its neighbours in the topology only. So its heartbeats also carry a table of processes: env_steps, phase, mean
-return and last sign of life of this one and of up to 63 others, in turn. From it every node knows which nodes are ready before the run
-starts, how many env_steps the cluster has made, how many nodes are live, and the cluster's return.
+A node has sessions only with its neighbours in the topology. So its heartbeats also carry a table
+of processes, with the env_steps, phase, mean return and last sign of life of each. The table has
+the sender and up to 63 other processes, which take turns. From it, every node knows which nodes are
+ready before the run starts, how many env_steps the cluster has made, how many nodes are live, and
+the cluster's mean return.
 
-* env_steps of a process only grow, and copies are merged by maximum: heartbeats may be lost, repeated or reordered. Entries of dead and
-  departed processes stay, because their steps were done.
-* A sign of life has an age, and every hop adds to it. An entry older than ``FRESH_S`` doesn't count as a sign of life.
-
-* Heartbeats also carry the newest decision of the users' callbacks, so it reaches all nodes over several hops.
+* The env_steps of a process only grow, and the largest reported count wins. So heartbeats may be
+  lost, repeated or reordered. Entries of dead and departed processes stay, because their steps were
+  made.
+* A sign of life has an age, and every hop adds to it. An entry older than ``FRESH_S`` doesn't count
+  as a sign of life.
+* Heartbeats also carry the newest decision of the user's callbacks, so it reaches all nodes over
+  several hops.
 
 The learner gets the same numbers as a ``View`` with every heartbeat.
 """
@@ -36,218 +40,255 @@ from zpala.gossip.messages import (
 )
 from zpala.gossip.returns import ClusterEpisodes
 
-FRESH_S = 30.0
-# counted processes, or two per node if that is more; limits the memory when a node restarts in a loop
+FRESH_S = 30.0  # A process counts as live for this time after its last sign of life.
+# The table holds at most this many processes, or two per node if that is more. This limits the
+# memory when a node restarts in a loop.
 ENTRIES_MAX = 4096
-ENV_STEPS_MAX = 2**50  # of one process; the sum of ENTRIES_MAX such entries still fits 64 bits
+# The largest count of one process. The sum of ENTRIES_MAX such counts still fits into 64 bits.
+ENV_STEPS_MAX = 2**50
+# The cluster's rate is measured over RATE_WINDOW_S, or over RATE_WINDOW_UPDATES updates if they
+# take longer. env_steps are counted once per update, so a shorter window sees none or too many.
 RATE_WINDOW_S = 5.0
-# if they take longer: env_steps are counted once per update, so a shorter window sees none or too many
 RATE_WINDOW_UPDATES = 4
 RATE_SAMPLE_S = 0.1
-END_IS_NEAR_S = 2.0  # of work left at the cluster's rate: heartbeats come every NEAR_END_S
+# When the rest of the budget takes less than END_IS_NEAR_S, heartbeats are sent every NEAR_END_S.
+END_IS_NEAR_S = 2.0
 NEAR_END_S = 0.1
 PHASES = frozenset(Phase)
-OF_NO_RUN = frozenset({Phase.WAITING, Phase.LEAVING})
+PHASES_OUTSIDE_RUN = frozenset({Phase.WAITING, Phase.LEAVING})
 STARTING = frozenset({Phase.WAITING, Phase.JOINING})
-_TENTHS = 10  # of a second
+_TENTHS_PER_S = 10  # Ages in messages count tenths of a second.
 
 
 @dataclass(slots=True)
 class Process:
-    """One process. ``heard_at``: monotonic seconds of this node's clock."""
+    """The latest information about one process of the run.
+
+    Attributes:
+        env_steps: The largest number of env_steps that was reported for the process.
+        counted: Whether any number of env_steps was reported for it.
+        phase: Its phase at its last sign of life.
+        version: The version of the checkpoint that it resumes from, while it waits for the start.
+        episodes: The means over its last episodes.
+        heard_at: The time of its last sign of life, in monotonic seconds of this node's clock.
+    """
 
     env_steps: int = 0
-    counted: bool = False  # its env_steps are known
+    counted: bool = False
     phase: str = Phase.WAITING
-    version: int = 0  # of the checkpoint that it resumes from, while it waits
+    version: int = 0
     episodes: EpisodeMeans = NO_EPISODES
     heard_at: float = -math.inf
 
 
 class KnownProcesses:
-    """What this node knows of all processes of its run.
+    """This node's table of all processes of its run, by (rank, incarnation).
 
     Args:
-        budget: env_steps of the whole cluster, >= 1.
-        resumed: the run of the checkpoint that this node resumes from.
+        node: The state of this node.
+        budget: The number of env_steps that the whole cluster may make, >= 1.
+        resumed: The run of the checkpoint that this node resumes from.
+
+    Attributes:
+        decision: The newest decision of the callbacks in this run.
+        total: The known env_steps of the cluster. They never exceed the true number.
+        has_predecessor: Whether an earlier process of this node's rank has trained in the run.
     """
 
     def __init__(self, node: NodeState, budget: int, resumed: RunRecord | None) -> None:
         self.budget = budget
-        self.decision = UNDECIDED  # the newest of this run
-        self.total = 0  # known env_steps of the cluster; never more than were really done
-        # an earlier process of this node's line has trained in the run
+        self.decision = UNDECIDED
+        self.total = 0
         self.has_predecessor = False
         self._node = node
         self._resumed = resumed
-        self._nonce = node.nonce  # of the run that the counts are about
+        self._nonce = node.nonce  # The id of the run that the counts belong to.
         self._processes: dict[tuple[int, int], Process] = {}
-        self._newest: dict[int, int] = {}  # rank -> incarnation
-        self._cursor = 0  # of the next heartbeat's entries
-        self._grown = 0
+        self._newest_incarnations: dict[int, int] = {}  # The keys are ranks.
+        self._cursor = 0  # The next heartbeat reports the processes from this position on.
+        self._growth = 0  # The env_steps by which known counts have grown.
+        # ``rate`` keeps samples of (time, growth).
         self._samples: deque[tuple[float, int]] = deque()
-        # when ``rate`` last saw the own env_steps change, and their number
-        self._updated: tuple[float, int] | None = None
+        # The time at which ``rate`` last saw this process's env_steps change, and their number.
+        self._last_update: tuple[float, int] | None = None
         self._window_s = RATE_WINDOW_S
 
     @property
-    def _own(self) -> tuple[int, int]:
+    def _own_key(self) -> tuple[int, int]:
         return self._node.rank, self._node.incarnation
 
     def follow_run(self) -> None:
-        """When this node enters another run, counts from 0, or from the checkpoint of that run. Waiting nodes stay known."""
+        """Restarts the counts if this node has entered another run.
+
+        They start from 0, or from this node's checkpoint of that run. The nodes that this node
+        heard of while it was waiting for a run stay known.
+        """
         if self._node.nonce == self._nonce:
             return
         if self._nonce:
             self._processes.clear()
-            self._newest.clear()
+            self._newest_incarnations.clear()
             self._samples.clear()
-            self.total = self._grown = 0
+            self.total = self._growth = 0
             self.decision = UNDECIDED
             self.has_predecessor = False
         self._nonce = self._node.nonce
         if self._resumed is not None and self._resumed.nonce == self._nonce:
             self.decide(self._resumed.decision)
             for rank, incarnation, env_steps in self._resumed.counts:
-                self._count((rank, incarnation), env_steps)
+                self._record_env_steps((rank, incarnation), env_steps)
 
-    # ---- from other nodes -------------------------------------------------------------------------------------------------------------
+    # ---- from other nodes ------------------------------------------------------------------------
 
     def set_own(self, env_steps: int) -> None:
         """Sets the env_steps of this process."""
-        self._processes.setdefault(self._own, Process(counted=True))
-        self._count(self._own, env_steps)
+        self._processes.setdefault(self._own_key, Process(counted=True))
+        self._record_env_steps(self._own_key, env_steps)
 
     def decide(self, decision: Decision) -> None:
-        """Takes a decision about this run if it is newer."""
+        """Keeps a decision of the callbacks if it is newer than the current one."""
         self.decision = max(self.decision, decision)
 
     def merge(self, entries: Iterable[ProcessEntry], nonce: bytes, now: float) -> None:
-        """Merges the entries of a peer in the run ``nonce`` (empty: it waits for one).
+        """Merges a peer's entries into the table.
 
-        Entries don't name their run. So env_steps and progress count only from peers of this node's run: if two runs form at the same time,
-        each would count the other's nodes, and start.
+        Entries don't name their run, so env_steps and progress count only if the peer is in this
+        node's run. Otherwise two runs that form at the same time would each count the other's
+        nodes, and start.
+
+        Args:
+            entries: The processes that the peer reports.
+            nonce: The id of the peer's run; empty while the peer waits for a run.
+            now: The time in monotonic seconds.
         """
         if nonce != self._nonce and nonce and self._nonce:
             return
-        same_run, own = bool(nonce) and nonce == self._nonce, self._own
+        same_run = bool(nonce) and nonce == self._nonce
+        own_key = self._own_key
         for entry in entries:
             key = entry.rank, entry.incarnation
-            if key == own:  # peers have only older values
+            if key == own_key:  # Peers have only older values of this process.
                 continue
             if same_run:
-                self._count(key, entry.env_steps)
+                self._record_env_steps(key, entry.env_steps)
             if (
                 entry.age < AGE_UNKNOWN
                 and entry.phase in PHASES
-                and entry.rank != own[0]
-                and (same_run or entry.phase in OF_NO_RUN)
+                and entry.rank != own_key[0]
+                and (same_run or entry.phase in PHASES_OUTSIDE_RUN)
             ):
-                self._hear(entry, now - entry.age / _TENTHS)
+                self._record_sign_of_life(entry, now - entry.age / _TENTHS_PER_S)
 
     def met(self, member: Member, now: float, phase: Phase | None = None) -> None:
-        """Takes the progress that ``member`` reports of itself; ``phase``: it has left."""
+        """Records the progress that ``member`` has last reported about itself.
+
+        ``phase`` replaces the reported phase; the caller passes it when the peer has left.
+        """
         condition = member.condition
         version = condition.version if not member.nonce else 0
         entry = ProcessEntry(
-            member.rank,
-            member.incarnation,
-            condition.env_steps,
-            0,
-            phase or condition.phase,
-            version,
-            condition.episodes,
+            rank=member.rank,
+            incarnation=member.incarnation,
+            env_steps=condition.env_steps,
+            age=0,
+            phase=phase or condition.phase,
+            version=version,
+            episodes=condition.episodes,
         )
         self.merge([entry], member.nonce, now)
 
-    def _known(self, key: tuple[int, int]) -> Process | None:
-        if key not in self._processes and len(self._processes) >= max(
-            ENTRIES_MAX, 2 * len(self._node.hosts)
-        ):
+    def _get_or_add(self, key: tuple[int, int]) -> Process | None:
+        """Returns the entry of a process, or None if it is new and the table is full."""
+        if key not in self._processes and len(self._processes) >= self._capacity():
             self._node.counters["counters_refused"] += 1
             return None
         return self._processes.setdefault(key, Process())
 
-    def _count(self, key: tuple[int, int], env_steps: int) -> None:
+    def _capacity(self) -> int:
+        return max(ENTRIES_MAX, 2 * len(self._node.hosts))
+
+    def _record_env_steps(self, key: tuple[int, int], env_steps: int) -> None:
         if env_steps > ENV_STEPS_MAX:
             self._node.counters["counters_refused"] += 1
             return
-        process = self._known(key)
+        process = self._get_or_add(key)
         if process is not None:
             growth = max(0, env_steps - process.env_steps)
             process.env_steps += growth
             self.total += growth
-            self._grown += growth * process.counted  # the first known count is not growth
+            if process.counted:  # The first known count is not growth.
+                self._growth += growth
             process.counted = True
-            if env_steps and key[0] == self._node.rank and key != self._own:
+            if env_steps and key[0] == self._node.rank and key != self._own_key:
                 self.has_predecessor = True
 
-    def _hear(self, entry: ProcessEntry, heard_at: float) -> None:
-        process = self._known((entry.rank, entry.incarnation))
+    def _record_sign_of_life(self, entry: ProcessEntry, heard_at: float) -> None:
+        process = self._get_or_add((entry.rank, entry.incarnation))
         if (
             process is None
-            or entry.incarnation < self._newest.get(entry.rank, 0)
+            or entry.incarnation < self._newest_incarnations.get(entry.rank, 0)
             or heard_at < process.heard_at
         ):
             return
-        self._newest[entry.rank] = entry.incarnation
+        self._newest_incarnations[entry.rank] = entry.incarnation
         process.phase = entry.phase
         process.version = entry.version
         process.episodes = entry.episodes
         process.heard_at = heard_at
 
-    # ---- to other nodes ---------------------------------------------------------------------------------------------------------------
+    # ---- to other nodes --------------------------------------------------------------------------
 
     def entries(self, now: float) -> tuple[ProcessEntry, ...]:
-        """For one heartbeat: the own entry first, then the others in turn from one call to the next."""
+        """Returns the entries for one heartbeat, beginning with that of this process.
+
+        If the other processes don't fit into one message, they take turns from call to call.
+        """
         self.set_own(0)
         phase = self._node.phase
         version = self._node.version if phase is Phase.WAITING else 0
-        others = [key for key in self._processes if key != self._own]
+        others = [key for key in self._processes if key != self._own_key]
         first = self._cursor % max(1, len(others))
-        told = (others[first:] + others[:first])[: ENTRIES_SENT_MAX - 1]
-        self._cursor = first + len(told)
-        own = ProcessEntry(
-            *self._own,
-            self._processes[self._own].env_steps,
-            0,
-            phase,
-            version,
-            self._node.condition().episodes,
+        reported = (others[first:] + others[:first])[: ENTRIES_SENT_MAX - 1]
+        self._cursor = first + len(reported)
+        own_entry = ProcessEntry(
+            *self._own_key,
+            env_steps=self._processes[self._own_key].env_steps,
+            age=0,
+            phase=phase,
+            version=version,
+            episodes=self._node.condition().episodes,
         )
-        return own, *(self._entry(key, now) for key in told)
+        return own_entry, *(self._entry(key, now) for key in reported)
 
     def _entry(self, key: tuple[int, int], now: float) -> ProcessEntry:
         process = self._processes[key]
-        age = min(now - process.heard_at, AGE_UNKNOWN / _TENTHS)
+        age = min(now - process.heard_at, AGE_UNKNOWN / _TENTHS_PER_S)
         return ProcessEntry(
             *key,
             process.env_steps,
-            math.ceil(max(0.0, age) * _TENTHS),
+            math.ceil(max(0.0, age) * _TENTHS_PER_S),
             process.phase,
             process.version,
             process.episodes,
         )
 
     def counts(self) -> tuple[tuple[int, int, int], ...]:
-        """(rank, incarnation, env_steps) of every process, for a checkpoint."""
-        return tuple(
-            [
-                (*key, process.env_steps)
-                for key, process in self._processes.items()
-                if process.counted
-            ]
-        )
+        """Returns the (rank, incarnation, env_steps) of every process, for a checkpoint."""
+        counts = [
+            (*key, process.env_steps) for key, process in self._processes.items() if process.counted
+        ]
+        return tuple(counts)
 
-    # ---- for this node ----------------------------------------------------------------------------------------------------------------
+    # ---- for this node ---------------------------------------------------------------------------
 
     def others(self, now: float) -> list[tuple[int, Process]]:
-        """Live nodes that are not neighbours, from the entries of peers."""
-        since, near = now - FRESH_S, self._node.members
+        """Returns the rank and the process of every live node that is not a neighbour."""
+        since = now - FRESH_S
+        neighbours = self._node.members
         newest = [
             (rank, self._processes[rank, incarnation])
-            for rank, incarnation in self._newest.items()
-            if rank not in near
+            for rank, incarnation in self._newest_incarnations.items()
+            if rank not in neighbours
         ]
         return [
             (rank, process)
@@ -256,13 +297,13 @@ class KnownProcesses:
         ]
 
     def episodes(self, now: float) -> ClusterEpisodes:
-        """The last episodes of all live nodes that learn or have finished, neighbours or not."""
+        """Returns the means over the last episodes of all live nodes that learn or finished."""
         near = [member.condition.episodes for member in self._node.live()]
         far = [process.episodes for _, process in self.others(now) if process.phase in ACTIVE]
         return ClusterEpisodes([self._node.condition().episodes, *near, *far])
 
     def all_have_episodes(self, now: float) -> bool:
-        """Whether every live node is known to have ended an episode. Those that are about to join count, too."""
+        """Returns whether every live node, even one about to join, has reported an episode."""
         near = [member.condition.episodes for member in self._node.members if member.live]
         far = [process.episodes for _, process in self.others(now)]
         return all(
@@ -270,49 +311,61 @@ class KnownProcesses:
         )
 
     def decides(self, now: float) -> bool:
-        """Whether this node has the lowest rank of all live ones. Those that are about to join count, too."""
-        others = [member.rank for member in self._node.members if member.live] + [
-            rank for rank, _ in self.others(now)
-        ]
-        return self._node.rank < min(others, default=math.inf)
+        """Returns whether no live node, not even one about to join, has a lower rank."""
+        ranks = [member.rank for member in self._node.members if member.live]
+        ranks += [rank for rank, _ in self.others(now)]
+        return self._node.rank < min(ranks, default=math.inf)
 
     def rate(self, now: float) -> float:
-        """The cluster's env_steps/s up to ``now`` (monotonic seconds), over 5 s or four own updates; 0.0 before there are two samples."""
-        own = self._processes.get(self._own, Process()).env_steps
-        updated_at, before = self._updated or (now, -1)
-        if own != before:
-            self._updated, self._window_s = (
-                (now, own),
-                max(RATE_WINDOW_S, RATE_WINDOW_UPDATES * (now - updated_at)),
-            )
+        """Takes a sample of the cluster's env_steps, and returns their rate per second.
+
+        The rate is measured over 5 s, or over four updates of this node if they take longer. It is
+        0.0 until time has passed since the first sample.
+        """
+        env_steps = self._processes.get(self._own_key, Process()).env_steps
+        updated_at, env_steps_before = self._last_update or (now, -1)
+        if env_steps != env_steps_before:
+            self._last_update = (now, env_steps)
+            self._window_s = max(RATE_WINDOW_S, RATE_WINDOW_UPDATES * (now - updated_at))
         if not self._samples or now - self._samples[-1][0] >= RATE_SAMPLE_S:
-            self._samples.append((now, self._grown))
+            self._samples.append((now, self._growth))
         while len(self._samples) > 2 and now - self._samples[1][0] >= self._window_s:
             self._samples.popleft()
-        since, grown = self._samples[0]
-        return (self._grown - grown) / (now - since) if now > since else 0.0
+        since, growth_before = self._samples[0]
+        return (self._growth - growth_before) / (now - since) if now > since else 0.0
 
 
 class Heartbeats:
-    """Sends a heartbeat to every peer with a session, every ``heartbeat_s`` and when the run's state changes."""
+    """Sends heartbeats to all peers with a session, and views of the cluster to the learner.
+
+    Heartbeats are sent every ``heartbeat_s``, and when the state of the run changes.
+
+    Attributes:
+        due_at: The time of the next heartbeat, in monotonic seconds.
+        eligible: The value of ``View.eligible`` that was sent last.
+        rounds: The value of ``View.rounds`` that was sent last.
+    """
 
     def __init__(
         self, node: NodeState, known: KnownProcesses, exchanges: Exchanges, now: float
     ) -> None:
         self.due_at = now
-        self.eligible: tuple[int, ...] = ()  # as in the last ``View``
-        self.rounds: tuple[tuple[int, Round], ...] = ()  # the same
+        self.eligible: tuple[int, ...] = ()
+        self.rounds: tuple[tuple[int, Round], ...] = ()
         self._node = node
         self._known = known
         self._exchanges = exchanges
 
     def send(self, now: float) -> None:
-        node, known = self._node, self._known
+        """Sends a heartbeat to every peer, and a ``RunRecord`` and a ``View`` to the learner."""
+        node = self._node
+        known = self._known
         near_end = node.active and known.budget - known.total < END_IS_NEAR_S * known.rate(now)
         heartbeat_s = node.settings.heartbeat_s
         self.due_at = now + (min(NEAR_END_S, heartbeat_s) if near_end else heartbeat_s)
         node.announce = False
-        condition, entries = node.condition(), known.entries(now)
+        condition = node.condition()
+        entries = known.entries(now)
         for member in node.members:
             heartbeat = Heartbeat(
                 session=member.session_out,
@@ -330,35 +383,36 @@ class Heartbeats:
             decision=known.decision,
         )
         node.out.learner(record)
-        self.send_view(now)  # last: a learner that has a view knows the run
+        # The view comes last, so that a learner with a view also knows the run.
+        self.send_view(now)
 
     def send_view(self, now: float) -> None:
         """Sends a ``View`` to the learner."""
-        node, known, counters = self._node, self._known, self._node.counters
+        node = self._node
+        known = self._known
+        counters = node.counters
         self.eligible = node.eligible(now)
         self.rounds = node.peer_rounds(now)
-        near = node.live()
-        live = [
-            *(member.rank for member in near),
-            *(rank for rank, process in known.others(now) if process.phase in ACTIVE),
+        neighbours = node.live()
+        live = [member.rank for member in neighbours]
+        live += [rank for rank, process in known.others(now) if process.phase in ACTIVE]
+        joining = [
+            member for member in node.members if member.live and member.condition.phase in STARTING
         ]
+        preferring_whole = [member for member in neighbours if member.condition.prefers_whole]
+        averaged = [member for member in neighbours if member.averaged(now)]
+        own_env_steps = node.published.env_steps if node.published else 0
         episodes = known.episodes(now)
         view = View(
             eligible=self.eligible,
             rounds=self.rounds,
             live=len(live),
-            joining=len(
-                [
-                    member
-                    for member in node.members
-                    if member.live and member.condition.phase in STARTING
-                ]
-            ),
-            preferring_whole=len([member for member in near if member.condition.prefers_whole]),
+            joining=len(joining),
+            preferring_whole=len(preferring_whole),
             first=all(rank > node.rank for rank in live),
-            neighbours_live=len(near),
-            averaged=sum(member.averaged(now) for member in near),
-            other_env_steps=known.total - (node.published.env_steps if node.published else 0),
+            neighbours_live=len(neighbours),
+            averaged=len(averaged),
+            other_env_steps=known.total - own_env_steps,
             cluster_rate=known.rate(now),
             phase=str(node.phase),
             exchanges=counters["applied"],

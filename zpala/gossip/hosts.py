@@ -1,8 +1,10 @@
-"""hosts.txt: one ``[name] host:port [key]`` per line, in the order that all nodes share.
+"""Parses hosts.txt, which has one ``[name] host:port [key]`` per line.
 
-Parses text; reads no files and resolves no names. The position among the lines with a node, from 0, is the node's rank in the
-topology and in messages, so lines must keep their order. During a run, lines can be appended; when nodes connect, they compare the lines
-that both have. A line's name and key identify its node, so its address may change. Either all lines have a public key or none.
+This module reads no files and resolves no names. A node's position in the file, from 0, is its rank
+in the topology and in messages, so all copies of the file must have the same order. During a run,
+nodes can be appended; when two nodes connect, they compare the part that both copies have. A node
+is identified by its name and key, so its address may change. Either all nodes have a public key, or
+none has.
 """
 
 from __future__ import annotations
@@ -27,15 +29,15 @@ _AGREED = re.compile(r"([1-9][0-9]{0,4}) lines [0-9a-f]{32}")
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """One node's line.
+    """One node in hosts.txt.
 
-    Args:
-        rank: index from 0 among the lines that hold a node.
-        name: the given name, or "host:port".
-        address: numeric address or host name in canonical spelling, IPv6 without brackets.
-        port: 1 to 65535.
-        key: public key, 64 lower-case hex digits, or None.
-        source_line: number from 1 in the file.
+    Attributes:
+        rank: The node's position among the nodes in the file, from 0.
+        name: The name in the file, or "host:port" if there is none.
+        address: The numeric address or the host name in canonical spelling; IPv6 has no brackets.
+        port: The TCP port, 1 to 65535.
+        key: The public key as 64 lower-case hex digits, or None.
+        source_line: The line number in the file, from 1.
     """
 
     rank: int
@@ -47,16 +49,14 @@ class Host:
 
     @property
     def host_port(self) -> str:
-        """``host:port`` with IPv6 in brackets, as in the file."""
-        return (
-            f"[{self.address}]:{self.port}"
-            if ":" in self.address
-            else f"{self.address}:{self.port}"
-        )
+        """The string ``host:port`` as in the file, with an IPv6 address in brackets."""
+        if ":" in self.address:
+            return f"[{self.address}]:{self.port}"
+        return f"{self.address}:{self.port}"
 
     @property
     def line(self) -> str:
-        """The node's line without its key."""
+        """The node's line of hosts.txt, without its key."""
         return self.name if self.name == self.host_port else f"{self.name} {self.host_port}"
 
     @property
@@ -66,7 +66,10 @@ class Host:
 
     @property
     def identity(self) -> str:
-        """Identifies the node: name and key; without a name its key, without both its address."""
+        """The string by which nodes recognise this node: its name and its key.
+
+        A node without a name is recognised by its key, and a node with neither by its address.
+        """
         unnamed = self.key is not None and self.name == self.host_port
         return f"{'-' if unnamed else self.name} {self.key or '-'}"
 
@@ -82,23 +85,30 @@ class HostList:
         """Whether all nodes have keys; otherwise none has."""
         return self.hosts[0].key is not None
 
-    def agreed(self, lines: int) -> str:
-        """Number and digest of the first ``lines`` lines, as text that two nodes compare: see ``agreed_lines``."""
-        canonical = "".join(f"{host.identity}\n" for host in self.hosts[:lines])
-        return f"{lines} lines {hashlib.blake2b(canonical.encode(), digest_size=DIGEST_BYTES).hexdigest()}"
+    def agreed(self, count: int) -> str:
+        """Returns a string by which two nodes check that their lists begin with the same hosts.
+
+        It contains ``count`` and a digest of the first ``count`` hosts; see ``agreed_lines``.
+        """
+        canonical = "".join(f"{host.identity}\n" for host in self.hosts[:count])
+        digest = hashlib.blake2b(canonical.encode(), digest_size=DIGEST_BYTES).hexdigest()
+        return f"{count} lines {digest}"
 
     def discontinued(self, later: HostList, source: str) -> str | None:
-        """Why ``later``, read from the file ``source``, can't replace this list during a run; None: it can.
+        """Returns why ``later`` can't replace this list during a run, or None if it can.
 
         It can if it begins with the same nodes in the same order, at any addresses.
+
+        Args:
+            later: The new list.
+            source: The name of the file that the new list was read from, for the message.
         """
         for before, after in zip(self.hosts, later.hosts, strict=False):
             if before.identity != after.identity:
-                change = (
-                    f"was {before.name} and is now {after.name}"
-                    if before.name != after.name
-                    else f"({after.name}) has another key"
-                )
+                if before.name != after.name:
+                    change = f"was {before.name} and is now {after.name}"
+                else:
+                    change = f"({after.name}) has another key"
                 text = f"{source}:{after.source_line}: rank {after.rank} {change}"
                 break
         else:
@@ -106,10 +116,14 @@ class HostList:
                 return None
             missing = self.hosts[len(later)]
             text = (
-                f"{source}:{later.hosts[-1].source_line}: the file has only {len(later)} of {len(self)} nodes: "
+                f"{source}:{later.hosts[-1].source_line}: the file has only {len(later)} of "
+                f"{len(self)} nodes: "
                 f"{missing.name}, previously on line {missing.source_line}, is missing"
             )
-        return f"{text}; during a run, only append nodes, or change addresses of nodes with a name or key: restore the old lines"
+        return (
+            f"{text}; during a run, only append nodes, or change addresses of nodes with a name "
+            "or key: restore the old lines"
+        )
 
     def __len__(self) -> int:
         return len(self.hosts)
@@ -122,14 +136,15 @@ class HostList:
 
 
 def parse_hosts(text: str, source: str) -> HostList:
-    """Parse the text of a hosts.txt.
+    """Parses the text of a hosts.txt.
 
     Args:
-        text: the file's content; CRLF and a byte order mark are tolerated.
-        source: the file's name, for errors.
+        text: The content of the file. CRLF and a byte order mark are tolerated.
+        source: The name of the file, for error messages.
 
     Raises:
-        ConfigError: for the first invalid or repeated line, for keys on only some of the lines, for too many lines or none.
+        ConfigError: A line is invalid or repeats a value, only some lines have keys, or the file
+            has no nodes or too many.
     """
     hosts: list[Host] = []
     seen: dict[tuple[str, str], Host] = {}
@@ -139,44 +154,55 @@ def parse_hosts(text: str, source: str) -> HostList:
             continue
         try:
             host = _parse_line(words, len(hosts), source_line)
-            for what, value, shown in _unique_values(host):
-                before = seen.setdefault((what, value), host)
-                if before is not host:
-                    spelled = (
-                        f" as {before.host_port}"
-                        if what == "address" and before.host_port != shown
-                        else ""
-                    )
-                    raise ConfigError(
-                        f"the {what} {shown} is already on line {before.source_line}{spelled}; give every node its own {what}"
-                    )
+            _claim_unique_values(host, seen)
             if hosts and (hosts[0].key is None) != (host.key is None):
                 has, has_not = ("no key", "one") if host.key is None else ("a key", "none")
                 raise ConfigError(
-                    f"{host.name} has {has}, and line {hosts[0].source_line} has {has_not}; give every node a key or none"
+                    f"{host.name} has {has}, and line {hosts[0].source_line} has {has_not}; give "
+                    "every node a key or none"
                 )
         except ConfigError as error:
             raise ConfigError(f"{source}:{source_line}: {error}") from None
         hosts.append(host)
     if not hosts:
         raise ConfigError(
-            f"{source}:1: no node in the file; write one 'host:port' per line, for example '127.0.0.1:5670'"
+            f"{source}:1: no node in the file; write one 'host:port' per line, for example "
+            "'127.0.0.1:5670'"
         )
     if len(hosts) > LINES_MAX:
         raise ConfigError(
-            f"{source}:{hosts[LINES_MAX].source_line}: too many nodes; a run has at most {LINES_MAX} nodes"
+            f"{source}:{hosts[LINES_MAX].source_line}: too many nodes; a run has at most "
+            f"{LINES_MAX} nodes"
         )
     return HostList(tuple(hosts))
 
 
 def agreed_lines(text: str) -> int:
-    """The number of lines in a peer's ``HostList.agreed``; 0 if ``text`` is invalid."""
-    found = _AGREED.fullmatch(text)
-    return int(found[1]) if found else 0
+    """Returns the number of nodes in a result of ``HostList.agreed``, or 0 if it is invalid."""
+    match = _AGREED.fullmatch(text)
+    return int(match[1]) if match else 0
+
+
+def _claim_unique_values(host: Host, seen: dict[tuple[str, str], Host]) -> None:
+    """Adds the host's address, name and key to ``seen``; raises ConfigError if one is taken."""
+    for field, value, shown in _unique_values(host):
+        owner = seen.setdefault((field, value), host)
+        if owner is host:
+            continue
+        spelled = ""
+        if field == "address" and owner.host_port != shown:
+            spelled = f" as {owner.host_port}"
+        raise ConfigError(
+            f"the {field} {shown} is already on line {owner.source_line}{spelled}; give every "
+            f"node its own {field}"
+        )
 
 
 def _unique_values(host: Host) -> Iterator[tuple[str, str, str]]:
-    """(kind, value, value for errors) of everything that must be unique. ``localhost`` equals its numeric addresses."""
+    """Yields (field, value, value for error messages) of everything that no two nodes may share.
+
+    ``localhost`` counts as both of its numeric addresses.
+    """
     for address in LOOPBACK if host.address == "localhost" else (host.address,):
         yield "address", f"{address} {host.port}", host.host_port
     yield "name", host.name, host.name
@@ -190,17 +216,20 @@ def _parse_line(words: list[str], rank: int, source_line: int) -> Host:
     name = rest.pop(0) if len(rest) > 1 and ":" not in rest[0] else None
     if name is not None and not _NAME.fullmatch(name):
         raise ConfigError(
-            f"the name {name!r} cannot be used; use 1 to 64 letters, digits, '.', '_', '-', the first a letter or digit"
+            f"the name {name!r} cannot be used; use 1 to 64 letters, digits, '.', '_', '-', the "
+            "first a letter or digit"
         )
     address, port = _parse_address(rest.pop(0))
     key = rest.pop(0) if rest else None
     if rest:
         raise ConfigError(
-            f"the line has {len(words)} words; write '[name] host:port [key]', and '#' before a comment"
+            f"the line has {len(words)} words; write '[name] host:port [key]', and '#' before a "
+            "comment"
         )
     if key is not None and not _KEY.fullmatch(key):
         raise ConfigError(
-            f"{_shortened(key)!r} is not a key; a key has 64 hex digits, and a name comes before the address"
+            f"{_shortened(key)!r} is not a key; a key has 64 hex digits, and a name comes before "
+            "the address"
         )
     host = Host(rank, name or "", address, port, key.lower() if key else None, source_line)
     return host if name else Host(rank, host.host_port, address, port, host.key, source_line)
@@ -213,41 +242,44 @@ def _parse_address(word: str) -> tuple[str, int]:
         raise ConfigError(
             f"{_shortened(word)!r} has no {missing}; write host:port, for example node1:5670"
         )
-    if not (
-        digits.isascii() and digits.isdigit() and len(digits) <= 5 and 1 <= int(digits) <= 65535
-    ):
+    is_number = digits.isascii() and digits.isdigit() and len(digits) <= 5
+    if not (is_number and 1 <= int(digits) <= 65535):
         raise ConfigError(
-            f"port {_shortened(digits)!r} is not between 1 and 65535; write host:port, for example node1:5670"
+            f"port {_shortened(digits)!r} is not between 1 and 65535; write host:port, for "
+            "example node1:5670"
         )
     return _canonical_address(host), int(digits)
 
 
 def _canonical_address(host: str) -> str:
-    """A numeric address or a host name in the one spelling that all nodes use."""
+    """Returns a numeric address or a host name in the one spelling that all nodes use."""
     bracketed = host.startswith("[") and host.endswith("]")
     numeric = host[1:-1] if bracketed else host
     if not bracketed and ":" not in host and not re.fullmatch(r"[0-9.]+", host):
         host = host.lower().removesuffix(".")
         if len(host) > 253 or not all(_LABEL.fullmatch(label) for label in host.split(".")):
             raise ConfigError(
-                f"{_shortened(host)!r} is not a host name; use letters, digits, '-' and '.' (other characters in the xn-- form)"
+                f"{_shortened(host)!r} is not a host name; use letters, digits, '-' and '.' "
+                "(other characters in the xn-- form)"
             )
         return host
     try:
-        address = (
-            ipaddress.IPv6Address(numeric)
-            if bracketed or ":" in host
-            else ipaddress.IPv4Address(numeric)
-        )
+        address: ipaddress.IPv4Address | ipaddress.IPv6Address
+        if bracketed or ":" in host:
+            address = ipaddress.IPv6Address(numeric)
+        else:
+            address = ipaddress.IPv4Address(numeric)
     except ValueError:
         raise ConfigError(
-            f"{_shortened(host)!r} is not an IP address; write it as 192.168.0.7:5670 or [2001:db8::7]:5670"
+            f"{_shortened(host)!r} is not an IP address; write it as 192.168.0.7:5670 or "
+            "[2001:db8::7]:5670"
         ) from None
     if address.version == 6 and not bracketed:
         raise ConfigError(f"the IPv6 address {host} has no brackets; write [{host}]:port")
     if address.is_unspecified or address.is_multicast:
         raise ConfigError(
-            f"{address} is not an address that peers can connect to; write the one at which other nodes reach this machine"
+            f"{address} is not an address that peers can connect to; write the one at which other "
+            "nodes reach this machine"
         )
     return str(address)
 

@@ -1,8 +1,12 @@
-"""This node and its peers: phases, sessions, liveness and progress, as this node sees them. Runs in the proxy thread.
+"""The phases, sessions, liveness and progress of this node and its peers.
 
-``NodeState`` is the record that all parts of the protocol share. ``Membership`` holds the peers: the neighbours in the topology, and nodes
-that have connected to this node, because their copy of hosts.txt may be newer. Liveness has three independent signs: a session each way
-(connection), any message (process), updates (learner). Times are monotonic seconds, passed as arguments.
+This module runs in the proxy thread. ``NodeState`` is the record that all parts of the protocol
+share. ``Membership`` holds the peers. These are the neighbours in the topology, and also nodes that
+have connected to this node, because their copy of hosts.txt may be newer.
+
+A peer gives three independent signs of life. A session in each direction shows that the connection
+works, any message shows that the process runs, and updates show that the learner runs. Times are
+monotonic seconds, and are passed as arguments.
 """
 
 from __future__ import annotations
@@ -18,25 +22,32 @@ from zpala.gossip.hosts import HostList
 from zpala.gossip.messages import NO_ROUND, Condition, DownMessage, Leave, Round, UpMessage
 from zpala.gossip.settings import GossipSettings
 
-# the first updates may take long (compilation): until then a learner neither stalls nor is waited for
+# The first updates may take long because of compilation. Before a learner has made this many, it
+# doesn't count as stalled, and no node waits for it.
 WARM_UPDATES = 10
-UNANSWERED_MAX = 3  # unanswered offers in a row; then the learner doesn't wait for the peer
-STALL_PERIODS = 20  # a learner that makes no update for so many of its update periods has stalled
-# "averaged with 3/3" looks back that far, or three updates of the peer if they take longer
+# After this many unanswered offers in a row, the learner doesn't wait for the peer.
+UNANSWERED_MAX = 3
+# A learner has stalled if it makes no update for this many of its usual update periods.
+STALL_PERIODS = 20
+# The status "averaged with 3/3" counts the exchanges within this time, or within three updates of
+# the peer if they take longer.
 AVERAGED_WITHIN_S = 30.0
-# upper bound on one measured update period, as a multiple of the peer's mean period
+# One measured update period counts as at most this multiple of the peer's mean period.
 PERIOD_GROWTH = 4.0
-QUARANTINE_S = 1.0  # after a bad snapshot; doubles with each one until the next good one
+# A peer is ignored for this time after a bad snapshot. The time doubles with each further bad
+# snapshot, until the peer sends a good one.
+QUARANTINE_S = 1.0
 
 
 class Phase(StrEnum):
     """Phase of a node in its run."""
 
-    WAITING = "waiting"  # for other nodes, before the run
-    JOINING = "joining"  # copies the state of a running node
+    WAITING = "waiting"  # The node waits for other nodes, before the run.
+    JOINING = "joining"  # The node copies the state of a running node.
     RUNNING = "running"
-    FINISHED = "finished"  # has stopped learning, still averages
-    DRAINED = "drained"  # finished, and equal to its neighbours; leaves when they are drained too
+    FINISHED = "finished"  # The node has stopped learning, but still averages.
+    # The node has finished and agrees with its neighbours. It leaves when they are drained, too.
+    DRAINED = "drained"
     LEAVING = "leaving"
 
 
@@ -45,24 +56,41 @@ ACTIVE = ENDED | {Phase.RUNNING}
 
 
 class Liveness(StrEnum):
-    UNKNOWN = "unknown"  # never heard of
+    """Whether a peer is alive, as far as this node knows."""
+
+    UNKNOWN = "unknown"  # No message of the peer has arrived yet.
     ALIVE = "alive"
-    SUSPECT = "suspect"
-    DEAD = "dead"
-    LEFT = "left"  # sent LEAVE; only a higher incarnation brings it back
+    SUSPECT = "suspect"  # The peer has been silent for ``suspect_s``.
+    DEAD = "dead"  # The peer has been silent for ``dead_s``.
+    LEFT = "left"  # The peer has sent LEAVE. Only a restart brings it back.
 
 
 @dataclass(slots=True, eq=False)
 class ProcessState:
-    """What this node knows of a peer's present process. A restart resets it."""
+    """The information about a peer's current process. A restart of the peer resets it.
+
+    Attributes:
+        liveness: Whether the process is alive.
+        condition: The progress that it has last reported.
+        nonce: The id of its run; empty while it waits for one.
+        heard_at: The time of its last message.
+        progress_at: The time at which it last reported a new update or phase.
+        update_period_s: The running mean of the time between its updates; 0.0 until it is known.
+        mixed_version: The newest version of its parameters that this node has averaged with.
+        averaged_at: The time of the last successful exchange with it.
+        unanswered: The number of offers in a row that it has left unanswered.
+        avoid_until: The time before which this node sends it no offer.
+        no_news_wait_s: The current back-off after exchanges that brought no newer parameters.
+        strikes: The number of bad snapshots that it has sent since its last good one.
+    """
 
     liveness: Liveness = Liveness.UNKNOWN
     condition: Condition = field(default_factory=lambda: Condition(phase=Phase.WAITING))
     nonce: bytes = b""
     heard_at: float = 0.0
     progress_at: float = 0.0
-    update_period_s: float = 0.0  # running mean; 0.0 until known
-    mixed_version: int = -1  # its newest version that was averaged with
+    update_period_s: float = 0.0
+    mixed_version: int = -1
     averaged_at: float = float("-inf")
     unanswered: int = 0
     avoid_until: float = 0.0
@@ -72,27 +100,39 @@ class ProcessState:
 
 @dataclass(slots=True, eq=False)
 class Member(ProcessState):
-    """One peer: a line of hosts.txt, its present process, and the connections to it."""
+    """One peer: its rank, its current process, and the connections to it.
+
+    Attributes:
+        rank: The peer's position in hosts.txt.
+        incarnation: The restart number of its process; 0 until a process has been heard of.
+        link: The routing id of the peer's DEALER on this node's ROUTER; None without a session.
+        session_in: The session that this node has given to the peer.
+        session_out: The session that the peer has given to this node's DEALER; 0 without one.
+        quarantined_until: The time until which the peer is ignored because of a bad snapshot.
+        hello_at: The time of the next HELLO, while there is no outbound session.
+        hello_wait_s: The current interval between two HELLOs.
+        hello_sent_at: The time of the last HELLO.
+        dialled_at: The time at which this node last opened a DEALER to the peer.
+    """
 
     rank: int = -1
-    incarnation: int = 0  # of its process; 0: none has been heard of
-    # inbound: its DEALER on this node's ROUTER
+    incarnation: int = 0
     link: bytes | None = None
     session_in: int = 0
-    # outbound: this node's DEALER on its ROUTER
-    session_out: int = 0  # 0: none
+    session_out: int = 0
     quarantined_until: float = 0.0
-    hello_at: float = 0.0  # next HELLO while there is no outbound session
+    hello_at: float = 0.0
     hello_wait_s: float = 0.0
     hello_sent_at: float = float("-inf")
     dialled_at: float = float("-inf")
 
     @property
     def established(self) -> bool:
-        """A session each way."""
+        """Whether there is a session in each direction."""
         return self.link is not None and self.session_out > 0
 
     def averaged(self, now: float) -> bool:
+        """Returns whether this node has recently averaged with the peer."""
         return now - self.averaged_at <= max(AVERAGED_WITHIN_S, 3.0 * self.update_period_s)
 
     @property
@@ -101,13 +141,13 @@ class Member(ProcessState):
 
 
 class Membership:
-    """The peers of this node: ``ranks``, and those that are added."""
+    """The peers of this node by rank. It starts with ``ranks``, and more can be added."""
 
     def __init__(self, ranks: Iterable[int], settings: GossipSettings, now: float) -> None:
         self._settings = settings
         self._members = {rank: Member(rank=rank) for rank in sorted(ranks)}
         self._links: dict[bytes, Member] = {}
-        self._seen_at = now
+        self._last_event_at = now
 
     def __iter__(self) -> Iterator[Member]:
         return iter(self._members.values())
@@ -122,45 +162,52 @@ class Membership:
         return self._members.get(rank)
 
     def add(self, rank: int) -> Member:
-        """``rank`` is a peer from now on, if it wasn't."""
+        """Returns the peer with ``rank``, and adds it first if it is new."""
         return self._members.setdefault(rank, Member(rank=rank))
 
-    # ---- sessions ---------------------------------------------------------------------------------------------------------------------
+    # ---- sessions --------------------------------------------------------------------------------
 
     def of_link(self, link: bytes) -> Member | None:
+        """Returns the peer whose DEALER has the routing id ``link``, if it has a session."""
         return self._links.get(link)
 
     def bind(self, member: Member, link: bytes, session: int) -> int:
-        """Its DEALER is ``link``: give it ``session``, or keep the session that the link has. Returns the session in force."""
+        """Gives ``session`` to the peer whose DEALER has the routing id ``link``.
+
+        Returns:
+            The session that is valid now. A peer that already has one on this link keeps it.
+        """
         if member.link == link:
             return member.session_in
         self.unbind(member)
         other = self._links.get(link)
         if other is not None:
             self.unbind(other)
-        member.link, member.session_in = link, session
+        member.link = link
+        member.session_in = session
         self._links[link] = member
         return session
 
     def unbind(self, member: Member) -> None:
+        """Ends the session that this node has given to the peer."""
         if member.link is not None:
             del self._links[member.link]
             member.link = None
 
     def renew(self, member: Member, incarnation: int, now: float) -> None:
-        """A new process has this rank: resets everything known of the old one."""
+        """Forgets everything about the peer's old process, because a new one has its rank."""
         self.unbind(member)
         member.session_out = 0
-        fresh = ProcessState()
-        for field_ in fields(ProcessState):
-            setattr(member, field_.name, getattr(fresh, field_.name))
+        defaults = ProcessState()
+        for state_field in fields(ProcessState):
+            setattr(member, state_field.name, getattr(defaults, state_field.name))
         member.incarnation = incarnation
         member.progress_at = now
 
-    # ---- news -------------------------------------------------------------------------------------------------------------------------
+    # ---- messages from peers ---------------------------------------------------------------------
 
     def heard(self, member: Member, now: float) -> Liveness:
-        """Any valid message of its present process; returns the liveness before."""
+        """Records a valid message of the peer's current process; returns its previous liveness."""
         before = member.liveness
         member.heard_at = now
         if before is not Liveness.LEFT:
@@ -168,31 +215,42 @@ class Membership:
         return before
 
     def learn(self, member: Member, condition: Condition, nonce: bytes, now: float) -> None:
-        """Takes the progress that ``member`` reports. Older reports (fewer updates) are ignored."""
+        """Records the progress that ``member`` reports. A report with fewer updates is ignored."""
         before = member.condition
         if condition.updates < before.updates:
             return
-        gained = condition.updates - before.updates
-        if gained or condition.phase != before.phase:
-            if gained and before.updates:
-                period = (now - member.progress_at) / gained
-                if member.update_period_s:  # one long hang must not inflate the mean
+        new_updates = condition.updates - before.updates
+        if new_updates or condition.phase != before.phase:
+            if new_updates and before.updates:
+                period = (now - member.progress_at) / new_updates
+                weight = 1.0
+                if member.update_period_s:
+                    # One long hang must not inflate the mean.
                     period = min(period, PERIOD_GROWTH * member.update_period_s)
-                member.update_period_s += (0.2 if member.update_period_s else 1.0) * (
-                    period - member.update_period_s
-                )
+                    weight = 0.2
+                member.update_period_s += weight * (period - member.update_period_s)
             member.progress_at = now
-        member.condition, member.nonce = condition, nonce
+        member.condition = condition
+        member.nonce = nonce
 
     def left(self, member: Member) -> None:
+        """Records that the peer has sent LEAVE."""
         member.liveness = Liveness.LEFT
         member.session_out = 0
 
-    # ---- liveness ---------------------------------------------------------------------------------------------------------------------
+    # ---- liveness --------------------------------------------------------------------------------
 
     def observe(self, now: float) -> bool:
-        """Call at every event. A gap of more than two heartbeats means that *this* process was paused: peer timeouts restart."""
-        gap, self._seen_at = now - self._seen_at, now
+        """Restarts the timeouts of all peers if this process was paused.
+
+        Call it at every event. A gap of more than two heartbeats between calls means that *this*
+        process was paused, so the peers are not to blame for their silence.
+
+        Returns:
+            Whether this process was paused.
+        """
+        gap = now - self._last_event_at
+        self._last_event_at = now
         if gap <= 2 * self._settings.heartbeat_s:
             return False
         for member in self:
@@ -214,38 +272,47 @@ class Membership:
         return changed
 
     def stalled(self, member: Member, now: float) -> bool:
-        """Its learner counts no updates although its proxy sends heartbeats."""
+        """Returns whether the peer's learner has made no update for too long.
+
+        The peer may still send heartbeats, because they come from its proxy thread.
+        """
         limit_s = max(self._settings.stall_s, STALL_PERIODS * member.update_period_s)
         return member.condition.updates >= WARM_UPDATES and now - member.progress_at > limit_s
 
     def strike(self, member: Member, now: float) -> None:
-        """A bad snapshot: no exchange with this peer for a while."""
+        """Stops exchanges with a peer for a while, because it has sent a bad snapshot."""
         member.quarantined_until = now + QUARANTINE_S * 2 ** min(member.strikes, 10)
         member.strikes += 1
 
     def partner(self, member: Member, now: float) -> bool:
-        """Whether an exchange can be offered to it. The caller checks the run and open exchanges."""
+        """Returns whether this node can offer an exchange to the peer.
+
+        The caller checks that both are in the same run, and that no exchange is in progress.
+        """
         return (
-            self._reachable(member, now)
+            self._is_reachable(member, now)
             and member.condition.phase in ACTIVE
             and now >= member.avoid_until
         )
 
     def holds_gate(self, member: Member, now: float) -> bool:
-        """Whether this node's learner may wait for it outside of rounds. The caller checks the run."""
+        """Returns whether this node's learner may wait for the peer outside of rounds.
+
+        The caller checks that both are in the same run.
+        """
         return member.condition.updates >= WARM_UPDATES and self.is_healthy(member, now)
 
     def is_healthy(self, member: Member, now: float) -> bool:
-        """Whether it trains, and answers offers. The caller checks the run."""
+        """Returns whether the peer trains and answers offers, in whichever run."""
         return (
-            self._reachable(member, now)
+            self._is_reachable(member, now)
             and member.condition.phase == Phase.RUNNING
             and not member.condition.finish_reason
             and member.unanswered < UNANSWERED_MAX
             and not self.stalled(member, now)
         )
 
-    def _reachable(self, member: Member, now: float) -> bool:
+    def _is_reachable(self, member: Member, now: float) -> bool:
         return (
             member.liveness is Liveness.ALIVE
             and member.established
@@ -255,39 +322,68 @@ class Membership:
 
 @dataclass(slots=True, kw_only=True)
 class NodeState:
-    """This node and its run. All parts of the protocol read it and write it; ``Protocol`` acts on what changed after every event."""
+    """The state of this node and its run.
+
+    All parts of the protocol read and write it. After every event, ``Protocol`` acts on the
+    changes.
+
+    Attributes:
+        rank: This node's position in hosts.txt.
+        hosts: All nodes in hosts.txt.
+        settings: The ``[gossip]`` section of the run's settings.
+        incarnation: The restart number of this process; see ``arguments.Identity``.
+        members: The peers of this node.
+        rng: The protocol's only source of randomness.
+        out: The actions that the current event has caused so far.
+        phase: The phase of this node in its run.
+        nonce: The id of the run; empty in the phase WAITING.
+        since: The time at which the phase began.
+        version: The number of updates in this node's parameters.
+        published: The learner's report that came with its last snapshot.
+        finish_reason: The reason why the run ends; empty until then.
+        gate_closed: Whether the learner waits for new parameters at its staleness limit.
+        round: The learner's newest round.
+        unknown_until: The time before which this node starts no run, because a peer's hosts.txt
+            doesn't list it.
+        rejoining: Whether the node is JOINING again to replace its state, while its learner
+            continues.
+        announce: Whether peers and learner must get this state at once, instead of with the next
+            heartbeat.
+        changed: Whether the eligible neighbours or the end of the run may have changed.
+        halted: Whether ``fail`` has stopped this node.
+        counters: The number of times that each event has happened, by name.
+    """
 
     rank: int
     hosts: HostList
     settings: GossipSettings
-    incarnation: int  # of this process
+    incarnation: int
     members: Membership
     rng: random.Random
     out: Outbox = field(default_factory=Outbox)
     phase: Phase = Phase.WAITING
-    nonce: bytes = b""  # of the run; empty while WAITING
-    since: float = 0.0  # when this phase began
+    nonce: bytes = b""
+    since: float = 0.0
     version: int = 0
     published: Published | None = None
     finish_reason: str = ""
-    gate_closed: bool = False  # the learner waits for new parameters
-    round: Round = NO_ROUND  # the learner's newest
-    # a peer's hosts.txt lacks this node: no run is started before
+    gate_closed: bool = False
+    round: Round = NO_ROUND
     unknown_until: float = float("-inf")
-    # JOINING again, to replace diverged parameters, while the learner continues
     rejoining: bool = False
-    announce: bool = False  # send the state to peers and learner at once, not at the next heartbeat
-    changed: bool = True  # the eligible neighbours or the run's end may have changed
-    halted: bool = False  # stopped by ``fail``
-    counters: Counter[str] = field(default_factory=Counter)  # of whatever happened
+    announce: bool = False
+    changed: bool = True
+    halted: bool = False
+    counters: Counter[str] = field(default_factory=Counter)
 
     @property
     def active(self) -> bool:
+        """Whether this node learns, or has finished and still averages."""
         return self.phase in ACTIVE
 
     @property
     def committed(self) -> bool:
-        """This node has learned in the run ``nonce`` and belongs to no other."""
+        """Whether this node has learned in its current run, and so belongs to that run."""
         return self.active or self.rejoining
 
     def enter(self, phase: Phase, now: float) -> None:
@@ -299,12 +395,12 @@ class NodeState:
         return self.hosts[member.rank].name
 
     def send(self, member: Member, message: UpMessage) -> None:
-        """Sends on this node's DEALER. Without a session nothing is sent."""
+        """Sends a message on this node's DEALER to the peer. Without a session, nothing is sent."""
         if member.session_out:
             self.out.append(SendUp(member.rank, message))
 
     def answer(self, member: Member, message: DownMessage, payload: Payload | None = None) -> bool:
-        """Sends on this node's ROUTER, in the peer's session; False without one."""
+        """Sends a message on this node's ROUTER to the peer; returns False if it has no session."""
         if member.link is not None:
             self.out.append(SendDown(member.link, message, payload))
         return member.link is not None
@@ -315,14 +411,14 @@ class NodeState:
             self.answer(member, Leave(session=member.session_in, reason=reason))
 
     def fail(self, exit_code: int, text: str) -> None:
-        """Stops this node, after LEAVE to its peers and ``Fatal`` to its learner."""
+        """Stops this node, and sends LEAVE to its peers and ``Fatal`` to its learner."""
         if not self.halted:
             self.halted = True
             self.leave("fatal")
             self.out.learner(Fatal(exit_code=exit_code, text=text))
 
     def condition(self) -> Condition:
-        """This node's progress, for HELLO, WELCOME and HEARTBEAT."""
+        """Returns this node's progress, as HELLO, WELCOME and HEARTBEAT report it."""
         published = self.published
         if published is None:
             return Condition(
@@ -343,7 +439,7 @@ class NodeState:
         )
 
     def live(self) -> list[Member]:
-        """Live peers of this run that learn or have finished."""
+        """Returns the live peers in this run that learn or have finished."""
         nonce = self.nonce
         return [
             member
@@ -352,20 +448,20 @@ class NodeState:
         ]
 
     def eligible(self, now: float) -> tuple[int, ...]:
-        """Lines of the peers that this node's learner may wait for."""
+        """Returns the ranks of the peers that this node's learner may wait for."""
         if self.phase is not Phase.RUNNING or not self.settings.enabled:
             return ()
-        nonce, holds_gate = self.nonce, self.members.holds_gate
-        return tuple(
-            [
-                member.rank
-                for member in self.members
-                if member.nonce == nonce and holds_gate(member, now)
-            ]
-        )
+        nonce = self.nonce
+        holds_gate = self.members.holds_gate
+        ranks = [
+            member.rank
+            for member in self.members
+            if member.nonce == nonce and holds_gate(member, now)
+        ]
+        return tuple(ranks)
 
     def peer_rounds(self, now: float) -> tuple[tuple[int, Round], ...]:
-        """Returns the rank and the round of every healthy peer of this run that learns in rounds."""
+        """Returns the rank and round of every healthy peer in this run that learns in rounds."""
         if self.phase is not Phase.RUNNING:
             return ()
         in_rounds = [
@@ -373,10 +469,5 @@ class NodeState:
             for member in self.members
             if member.condition.round != NO_ROUND and member.nonce == self.nonce
         ]
-        return tuple(
-            [
-                (member.rank, member.condition.round)
-                for member in in_rounds
-                if self.members.is_healthy(member, now)
-            ]
-        )
+        healthy = [member for member in in_rounds if self.members.is_healthy(member, now)]
+        return tuple([(member.rank, member.condition.round) for member in healthy])

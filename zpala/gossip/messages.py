@@ -1,29 +1,31 @@
-"""The messages of the gossip protocol, one frozen value object each. No bytes and no sockets here: ``codec`` turns them into frames.
+"""The messages of the gossip protocol, as frozen value objects. ``codec`` turns them into frames.
 
-"Up" messages travel on the sender's DEALER to the receiver's ROUTER: one frame of at most ``UP_MAX`` bytes, never a tensor.
-"Down" messages travel on the ROUTER as answers to the DEALER that asked. A tensor exists only as the last frame of DATA and STATE_DATA.
+An "up" message travels from the sender's DEALER socket to the receiver's ROUTER socket. It is one
+frame of at most ``UP_MAX`` bytes, and never contains a tensor. A "down" message is an answer from
+the ROUTER to the DEALER that asked. Only DATA and STATE_DATA carry a tensor, in their last frame.
 
-========== ==== ========================================================================================================
+========== ==== ==============================================================================
 message    way  meaning
-========== ==== ========================================================================================================
-HELLO      up   asks for a session; has the settings that must be equal on all nodes
-WELCOME    down accepts a HELLO; has the number of the session and the answering node's progress
-REJECT     down a message can't be used. Of a HELLO: a field with both values (``fatal``: don't ask again soon)
-HEARTBEAT  up   the sender's progress, and the counters of other nodes that it knows
-OFFER      up   asks for the peer's parameters, to average
-DATA       down a copy of the sender's parameters, frozen for exchange ``xid`` (+ payload)
-DONE       down the sender has added its half of ``xid``, or the reason why it never will
-STATE_REQ  up   requests part ``part`` of the parameters and optimiser state, for a node that joins
-STATE_DATA down this part, or the first one of a newer state (+ payload)
-LEAVE      down the sender leaves the run
-QUERY      up   asks for the state of a node; from ``zpala status``, without a session
-STOP       up   ends the receiver as SIGTERM does; from ``zpala stop``, without a session
-STATUS     down answers a QUERY or a STOP: settings, progress and peers
-========== ==== ========================================================================================================
+========== ==== ==============================================================================
+HELLO      up   asks for a session, with the settings that must be equal on all nodes
+WELCOME    down accepts a HELLO, with the session's number and the sender's progress
+REJECT     down says why a message can't be used
+HEARTBEAT  up   reports the progress of the sender, and of the other nodes that it knows
+OFFER      up   asks for the peer's parameters, to average with them
+DATA       down carries the sender's parameters, frozen for exchange ``xid``
+DONE       down says that the sender has added its half of ``xid``, or why it never will
+STATE_REQ  up   asks for one part of the parameters and optimiser state, for a node that joins
+STATE_DATA down carries that part, or the first part of a newer state
+LEAVE      down says that the sender leaves the run
+QUERY      up   asks for the state of a node; ``zpala status`` sends it without a session
+STOP       up   ends the receiver as SIGTERM does; ``zpala stop`` sends it without a session
+STATUS     down answers a QUERY or a STOP with settings, progress and peers
+========== ==== ==============================================================================
 
-Every up message except HELLO, QUERY and STOP carries ``session``, the number that the receiver gave in WELCOME. A message of another
-session is answered by REJECT ``no_session``; then the sender repeats HELLO. Down messages repeat the session, so that a restarted node
-ignores answers to its older process.
+Every up message except HELLO, QUERY and STOP carries ``session``, the number that the receiver gave
+in WELCOME. A message of another session is answered by REJECT ``no_session``; then the sender
+repeats HELLO. Down messages repeat the session, so that a restarted node ignores answers to its
+older process.
 """
 
 from __future__ import annotations
@@ -35,12 +37,12 @@ from typing import Annotated, NamedTuple
 
 from pydantic import AfterValidator, Field
 
-AGE_UNKNOWN = 1023  # of a process: no known sign of life
-ENTRIES_SENT_MAX = 64  # entries in one message
-RETURNS = 100  # episodes that the cluster's mean return is taken over
-METRICS_MAX = 15  # measures that targets use
+AGE_UNKNOWN = 1023  # This age means that no sign of life of the process is known.
+ENTRIES_SENT_MAX = 64  # The largest number of processes or peers in one message.
+RETURNS = 100  # The number of episodes in the cluster's mean return.
+METRICS_MAX = 15  # The largest number of metrics that targets can use.
 TEXT_MAX_BYTES = 256
-WORD_MAX = 32  # characters
+WORD_MAX = 32  # The longest ``Word``, in characters.
 ARGUMENTS_MAX_BYTES = 1024
 
 
@@ -49,25 +51,26 @@ class EndReason(StrEnum):
 
     BUDGET = "budget"
     TARGET = "target"
-    PATIENCE = "patience"  # too many evaluations in a row were not better than the best
-    STOP = "stop"  # a callback has stopped the run
+    PATIENCE = "patience"  # Too many evaluations in a row were not better than the best.
+    STOP = "stop"  # A callback has stopped the run.
     SIGNAL = "signal"
     MEMORY = "memory"
     FAILURE = "failure"
 
 
-# These reasons finish the run for all nodes. After the others, a repeated command continues the run.
+# These reasons finish the run for all nodes. After the others, a repeated command continues the
+# run.
 FINISH_REASONS = frozenset({EndReason.BUDGET, EndReason.TARGET, EndReason.PATIENCE, EndReason.STOP})
 
 
-def _finish_reason(word: str) -> str:
+def _check_finish_reason(word: str) -> str:
     """Rejects all words but "" and those of ``FINISH_REASONS``."""
     if word and word not in FINISH_REASONS:
         raise ValueError("unknown reason")
     return word
 
 
-def _printable(text: str) -> str:
+def _check_printable(text: str) -> str:
     """Rejects control characters, because texts are logged and shown on terminals."""
     if not text.isprintable():
         raise ValueError("control characters")
@@ -76,15 +79,15 @@ def _printable(text: str) -> str:
 
 COUNT_MAX = 2**64 - 1
 Count = Annotated[int, Field(ge=0, le=COUNT_MAX)]
-Rank = Annotated[int, Field(ge=0, lt=2**16)]  # position in hosts.txt
-Part = Annotated[int, Field(ge=0, lt=16)]  # of a node's state
+Rank = Annotated[int, Field(ge=0, lt=2**16)]  # A node's position in hosts.txt.
+Part = Annotated[int, Field(ge=0, lt=16)]  # The index of one vector of a node's state.
 Finite = Annotated[float, Field(allow_inf_nan=False)]
 Nonce = Annotated[bytes, Field(max_length=8)]
-Text = Annotated[str, Field(max_length=TEXT_MAX_BYTES), AfterValidator(_printable)]
-Word = Annotated[str, Field(max_length=WORD_MAX), AfterValidator(_printable)]
+Text = Annotated[str, Field(max_length=TEXT_MAX_BYTES), AfterValidator(_check_printable)]
+Word = Annotated[str, Field(max_length=WORD_MAX), AfterValidator(_check_printable)]
 
 
-def _json_object(text: str) -> str:
+def _check_json_object(text: str) -> str:
     """Rejects everything but JSON objects."""
     try:
         if text.isascii() and text.isprintable() and isinstance(json.loads(text), dict):
@@ -94,11 +97,13 @@ def _json_object(text: str) -> str:
     raise ValueError("not a JSON object")
 
 
-Arguments = Annotated[str, Field(max_length=ARGUMENTS_MAX_BYTES), AfterValidator(_json_object)]
+Arguments = Annotated[
+    str, Field(max_length=ARGUMENTS_MAX_BYTES), AfterValidator(_check_json_object)
+]
 
 
 class ExchangeId(NamedTuple):
-    """Identifies one exchange of the run: rank and incarnation of the initiator, and a number."""
+    """Identifies an exchange by the process that started it, and that process's offer count."""
 
     rank: Rank
     incarnation: Count
@@ -106,7 +111,7 @@ class ExchangeId(NamedTuple):
 
 
 class MetricMean(NamedTuple):
-    """Mean of a metric over the ``episodes`` that have it; 0.0 without any."""
+    """The mean of a metric, and the number of episodes that have it. Without any, it is 0.0."""
 
     mean: Finite = 0.0
     episodes: Annotated[int, Field(ge=0, le=RETURNS)] = 0
@@ -125,11 +130,17 @@ NO_EPISODES = EpisodeMeans()
 
 
 class ProcessEntry(NamedTuple):
-    """One process: its env_steps, which only grow, and its last sign of life.
+    """A report about one process of the run, which heartbeats pass from node to node.
 
-    ``age``: tenths of a second since its last known message, rounded up at every hop; at most ``AGE_UNKNOWN``, which means unknown.
-    ``phase``: its phase then. ``version``: of the checkpoint that it resumes from, while it waits for the run's start.
-    ``episodes``: the means over its last episodes then.
+    Attributes:
+        rank: The rank of the process's node.
+        incarnation: The restart number of the process; see ``arguments.Identity``.
+        env_steps: The env_steps that the process has made. The count only grows.
+        age: The time since its last known message in tenths of a second, rounded up at every hop.
+            The largest value, ``AGE_UNKNOWN``, means that no message is known.
+        phase: Its phase at the time of that message.
+        version: The version of the checkpoint that it resumes from, while it waits for the start.
+        episodes: The means over its last episodes at the time of that message.
     """
 
     rank: Rank
@@ -142,9 +153,13 @@ class ProcessEntry(NamedTuple):
 
 
 class Decision(NamedTuple):
-    """Arguments of the environments that a callback has set, for all nodes. The greatest one counts: the newest, then the greater text.
+    """The arguments of the environments that a callback has set for all nodes.
 
-    ``args``: a JSON object, which only ``node/callbacks.py`` interprets.
+    Of two decisions, the one with the higher number wins. In a tie, the greater ``args`` wins.
+
+    Attributes:
+        number: The count of decisions in the run, this one included.
+        args: A JSON object, which only ``node/callbacks.py`` interprets.
     """
 
     number: Count = 0
@@ -160,7 +175,8 @@ class Round(NamedTuple):
     Attributes:
         number: The newest round that the node has joined.
         learning: Whether it still makes the optimiser steps of that round.
-        collected: Its steps for the next round, in ``rounds.SHARE_PARTS`` per share of the batch.
+        collected: The steps that it has collected for the next round. Its full share of the batch
+            counts as ``rounds.SHARE_PARTS``.
     """
 
     number: Count = 0
@@ -168,7 +184,7 @@ class Round(NamedTuple):
     collected: Count = 0
 
 
-NO_ROUND = Round()  # of a node that doesn't learn in rounds
+NO_ROUND = Round()  # The value for a node that doesn't learn in rounds.
 
 
 ProcessEntries = Annotated[tuple[ProcessEntry, ...], Field(max_length=ENTRIES_SENT_MAX)]
@@ -176,12 +192,22 @@ ProcessEntries = Annotated[tuple[ProcessEntry, ...], Field(max_length=ENTRIES_SE
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Condition:
-    """Progress of a node, a part of HELLO, WELCOME and HEARTBEAT.
+    """The progress of a node, as HELLO, WELCOME and HEARTBEAT report it.
 
-    ``phase``: a value of ``membership.Phase``. ``finish_reason``: "" until the node is FINISHED, then one of ``FINISH_REASONS``.
-    ``return_mean`` is the raw mean return of the last ``return_count`` episodes, 0.0 without any; see ``returns.ClusterEpisodes``.
-    ``metrics`` are means over the same episodes, in the order of the run's targets, with the sign that makes higher better.
-    ``crashes``: the number of these episodes that a crash of the simulator has ended.
+    Attributes:
+        phase: A value of ``membership.Phase``.
+        updates: The number of updates that the node's learner has made.
+        version: The number of updates in the node's parameters.
+        env_steps: The env_steps of the node's process since it started.
+        return_mean: The mean raw return of the node's last episodes, or 0.0 without any; see
+            ``returns.ClusterEpisodes``.
+        return_count: The number of episodes in that mean.
+        metrics: The means of the targets' metrics over the same episodes, in the targets' order.
+            Each has the sign that makes higher better.
+        crashes: The number of these episodes that a crash of the simulator has ended.
+        finish_reason: An empty string until the run ends, then one of ``FINISH_REASONS``.
+        round: The node's state in the rounds of learning.
+        prefers_whole: Whether the node votes against dividing the batch among the nodes.
     """
 
     phase: Word
@@ -192,9 +218,9 @@ class Condition:
     return_count: Annotated[int, Field(ge=0, le=RETURNS)] = 0
     metrics: Annotated[tuple[MetricMean, ...], Field(max_length=METRICS_MAX)] = ()
     crashes: Annotated[int, Field(ge=0, le=RETURNS)] = 0
-    finish_reason: Annotated[Word, AfterValidator(_finish_reason)] = ""
+    finish_reason: Annotated[Word, AfterValidator(_check_finish_reason)] = ""
     round: Round = NO_ROUND
-    prefers_whole: bool = False  # its vote against dividing the batch
+    prefers_whole: bool = False
 
     @property
     def episodes(self) -> EpisodeMeans:
@@ -208,17 +234,31 @@ class Condition:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Hello:
+    """Asks a peer for a session.
+
+    Attributes:
+        node: The name of the sender.
+        rank: The rank of the sender.
+        incarnation: The restart number of the sender's process.
+        nonce: The id of the sender's run (8 bytes); empty while the sender waits for the start.
+        agreement: The settings that must be equal on both nodes, by name.
+        versions: The versions of Python and packages. A difference causes a warning.
+        condition: The progress of the sender.
+    """
+
     node: Text
     rank: Rank
     incarnation: Count
-    nonce: Nonce = b""  # 8 bytes; empty while the node waits at the start barrier
-    agreement: dict[Word, Text] = field(default_factory=dict)  # every value must be equal
-    versions: Text = ""  # of Python and packages; a difference gives a warning
+    nonce: Nonce = b""
+    agreement: dict[Word, Text] = field(default_factory=dict)
+    versions: Text = ""
     condition: Condition
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Welcome:
+    """Accepts a HELLO and gives its sender ``session``. The other fields are as in ``Hello``."""
+
     session: Count
     node: Text
     rank: Rank
@@ -229,28 +269,45 @@ class Welcome:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reject:
-    # of a HELLO: key | agreement | nonce | stale_incarnation | duplicate | unknown_line | self; else no_session | bad_message
+    """Tells a peer why its message can't be used.
+
+    Attributes:
+        code: The reason. For a HELLO, it is "key", "agreement", "nonce" (another run),
+            "stale_incarnation", "duplicate", "unknown_line" or "self". For other messages, it is
+            "no_session", "bad_message" or "stop".
+        field: The name of the value on which the two nodes differ.
+        mine: That value on the rejecting node, or an explanation.
+        yours: That value on the rejected node.
+        fatal: Whether it is pointless to ask again soon.
+        known_incarnation: For "stale_incarnation", the restart number of the newest known process
+            with the rejected node's rank.
+        version: The number of updates in the rejecting node's model. It helps to decide which node
+            stops if the two are in different runs.
+    """
+
     code: Word
     field: Word = ""
     mine: Text = ""
     yours: Text = ""
     fatal: bool = False
-    known_incarnation: Count = 0  # stale_incarnation: of the newest process of this rank
-    version: Count = 0  # nonce: of the sender's model
+    known_incarnation: Count = 0
+    version: Count = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Heartbeat:
+    """Reports the progress of the sender, and of the other processes that it knows."""
+
     session: Count
     nonce: Nonce
     condition: Condition
-    processes: ProcessEntries = ()  # at most 64; the sender's own entry first
+    processes: ProcessEntries = ()  # The sender's own entry comes first.
     decision: Decision = UNDECIDED
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Offer:
-    """``version``: of the sender's parameters."""
+    """Starts an exchange. ``version`` is the number of updates in the sender's parameters."""
 
     session: Count
     xid: ExchangeId
@@ -259,7 +316,14 @@ class Offer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Data:
-    """``version``: of the parameters; ``checksum``: xxh3_64 of the payload."""
+    """Carries the sender's frozen parameters for an exchange, in the payload frame.
+
+    Attributes:
+        session: The session of the receiver.
+        xid: The id of the exchange.
+        version: The number of updates in the parameters.
+        checksum: The xxh3_64 digest of the payload.
+    """
 
     session: Count
     xid: ExchangeId
@@ -269,8 +333,15 @@ class Data:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Done:
-    """``reason``: "" when the sender has added its half; else busy, deltas, buffers, not_running, leaving (no exchange began), timeout,
-    late, connection, size, checksum, nonfinite, norm or diverged."""
+    """Ends an exchange.
+
+    Attributes:
+        session: The session of the receiver.
+        xid: The id of the exchange.
+        reason: An empty string if the sender has added its half. An offer is declined with "busy",
+            "deltas", "buffers", "not_running" or "leaving". An exchange that has begun fails with
+            "timeout", "late", "connection", "size", "checksum", "nonfinite", "norm" or "diverged".
+    """
 
     session: Count
     xid: ExchangeId
@@ -279,14 +350,19 @@ class Done:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StateRequest:
+    """Asks a peer for one vector of its state, so that the sender can join the run."""
+
     session: Count
-    state_id: Count = 0  # 0: a new one
+    state_id: Count = 0  # With 0, the sender asks for the beginning of a recent state.
     part: Part = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StateData:
-    """One vector of a node's state: part 0 has the parameters, the others the optimiser's vectors. ``nonce``: of the run."""
+    """Carries one vector of a node's state, in the payload frame.
+
+    Part 0 holds the parameters, and the other parts hold the optimiser's vectors.
+    """
 
     session: Count
     state_id: Count
@@ -300,25 +376,38 @@ class StateData:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Leave:
+    """Tells a peer that the sender leaves the run."""
+
     session: Count
     reason: Word
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Query:
-    pass
+    """Asks a node for its ``Status``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stop:
-    """``node``: name of the receiver in the sender's hosts.txt, ``run``: nonce of the run to stop; empty: any. Other nodes reject it."""
+    """Asks a node to end as after SIGTERM. A node with another name or run rejects it.
+
+    Attributes:
+        node: The name of the receiver in the sender's hosts.txt.
+        run: The id of the run to stop; empty to stop any run.
+    """
 
     node: Text
     run: Nonce = b""
 
 
 class PeerStatus(NamedTuple):
-    """A neighbour as a node sees it. ``liveness``: a value of ``membership.Liveness``. ``averaged``: within the last 30 s."""
+    """The state of a neighbour, as a node sees it.
+
+    Attributes:
+        rank: The rank of the neighbour.
+        liveness: A value of ``membership.Liveness``.
+        averaged: Whether the node has averaged with the neighbour within the last 30 s.
+    """
 
     rank: Rank
     liveness: Word
@@ -327,7 +416,10 @@ class PeerStatus(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Status:
-    """``agreement``: as in HELLO. ``peers``: the node's neighbours, at most 64."""
+    """Answers a QUERY or a STOP.
+
+    ``peers`` describes at most 64 of the node's neighbours. The other fields are as in ``Hello``.
+    """
 
     node: Text
     rank: Rank

@@ -1,7 +1,8 @@
-"""Chooses when this node starts an exchange, and with which peer. Runs in the proxy thread.
+"""Chooses when this node starts an exchange, and with which peer.
 
-``Pacing`` limits the rate, ``Partners`` chooses the peer, ``Drain`` tracks which neighbours agree at the end of the run, and ``Divergence``
-handles nodes that are too far from each other. ``exchange`` carries the exchange out.
+This module runs in the proxy thread. ``Pacing`` limits the rate, and ``Partners`` chooses the peer.
+``Drain`` tracks which neighbours agree at the end of the run. ``Divergence`` handles nodes whose
+parameters are too far apart. The module ``exchange`` carries the exchange out.
 """
 
 from __future__ import annotations
@@ -13,25 +14,32 @@ from zpala.gossip.exchange import CONNECTION, TIMEOUT, Exchange, Exchanges
 from zpala.gossip.membership import ACTIVE, ENDED, Member, NodeState, Phase
 from zpala.gossip.settings import DRAIN_DISTANCE
 
-BURST_S = 1.0  # unused CPU share is kept for at most this time
-DEBT_S = 30.0  # answers and urgent offers delay own offers by at most this time
-NOT_NOW_S = 0.1  # pause for a peer whose learner is behind or has not started
-# urgent offers to a peer without new parameters: back-off, doubled each time ...
+BURST_S = 1.0  # Unused CPU time is saved up for at most this time.
+DEBT_S = 30.0  # The cost of answers and urgent offers delays other offers by at most this time.
+NOT_NOW_S = 0.1  # The pause in offers to a peer whose learner is behind or has not started.
+# The back-off of urgent offers to a peer without new parameters. It doubles up to the maximum.
 NO_NEWS_FIRST_S = 0.002
-NO_NEWS_MAX_S = 0.05  # ... up to this
-AVOID_S = 1.0  # pause for a peer that doesn't answer in time, doubled each time ...
-AVOID_MAX_S = 30.0  # ... up to this
+NO_NEWS_MAX_S = 0.05
+# The back-off of offers to a peer that doesn't answer in time. It doubles up to the maximum.
+AVOID_S = 1.0
+AVOID_MAX_S = 30.0
 BAD_DATA = frozenset({"size", "checksum", "nonfinite", "norm"})
 
 
 class Pacing:
-    """Allows an offer when the learner has published since the last one, and gossip has used less than ``max_share`` of a core.
+    """Limits how often this node offers an exchange.
 
-    Answers to peers and urgent offers don't wait, except for the back-off after a declined offer.
+    An offer is allowed when the learner has published since the last one, and gossip has used less
+    than ``max_share`` of a core. Answers to peers never wait. Urgent offers wait only for the
+    back-off after a declined offer.
+
+    Attributes:
+        news: Whether the learner has published since the last accepted offer.
+        not_before: The time at which the back-off after a declined offer ends.
     """
 
     def __init__(self, max_share: float, now: float) -> None:
-        self.news = False  # the learner has published since the last accepted offer
+        self.news = False
         self.not_before = -math.inf
         self._max_share = max_share
         self._saved_s = max_share * BURST_S
@@ -43,12 +51,12 @@ class Pacing:
         self._saved_s = max(self._saved_s - seconds, -self._max_share * DEBT_S)
 
     def _refill(self, now: float) -> None:
-        self._saved_s = min(
-            self._max_share * BURST_S, self._saved_s + self._max_share * (now - self._saved_at)
-        )
+        earned_s = self._max_share * (now - self._saved_at)
+        self._saved_s = min(self._max_share * BURST_S, self._saved_s + earned_s)
         self._saved_at = now
 
     def allows(self, urgent: bool, now: float) -> bool:
+        """Updates the saved CPU time, and returns whether this node may make an offer now."""
         if now < self.not_before:
             return False
         if urgent:
@@ -57,49 +65,57 @@ class Pacing:
         return self.news and self._saved_s > 0
 
     def wake_at(self, urgent: bool) -> float:
-        """When ``allows`` may become true without an event, in monotonic seconds; else inf."""
+        """Returns the time at which ``allows`` may become true without an event, or inf."""
         if urgent:
             return self.not_before
         if not self.news:
             return math.inf
-        paid_at = self._saved_at + max(0.0, -self._saved_s) / self._max_share
-        return max(self.not_before, paid_at + 1e-6 if self._saved_s <= 0 else self.not_before)
+        if self._saved_s > 0:
+            return self.not_before
+        debt_paid_at = self._saved_at - self._saved_s / self._max_share
+        return max(self.not_before, debt_paid_at + 1e-6)
 
 
 class Divergence:
     """Brings a node back whose parameters are too far from those of the others.
 
-    A notices that the two copies of an exchange are too far from each other, and tells B by DONE.
+    The node that started an exchange notices that the two copies are too far apart, and tells its
+    peer by DONE.
+
+    Args:
+        node: The state of this node.
+        rejoin: A function that replaces this node's state with that of a peer.
     """
 
     def __init__(self, node: NodeState, rejoin: Callable[[Member, float], None]) -> None:
-        """``rejoin`` copies the state of a peer."""
         self._node = node
         self._rejoin = rejoin
-        self._far: set[int] = set()  # ranks that were too far in the last exchange with them
+        self._far: set[int] = set()  # The ranks that were too far in the last exchange with them.
 
     def near(self, rank: int) -> None:
-        """An exchange with ``rank`` was possible, or it is another process now."""
+        """Forgets that ``rank`` was too far, after a successful exchange or its restart."""
         self._far.discard(rank)
 
     def too_far(self, exchange: Exchange, now: float) -> None:
-        """A node that is too far from more than half of the live nodes copies one of them. Of two equal halves, the nodes with fewer
-        updates do."""
-        node, member = self._node, exchange.peer
+        """Records that the peer was too far to average with, and copies its state if necessary.
+
+        This node copies if it is too far from more than half of the live nodes. If the two groups
+        have the same size, the node with fewer updates copies.
+        """
+        node = self._node
+        member = exchange.peer
         node.counters["diverged"] += 1
         self._far.add(member.rank)
         live = {member.rank, *(peer.rank for peer in node.live())}
-        far, near = len(self._far & live), 1 + len(live - self._far)
+        far_count = len(self._far & live)
+        near_count = 1 + len(live - self._far)
         behind = (exchange.version, -node.rank) < (exchange.peer_version, -member.rank)
         text = (
             f"the parameters of {node.name(member)} are too different from this node's to average"
         )
         learning = node.phase is Phase.RUNNING and not node.finish_reason
-        if (
-            (far > near or (far == near and behind))
-            and learning
-            and member.condition.phase in ACTIVE
-        ):
+        outvoted = far_count > near_count or (far_count == near_count and behind)
+        if outvoted and learning and member.condition.phase in ACTIVE:
             node.out.log("warning", f"{text}: this node continues from that one's state")
             node.counters["rejoins"] += 1
             self._far.clear()
@@ -109,15 +125,16 @@ class Divergence:
 
 
 class Drain:
-    """Tracks which neighbours are close to this node at the end of a run, when nodes average until they agree."""
+    """Tracks which neighbours have nearly this node's parameters, during the final averaging."""
 
     def __init__(self) -> None:
         self._close: set[int] = set()
 
     def exchanged(self, rank: int, distance: float) -> None:
-        """An exchange between two finished nodes showed this relative distance: the last one counts.
+        """Records the relative distance that an exchange between two finished nodes has shown.
 
-        If it was not close, it has moved these parameters by about as much, so all neighbours must be checked again.
+        An exchange with a distant peer moves this node's parameters by about that distance, so all
+        neighbours must then be checked again.
         """
         if distance < DRAIN_DISTANCE:
             self._close.add(rank)
@@ -125,24 +142,25 @@ class Drain:
             self._close.clear()
 
     def forget(self, rank: int) -> None:
-        """``rank`` is another process now."""
+        """Forgets that ``rank`` was close, because it has restarted."""
         self._close.discard(rank)
 
     def far(self, neighbours: Collection[int]) -> set[int]:
-        """The live neighbours that are not known to be close."""
+        """Returns those of the given ranks that are not known to be close."""
         return set(neighbours) - self._close
 
     def close(self, neighbours: Collection[Member]) -> bool:
-        """Whether all live neighbours have finished and are known to be close."""
-        return all(member.condition.phase in ENDED for member in neighbours) and not self.far(
-            {member.rank for member in neighbours}
-        )
+        """Returns whether all the given neighbours have finished and are known to be close."""
+        if not all(member.condition.phase in ENDED for member in neighbours):
+            return False
+        return not self.far({member.rank for member in neighbours})
 
 
 class Partners:
-    """Starts exchanges.
+    """Chooses peers and offers them exchanges.
 
-    Offers are urgent while the learner waits for new parameters, and at the end of the run to neighbours that are not close yet.
+    An *urgent* offer ignores the limit on CPU time. Offers are urgent while the learner waits for
+    new parameters. At the end of the run, offers to neighbours that are not close yet are urgent.
     """
 
     def __init__(
@@ -152,7 +170,7 @@ class Partners:
         rejoin: Callable[[Member, float], None],
         now: float,
     ) -> None:
-        self.due_at = math.inf  # when to call ``offer`` again if there is no event before
+        self.due_at = math.inf  # The time to call ``offer`` again, if no event comes before.
         self.pacing = Pacing(node.settings.max_share, now)
         self.divergence = Divergence(node, rejoin)
         self.drain = Drain()
@@ -162,23 +180,23 @@ class Partners:
 
     def offer(self, now: float) -> None:
         """Starts an exchange if it is time for one; otherwise sets ``due_at``."""
-        node, pacing = self._node, self.pacing
+        node = self._node
+        pacing = self.pacing
         self.due_at = math.inf
         if not self._exchanges.can_start:
             return
         draining = node.phase in ENDED
         if draining and self.drain.close(node.live()):
-            return  # another exchange could only delay the moment at which nothing is open any more
+            return  # Another exchange would only delay the end.
         if node.round.learning and not node.gate_closed:
-            return  # in a round, the limit of staleness alone decides how much averaging costs
-        of_run = [member for member in node.members if member.nonce == node.nonce]
-        possible = [member for member in of_run if node.members.partner(member, now)]
-        urgent = self._urgent(possible, draining)
+            return  # In a round, the staleness limit alone decides how much averaging costs.
+        same_run = [member for member in node.members if member.nonce == node.nonce]
+        possible = [member for member in same_run if node.members.partner(member, now)]
+        urgent = self._urgent_peers(possible, draining)
         candidates = urgent or possible
         if not candidates:
-            self.due_at = min(
-                (m.avoid_until for m in of_run if m.avoid_until > now), default=math.inf
-            )
+            pause_ends = (peer.avoid_until for peer in same_run if peer.avoid_until > now)
+            self.due_at = min(pause_ends, default=math.inf)
             return
         if not pacing.allows(bool(urgent), now):
             self.due_at = max(now, pacing.wake_at(bool(urgent)))
@@ -187,8 +205,8 @@ class Partners:
         pacing.news = False
         self._exchanges.offer(member, draining and member.condition.phase in ENDED, now)
 
-    def _urgent(self, possible: list[Member], draining: bool) -> list[Member]:
-        """The members of ``possible`` that ``Pacing`` doesn't delay."""
+    def _urgent_peers(self, possible: list[Member], draining: bool) -> list[Member]:
+        """Returns the members of ``possible`` to which an offer is urgent."""
         if draining:
             far = self.drain.far({member.rank for member in possible})
             return [
@@ -200,18 +218,19 @@ class Partners:
             return []
         if self._node.round.learning:
             return [member for member in possible if member.condition.round == self._node.round]
-        return [
-            member for member in possible if member.condition.version > member.mixed_version
-        ] or possible
+        newer = [member for member in possible if member.condition.version > member.mixed_version]
+        return newer or possible
 
-    # ---- after an exchange ------------------------------------------------------------------------------------------------------------
+    # ---- after an exchange -----------------------------------------------------------------------
 
     def _on_ended(self, exchange: Exchange, now: float) -> None:
-        """An exchange has ended, whichever side had started it."""
-        node, member, reason = self._node, exchange.peer, exchange.reason
-        own = exchange.xid.rank == node.rank
+        """Updates the peer's record and the back-offs after an exchange."""
+        node = self._node
+        member = exchange.peer
+        reason = exchange.reason
+        started_here = exchange.xid.rank == node.rank
         if exchange.added:
-            self._averaged(exchange, own, now)
+            self._on_averaged(exchange, started_here, now)
         elif reason == "diverged":
             member.avoid_until = now + AVOID_S
             self.divergence.too_far(exchange, now)
@@ -220,24 +239,24 @@ class Partners:
             ignored_s = member.quarantined_until - now
             node.out.log(
                 "warning",
-                f"rejected parameters of {node.name(member)}: {reason}; ignoring it for {ignored_s:.0f} s",
+                f"rejected parameters of {node.name(member)}: {reason}; ignoring it for "
+                f"{ignored_s:.0f} s",
             )
-        elif own:
+        elif started_here:
             self.pacing.news = True
             if reason != CONNECTION:
                 self.pacing.not_before = now + node.rng.uniform(1.0, 3.0) * self._exchanges.median_s
             if reason in ("deltas", "not_running", "leaving"):
                 member.avoid_until = now + NOT_NOW_S
-            # this node must not wait for a peer that doesn't answer
+            # This node must not wait for a peer that doesn't answer.
             if reason in (TIMEOUT, "late", "not_running"):
                 member.unanswered += 1
                 node.changed = True
             if reason in (TIMEOUT, "late"):
-                member.avoid_until = now + min(
-                    AVOID_MAX_S, AVOID_S * 2 ** min(member.unanswered, 10)
-                )
+                back_off_s = AVOID_S * 2 ** min(member.unanswered, 10)
+                member.avoid_until = now + min(AVOID_MAX_S, back_off_s)
 
-    def _averaged(self, exchange: Exchange, own: bool, now: float) -> None:
+    def _on_averaged(self, exchange: Exchange, started_here: bool, now: float) -> None:
         member = exchange.peer
         member.averaged_at = now
         member.strikes = 0
@@ -248,8 +267,7 @@ class Partners:
         if exchange.peer_version > member.mixed_version:
             member.mixed_version = exchange.peer_version
             member.no_news_wait_s = 0.0
-        elif own and self._node.gate_closed:
-            member.no_news_wait_s = min(
-                max(2 * member.no_news_wait_s, NO_NEWS_FIRST_S), NO_NEWS_MAX_S
-            )
+        elif started_here and self._node.gate_closed:
+            back_off_s = max(2 * member.no_news_wait_s, NO_NEWS_FIRST_S)
+            member.no_news_wait_s = min(back_off_s, NO_NEWS_MAX_S)
             member.avoid_until = now + member.no_news_wait_s

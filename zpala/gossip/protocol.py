@@ -1,16 +1,18 @@
-"""All decisions of one node's proxy: every call takes an event and the time, and returns a list of actions.
+"""The entry point of the protocol: every call takes an event and the time, and returns actions.
 
-It has no sockets, threads or clock. ``network/proxy.py`` connects it to real ones, the simulator to virtual ones, and equal inputs
-give equal outputs. This module passes each event to the part that handles it, then lets all parts act on the changes. They share
-``NodeState``.
+The protocol has no sockets, threads or clock, so equal inputs give equal outputs.
+``network/proxy.py`` connects it to real ones, and the simulator to virtual ones. This module passes
+each event to the part that handles it, and then lets all parts act on the changes. The parts share
+one ``NodeState``.
 
-How the proxy uses it::
+The proxy makes these calls, and carries out the actions that each returns, in their order:
 
-    actions = protocol.start(now)                                   # carry them out in order; the same after every call below
-    ROUTER frame:   on_up(routing_id, codec.decode_up(frame), now, key)       # key: that the connection was authenticated with
-    DEALER frame:   on_down(rank, codec.decode_down(header), payload, now)    # payload: the bytes of the last frame, read at once
-    ProtocolError:  on_bad_frame(...)      poll timeout: deadline() - now, at most 100 ms, then on_timer(now)
-    SendDown with a payload: on_sent(payload, now) exactly once, when its bytes are copied or the send failed
+* ``start``, once at the beginning.
+* ``on_up`` for every frame on the ROUTER, and ``on_down`` for every message on a DEALER.
+* ``on_bad_frame`` instead, if the codec raises ProtocolError.
+* ``on_timer`` after polling the sockets until ``deadline()``, but for at most 100 ms.
+* ``on_sent`` exactly once for every ``SendDown`` with a payload, when its bytes have been copied or
+  sending has failed.
 """
 
 from __future__ import annotations
@@ -54,14 +56,21 @@ from zpala.gossip.startup import Startup
 from zpala.gossip.state_transfer import Donor, Joiner
 from zpala.gossip.topology import Topology
 
-DENIED_S = 75.0  # longer than the longest pause between two connection attempts of node/links.py
-SETTLE_MAX = 8  # phases that one event can run through
+# After a peer has rejected this node's key, this node starts no run for this time. It exceeds the
+# longest pause between two connection attempts.
+DENIED_S = 75.0
+PHASE_CHANGES_MAX = 8  # The largest number of phases that the node can pass through in one event.
 
 
 class Protocol:
-    """One node of the gossip. Not thread safe: one thread (the proxy) makes all calls.
+    """The gossip protocol of one node. It is not thread-safe: the proxy thread makes all calls.
 
     Args:
+        identity: The rank and restart number of this process.
+        cluster: The nodes of the run, and the rules by which they average.
+        goal: The conditions that end the run.
+        history: The training that preceded this process.
+        memory: The arrays for copies of the model.
         rng: The only source of randomness.
         now: The time in monotonic seconds.
         stoppable: Whether a STOP message may end this process.
@@ -92,8 +101,8 @@ class Protocol:
         )
         self._name = cluster.hosts[identity.rank].name
         self._stoppable = stoppable
-        self._alone = False  # it has been logged that no peer averages with this node
-        # the last time when a peer connected, or this process continued after a long pause
+        self._warned_isolated = False  # Whether the log says that no peer averages with this node.
+        # The last time at which a peer connected, or this process continued after a long pause.
         self._met_at = now
         self._topology_name = cluster.topology.name
         self._sessions = Sessions(
@@ -132,7 +141,7 @@ class Protocol:
 
     @property
     def buffers(self) -> Sequence[Vector]:
-        """All buffers, by their numbers in ``Payload``, ``SnapshotLent`` and ``DeltaQueued``."""
+        """All pool buffers. ``Payload``, ``SnapshotLent`` and ``DeltaQueued`` index this list."""
         return self._pool.buffers
 
     @property
@@ -141,44 +150,43 @@ class Protocol:
 
     @property
     def nonce(self) -> bytes:
-        """Of the run; empty while waiting."""
+        """The id of the run; empty while this node waits for the start."""
         return self._node.nonce
 
     def payload_array(self, payload: Payload) -> Vector:
-        """The array that ``payload`` names."""
-        return (
-            self._pool[payload.index]
-            if payload.kind == "buffer"
-            else self._donor.array(payload.index)
-        )
+        """Returns the array that ``payload`` names."""
+        if payload.kind == "buffer":
+            return self._pool[payload.index]
+        return self._donor.array(payload.index)
 
-    # ---- time -------------------------------------------------------------------------------------------------------------------------
+    # ---- time ------------------------------------------------------------------------------------
 
     def start(self, now: float) -> list[Action]:
-        """The first call: connects to the neighbours. A node alone in the list starts the run at once."""
+        """Connects to the neighbours; call it first. The only node of a list starts at once."""
         node = self._node
         self._lend()
         node.enter(Phase.WAITING, now)
         if self._topology_name == "full" and len(node.members) < len(node.hosts) - 1:
             node.out.log(
                 "info",
-                f"topology full: of {len(node.hosts)} nodes each averages with {len(node.members)}, not with all",
+                f"topology full: of {len(node.hosts)} nodes each averages with "
+                f"{len(node.members)}, not with all",
             )
         self._sessions.start(now)
         self._heartbeats.due_at = now + node.settings.heartbeat_s
-        return self._settle(now)
+        return self._advance(now)
 
     def on_timer(self, now: float) -> list[Action]:
-        """Does everything that is due. May be called at any time."""
-        if self._begin(now):
+        """Does everything that is due. It may be called at any time."""
+        if self._begin_event(now):
             self._exchanges.on_timer(now)
             if now >= self._heartbeats.due_at:
-                self._beat(now)
+                self._send_heartbeats(now)
             self._sessions.on_timer(now)
-        return self._settle(now)
+        return self._advance(now)
 
     def deadline(self) -> float:
-        """When ``on_timer`` must be called at the latest, absolute, in the clock of ``now``; inf after the end."""
+        """Returns the time by which ``on_timer`` must be called; inf after this node's end."""
         if self._node.halted or self._node.phase is Phase.LEAVING:
             return math.inf
         return min(
@@ -190,8 +198,8 @@ class Protocol:
             self._startup.deadline(self._now),
         )
 
-    def _begin(self, now: float) -> bool:
-        """Called first for every event; False: this node has stopped."""
+    def _begin_event(self, now: float) -> bool:
+        """Notices pauses of this process before an event; returns False if the node has failed."""
         if now - self._now > self._node.settings.dead_s:
             self._met_at = now
         self._now = now
@@ -200,20 +208,20 @@ class Protocol:
         if self._node.members.observe(now):
             self._exchanges.woke(now)
             self._counters["pauses"] += 1
-            # an environment that doesn't release the GIL pauses the proxy at every step
-            if _shown(self._counters["pauses"]):
+            # An environment that doesn't release the GIL pauses the proxy at every step.
+            if _should_log(self._counters["pauses"]):
                 self._node.out.log(
                     "warning", "this process was paused or very slow: peer timeouts were reset"
                 )
             self._node.changed = True
         return True
 
-    def _settle(self, now: float) -> list[Action]:
-        """Called last for every event: acts on the changes and returns the actions."""
+    def _advance(self, now: float) -> list[Action]:
+        """Lets all parts act on the changes of an event, and returns the resulting actions."""
         node = self._node
         self._now = now
         if not node.halted and node.phase is not Phase.LEAVING:
-            for _ in range(SETTLE_MAX):
+            for _ in range(PHASE_CHANGES_MAX):
                 before = node.phase
                 self._startup.step(now)
                 self._known.follow_run()
@@ -228,7 +236,7 @@ class Protocol:
                 self._shutdown.check_drained(now)
             self._shutdown.check_stop(now)
             if node.announce:
-                self._beat(now)
+                self._send_heartbeats(now)
             elif node.changed:
                 node.changed = False
                 if (
@@ -238,7 +246,7 @@ class Protocol:
                     self._heartbeats.send_view(now)
         return node.out.take()
 
-    def _beat(self, now: float) -> None:
+    def _send_heartbeats(self, now: float) -> None:
         """Updates the liveness of peers and sends heartbeats."""
         for member in self._node.members.judge(now):
             self._node.changed = True
@@ -255,45 +263,57 @@ class Protocol:
                 self._node.out.log("info", f"{name} is silent")
                 self._exchanges.silent(member, now)
         self._heartbeats.send(now)
-        warm = (
-            self._node.phase is Phase.RUNNING
-            and self._node.condition().updates >= WARM_UPDATES
-            and self._node.settings.enabled
+        self._warn_if_isolated(now)
+
+    def _warn_if_isolated(self, now: float) -> None:
+        """Warns once when this node learns, but has not averaged with any peer for a long time."""
+        node = self._node
+        should_average = (
+            node.phase is Phase.RUNNING
+            and node.condition().updates >= WARM_UPDATES
+            and node.settings.enabled
         )
-        peers = [member for member in self._node.members if member.liveness is not Liveness.LEFT]
-        waited_s = now - max(self._node.since, self._met_at)
-        alone = (
-            warm
+        peers = [member for member in node.members if member.liveness is not Liveness.LEFT]
+        waited_s = now - max(node.since, self._met_at)
+        isolated = (
+            should_average
             and waited_s > AVERAGED_WITHIN_S
             and bool(peers)
             and not any(peer.averaged(now) for peer in peers)
         )
-        if alone and not self._alone:
+        if isolated and not self._warned_isolated:
             reason = "'zpala status HOSTS.txt' names the reason"
-            if self._counters["timeouts"] and self._node.live():
-                reason = f"if sending the model twice takes {self._node.settings.exchange_timeout_s:g} s, increase gossip.exchange_timeout_s"
-            self._node.out.log(
+            if self._counters["timeouts"] and node.live():
+                reason = (
+                    f"if sending the model twice takes {node.settings.exchange_timeout_s:g} s, "
+                    "increase gossip.exchange_timeout_s"
+                )
+            node.out.log(
                 "warning",
                 f"this node has not averaged with any peer for {AVERAGED_WITHIN_S:g} s; {reason}",
             )
-        self._alone = alone
+        self._warned_isolated = isolated
 
-    # ---- from the network -------------------------------------------------------------------------------------------------------------
+    # ---- from the network ------------------------------------------------------------------------
 
     def on_up(
         self, link: bytes, message: m.UpMessage, now: float, key: str | None = None
     ) -> list[Action]:
-        """A message arrived on this node's ROUTER from the DEALER with routing id ``link``.
+        """Handles a message that has arrived on this node's ROUTER.
 
-        ``key``: public key, 64 hex digits, that authenticated the sender's connection; None without one. If hosts.txt has keys, every
-        message is checked against it.
+        Args:
+            link: The routing id of the sender's DEALER.
+            message: The decoded message.
+            now: The time in monotonic seconds.
+            key: The public key (64 hex digits) that authenticated the sender's connection, or None.
+                If hosts.txt has keys, every message of a peer is checked against them.
         """
-        if self._begin(now):
+        if self._begin_event(now):
             if isinstance(message, m.Hello):
                 member = self._sessions.on_hello(link, message, key, now)
                 if member is not None:
-                    self._hear(member, now)
-                    self._learn(member, message.condition, message.nonce, now)
+                    self._record_message(member, now)
+                    self._record_progress(member, message.condition, message.nonce, now)
             elif isinstance(message, m.Query):
                 self._node.out.append(SendDown(link, self._status(now)))
             elif isinstance(message, m.Stop):
@@ -308,13 +328,14 @@ class Protocol:
                     self._counters["no_session"] += 1
                     self._node.out.append(SendDown(link, m.Reject(code="no_session")))
                 else:
-                    self._hear(member, now)
+                    self._record_message(member, now)
                     self._on_session_message(member, message, now)
-        return self._settle(now)
+        return self._advance(now)
 
     def _on_stop_message(self, link: bytes, stop: m.Stop, key: str | None, now: float) -> None:
         """Stops this node for ``zpala stop``. A node that has finished training exits by itself."""
-        sender, reason = self._sessions.speaker(key), ""
+        sender = self._sessions.speaker(key)
+        reason = ""
         if sender is None:
             reason = "hosts.txt doesn't contain the sender's key"
         elif stop.node != self._name:
@@ -331,10 +352,8 @@ class Protocol:
         if self._node.phase not in ENDED and self._node.phase is not Phase.LEAVING:
             self._counters["stops"] += 1
             if self._counters["stops"] == 1:
-                self._node.out.log(
-                    "warning",
-                    f"zpala stop{' with the key of ' * bool(sender)}{sender} ends this node",
-                )
+                with_key = f" with the key of {sender}" if sender else ""
+                self._node.out.log("warning", f"zpala stop{with_key} ends this node")
                 self._node.out.append(Terminate())
 
     def _status(self, now: float) -> m.Status:
@@ -367,13 +386,14 @@ class Protocol:
 
     def _on_heartbeat(self, member: Member, message: m.Heartbeat, now: float) -> None:
         if self._sessions.of_another_run(message.condition.phase, message.nonce, now):
-            self._node.members.unbind(member)  # its next HELLO is rejected with both runs
+            # The peer must repeat HELLO, and the rejection of that names both runs.
+            self._node.members.unbind(member)
             self._counters["foreign_run"] += 1
             return
         self._known.merge(message.processes, message.nonce, now)
         if message.nonce and message.nonce == self._node.nonce:
             self._known.decide(message.decision)
-        self._learn(member, message.condition, message.nonce, now)
+        self._record_progress(member, message.condition, message.nonce, now)
 
     def _on_leave(self, member: Member, reason: str, now: float) -> None:
         self._counters["left"] += 1
@@ -385,7 +405,7 @@ class Protocol:
         self._node.changed = True
 
     def _refusal(self, member: Member, now: float) -> str | None:
-        """Why an offer of ``member`` is declined before any check of exchanges; None: it isn't."""
+        """Returns why the state of the run forbids an exchange with ``member``, or None."""
         if self._node.phase is Phase.LEAVING or self._shutdown.stopping:
             return "leaving"
         same_run = (
@@ -396,18 +416,22 @@ class Protocol:
     def on_down(
         self, rank: int, message: m.DownMessage, payload: memoryview | None, now: float
     ) -> list[Action]:
-        """A message arrived on this node's DEALER to ``rank``. ``payload``: its payload frame, if any; not used after the return."""
+        """Handles a message that has arrived on this node's DEALER to ``rank``.
+
+        ``payload`` is the message's payload frame, if it has one. It is not used after the call.
+        """
         member = self._node.members.get(rank)
-        if self._begin(now) and member is not None:
+        if self._begin_event(now) and member is not None:
             if isinstance(message, m.Welcome):
                 if self._sessions.on_welcome(member, message, now):
-                    self._hear(member, now)
-                    # else a newer HEARTBEAT has overtaken it on the other connection
+                    self._record_message(member, now)
+                    # A WELCOME without a run id is outdated if the peer is known to be in a run: a
+                    # newer HEARTBEAT has overtaken it on the other connection.
                     if message.nonce or not member.nonce:
-                        self._learn(member, message.condition, message.nonce, now)
+                        self._record_progress(member, message.condition, message.nonce, now)
             elif isinstance(message, m.Reject):
                 self._sessions.on_reject(member, message, now)
-                # the connection has been replaced, and what was on its way is lost
+                # The connection has been replaced, so the messages in transit are lost.
                 if not member.session_out:
                     self._exchanges.disconnected(member, now)
             elif (
@@ -417,9 +441,9 @@ class Protocol:
             ):
                 self._counters["stale_session"] += 1
             else:
-                self._hear(member, now)
+                self._record_message(member, now)
                 self._on_answer(member, message, payload, now)
-        return self._settle(now)
+        return self._advance(now)
 
     def _on_answer(
         self, member: Member, message: m.DownMessage, payload: memoryview | None, now: float
@@ -437,11 +461,14 @@ class Protocol:
     def on_bad_frame(
         self, rank: int | None, link: bytes | None, error: Exception, now: float
     ) -> list[Action]:
-        """The codec rejected a frame from this node's DEALER to ``rank``, or from ``link`` on its ROUTER."""
-        if self._begin(now):
+        """Counts, logs and answers a frame that the codec has rejected.
+
+        The frame came from this node's DEALER to ``rank``, or from ``link`` on its ROUTER.
+        """
+        if self._begin_event(now):
             self._counters["bad_frames"] += 1
             count = self._counters["bad_frames"]
-            if _shown(count):
+            if _should_log(count):
                 source = "an unknown sender" if rank is None else self._node.hosts[rank].name
                 self._node.out.log(
                     "warning", f"invalid message number {count}, from {source}: {clip(str(error))}"
@@ -450,43 +477,50 @@ class Protocol:
                 self._node.out.append(
                     SendDown(link, m.Reject(code="bad_message", mine=clip(str(error))))
                 )
-        return self._settle(now)
+        return self._advance(now)
 
     def on_link_lost(self, link: bytes | None, rank: int | None, now: float) -> list[Action]:
-        """A send failed because the peer is not connected or doesn't read: a SendDown to ``link``, or a SendUp to ``rank``."""
-        if self._begin(now):
+        """Ends a session after a ``SendDown`` to ``link`` or a ``SendUp`` to ``rank`` failed.
+
+        Sending fails if the peer is not connected or doesn't read.
+        """
+        if self._begin_event(now):
             inbound = self._node.members.of_link(link) if link is not None else None
             outbound = self._node.members.get(rank) if rank is not None else None
             if inbound is not None:
                 self._counters["links_lost"] += 1
                 self._node.members.unbind(inbound)
             if outbound is not None:
-                self._counters["links_lost"] += outbound.session_out > 0
+                if outbound.session_out > 0:
+                    self._counters["links_lost"] += 1
                 self._sessions.lost(outbound, now)
                 self._exchanges.disconnected(outbound, now)
             self._node.changed = True
-        return self._settle(now)
+        return self._advance(now)
 
     def on_sent(self, payload: Payload, now: float) -> list[Action]:
-        """The proxy has sent ``payload``. Call it exactly once per SendDown with a payload."""
+        """Releases a payload. Call it exactly once for every ``SendDown`` with a payload."""
         if payload.kind == "buffer":
             self._pool.release(payload.index)
-        self._begin(now)
-        return self._settle(now)
+        self._begin_event(now)
+        return self._advance(now)
 
     def on_cost(self, seconds: float, now: float) -> list[Action]:
-        """The proxy spent ``seconds`` of CPU time on gossip since the last call; own offers pause above ``max_share``."""
-        # a round has its own bound on the cost; see ``affordable_staleness``
+        """Records the CPU time that the proxy has spent on gossip since the last call.
+
+        This node pauses its offers while gossip uses more than ``max_share`` of a core.
+        """
+        # A round has its own bound on the cost; see ``affordable_staleness``.
         if not self._node.round.learning:
             self._partners.pacing.cost(seconds, now)
         return []
 
     def on_denied(self, now: float) -> list[Action]:
-        """A peer rejects this node's key: its hosts.txt does not have it, or not yet."""
+        """Delays the start of a run, because a peer's hosts.txt lacks this node's key so far."""
         self._node.unknown_until = max(self._node.unknown_until, now + DENIED_S)
         return []
 
-    def _hear(self, member: Member, now: float) -> None:
+    def _record_message(self, member: Member, now: float) -> None:
         before = self._node.members.heard(member, now)
         if before is Liveness.SUSPECT or before is Liveness.DEAD or before is Liveness.UNKNOWN:
             self._node.changed = True
@@ -494,12 +528,14 @@ class Protocol:
                 self._met_at = now
                 self._node.out.log("info", f"{self._node.name(member)} connected")
 
-    def _learn(self, member: Member, condition: m.Condition, nonce: bytes, now: float) -> None:
+    def _record_progress(
+        self, member: Member, condition: m.Condition, nonce: bytes, now: float
+    ) -> None:
         self._node.members.learn(member, condition, nonce, now)
         self._known.met(member, now)
         self._node.changed = True
 
-    # ---- callbacks between parts -------------------------------------------------------------------------------------------------------
+    # ---- callbacks between parts -----------------------------------------------------------------
 
     def _on_renewed(self, member: Member, now: float) -> None:
         self._node.out.log("info", f"{self._node.name(member)} has restarted")
@@ -512,33 +548,35 @@ class Protocol:
         if not self._shutdown.stopping:
             self._startup.rejoin(member, now)
 
-    # ---- from hosts.txt ---------------------------------------------------------------------------------------------------------------
+    # ---- from hosts.txt --------------------------------------------------------------------------
 
     def on_hosts(self, hosts: HostList, topology: Topology, now: float) -> list[Action]:
-        """hosts.txt has changed, and the graph with it. The caller has checked ``hosts`` with ``HostList.discontinued``.
+        """Switches to a changed hosts.txt and its topology.
 
-        All sessions stay, also with nodes that are no longer neighbours. The node connects to new neighbours, and to the new address of a
-        node that has no working session.
+        The caller must have checked ``hosts`` with ``HostList.discontinued``. All sessions stay,
+        even those with nodes that are no longer neighbours. This node connects to new neighbours,
+        and to the new address of a node that has no working session.
         """
         node = self._node
         _check_size(topology, hosts)
         if node.hosts.discontinued(hosts, "hosts.txt") is not None:
             raise ValueError("these hosts do not follow on those so far")
-        if self._begin(now) and node.phase is not Phase.LEAVING:
-            before, node.hosts = node.hosts, hosts
+        if self._begin_event(now) and node.phase is not Phase.LEAVING:
+            before = node.hosts
+            node.hosts = hosts
             for rank in sorted(topology.neighbours(node.rank)):
                 node.members.add(rank)
             self._sessions.grow(before, topology.digest(), now)
             node.changed = True
-        return self._settle(now)
+        return self._advance(now)
 
-    # ---- from the learner -------------------------------------------------------------------------------------------------------------
+    # ---- from the learner ------------------------------------------------------------------------
 
     def on_published(self, published: Published, buffer: int, now: float) -> list[Action]:
-        """The learner returns ``buffer``, lent by ``SnapshotLent``, with a new snapshot, and is lent another one.
+        """Takes the learner's new snapshot in ``buffer``, and lends it another buffer.
 
         Raises:
-            ValueError: it was not lent.
+            ValueError: ``buffer`` was not lent to the learner by ``SnapshotLent``.
         """
         if buffer not in self._lent:
             raise ValueError(
@@ -546,9 +584,10 @@ class Protocol:
             )
         self._lent.remove(buffer)
         node = self._node
-        if self._begin(now):
-            # A learner that waits publishes what it has mixed in: no reason for an offer, or two that wait would exchange without end.
-            mixed_only = (
+        if self._begin_event(now):
+            # A waiting learner also publishes when it has only added deltas. That must not cause an
+            # offer, or two waiting nodes would exchange without end.
+            only_deltas_added = (
                 published.waiting
                 and published.version <= node.version
                 and node.phase is Phase.RUNNING
@@ -557,13 +596,13 @@ class Protocol:
             node.published = published
             node.version = published.version
             self._known.set_own(published.env_steps)
-            if not mixed_only:
+            if not only_deltas_added:
                 self._partners.pacing.news = True
             node.changed = True
         else:
             self._pool.release(buffer)
         self._lend()
-        return self._settle(now)
+        return self._advance(now)
 
     def _lend(self) -> None:
         """Lends one more buffer to the learner."""
@@ -573,57 +612,66 @@ class Protocol:
         self._lent.add(buffer)
         self._node.out.learner(SnapshotLent(buffer=buffer))
 
-    def on_gate(self, closed: bool, now: float) -> list[Action]:
-        """The learner waits for new parameters (True), or no longer (False). While it waits, offers are urgent."""
-        self._node.gate_closed = closed
-        self._begin(now)
-        return self._settle(now)
+    def on_gate(self, waiting: bool, now: float) -> list[Action]:
+        """Records whether the learner waits for new parameters, which makes offers urgent."""
+        self._node.gate_closed = waiting
+        self._begin_event(now)
+        return self._advance(now)
 
-    def on_round(self, own: m.Round, now: float) -> list[Action]:
-        """The learner's round has changed. The neighbours get a heartbeat at once."""
-        self._node.round = own
+    def on_round(self, current: m.Round, now: float) -> list[Action]:
+        """Records the learner's changed round, and sends it to the neighbours at once."""
+        self._node.round = current
         self._node.announce = True
-        self._begin(now)
-        return self._settle(now)
+        self._begin_event(now)
+        return self._advance(now)
 
     def on_decided(self, decision: m.Decision, now: float) -> list[Action]:
-        """A callback of this node has decided; all nodes get it with the next heartbeats."""
+        """Records a decision of this node's callbacks, which the next heartbeats then spread."""
         self._known.decide(decision)
-        self._begin(now)
-        return self._settle(now)
+        self._begin_event(now)
+        return self._advance(now)
 
     def end_run(self, reason: str, now: float) -> list[Action]:
-        """Ends the run for all nodes: every learner stops after its update, as at the target return."""
+        """Ends the run for all nodes. Every learner stops after its current update."""
         node = self._node
-        if self._begin(now) and node.phase is Phase.RUNNING and not node.finish_reason:
-            node.finish_reason, node.announce = reason, True
-        return self._settle(now)
+        if self._begin_event(now) and node.phase is Phase.RUNNING and not node.finish_reason:
+            node.finish_reason = reason
+            node.announce = True
+        return self._advance(now)
 
     def on_finished(self, reason: str, now: float) -> list[Action]:
-        """The learner has stopped for good ("budget", "target", "patience"), after it has published its last parameters.
+        """Starts the final averaging, because the learner has stopped learning for good.
 
-        It continues to apply deltas and to publish until ``Drained``. Peers of the run finish, too.
+        The learner must have published its last parameters. It continues to apply deltas and to
+        publish until it gets ``Drained``. The other nodes of the run finish, too.
+
+        Args:
+            reason: One of ``messages.FINISH_REASONS``.
+            now: The time in monotonic seconds.
         """
         node = self._node
-        if self._begin(now):
+        if self._begin_event(now):
             self._startup.stay(now)
             if node.phase is Phase.RUNNING:
                 node.finish_reason = node.finish_reason or reason
                 node.gate_closed = False
                 self._shutdown.finish(now)
             elif not node.active and node.phase is not Phase.LEAVING:
-                self._shutdown.leave(reason, now)  # there was no run yet
-        return self._settle(now)
+                self._shutdown.leave(reason, now)  # There was no run yet.
+        return self._advance(now)
 
     def on_state_captured(self, captured: StateCaptured, now: float) -> list[Action]:
-        """The state parts hold the state asked for by CaptureState."""
-        if self._begin(now) and self._donor.on_captured(captured, now):
+        """Handles the learner's answer to ``CaptureState``: the state parts hold its state."""
+        if self._begin_event(now) and self._donor.on_captured(captured, now):
             self._startup.captured(captured.version, now)
-        return self._settle(now)
+        return self._advance(now)
 
     def on_adopted(self, now: float) -> list[Action]:
-        """The learner has installed the adopted state. Has no effect if it has finished in between."""
-        if self._begin(now) and self._joiner.installing:
+        """Continues after the learner has installed the state that ``AdoptState`` gave it.
+
+        The call has no effect if the learner has finished in the meantime.
+        """
+        if self._begin_event(now) and self._joiner.installing:
             self._shadow.retire()
             state = self._joiner.finish()
             held = StateCaptured(
@@ -632,18 +680,25 @@ class Protocol:
             self._donor.hold(held, now)
             self._known.merge(state.processes, state.nonce, now)
             self._startup.adopted(state.version, now)
-        return self._settle(now)
+        return self._advance(now)
 
     def on_stop(self, now: float) -> list[Action]:
-        """This node leaves after a signal; the others continue. Ends with ``Drained("leave")`` within about a second."""
-        if self._begin(now):
-            self._shutdown.stop("leave", now)
-        return self._settle(now)
+        """Makes this node leave after a signal, while the others continue.
 
-    # ---- for metrics ------------------------------------------------------------------------------------------------------------------
+        The learner gets ``Drained("leave")`` within about a second.
+        """
+        if self._begin_event(now):
+            self._shutdown.stop("leave", now)
+        return self._advance(now)
+
+    # ---- for metrics -----------------------------------------------------------------------------
 
     def metrics(self) -> Mapping[str, float]:
-        """Counters and gauges by name, for tests; every abnormal event has a counter, which starts at 0. Users get those of ``View``."""
+        """Returns the protocol's counters and gauges by name, for tests.
+
+        Every abnormal event has a counter, which starts at 0. The user's metrics come from
+        ``View``.
+        """
         metrics: defaultdict[str, float] = defaultdict(float, self._counters)
         metrics.update(
             deltas_queued=self._shadow.queued,
@@ -654,8 +709,8 @@ class Protocol:
         return metrics
 
 
-def _shown(count: int) -> bool:
-    """Whether to log an event that may come often: the first, the tenth, the hundredth ..."""
+def _should_log(count: int) -> bool:
+    """Returns whether to log occurrence ``count`` of an event: only the 1st, 10th, 100th, ..."""
     return str(count).strip("0") == "1"
 
 

@@ -1,6 +1,7 @@
 """The layout of the flat parameter vector, with a fingerprint that nodes compare.
 
-Names, shapes and offsets only: ``FlatVector`` builds the vector. Offsets and sizes count float32 elements, never bytes.
+This module knows only names, shapes and offsets; ``FlatVector`` builds the vector. Offsets and
+sizes count float32 elements, never bytes.
 """
 
 from __future__ import annotations
@@ -11,20 +12,21 @@ from dataclasses import dataclass
 
 import msgpack
 
-ELEMENT_BYTES = 4  # float32, the only dtype that the vector has
+ELEMENT_BYTES = 4  # The vector contains only float32.
 FINGERPRINT_BYTES = 16
 
 
 @dataclass(frozen=True)
 class Schema:
-    """The whole vector.
+    """The layout of the vector that holds all tensors of a model.
 
-    Args:
-        entries: (name, shape, offset, size) of every tensor, row-major, in ascending order without overlap. Gaps between them are padding,
-            which stays 0.
-        numel: length of the vector in elements, padding included.
-        learnt_from: the offset of an entry, or ``numel``. The tensors before it are running statistics. They are averaged, too, but don't
-            count for norms and distances, because their size differs from that of parameters. It follows from the names.
+    Attributes:
+        entries: The (name, shape, offset, size) of every tensor, in ascending order and without
+            overlap. Tensors are stored row-major. Gaps between them are padding, which stays 0.
+        numel: The length of the vector in elements, padding included.
+        learnt_from: The offset of the first trainable tensor, or ``numel``; it follows from the
+            names. The tensors before it are running statistics. They are averaged, too, but don't
+            count for norms and distances, because their magnitude differs from that of parameters.
     """
 
     entries: Sequence[tuple[str, tuple[int, ...], int, int]]
@@ -38,7 +40,10 @@ class Schema:
 
     @property
     def fingerprint(self) -> str:
-        """32 hex digits, equal on two nodes exactly when names, order, shapes, offsets and length are equal, whatever their devices."""
-        return hashlib.blake2b(
-            msgpack.packb([self.entries, self.numel]), digest_size=FINGERPRINT_BYTES
-        ).hexdigest()
+        """A digest of the layout, as 32 hex digits.
+
+        It is equal on two nodes exactly when names, order, shapes, offsets and length are equal.
+        The nodes' devices don't matter.
+        """
+        layout = msgpack.packb([self.entries, self.numel])
+        return hashlib.blake2b(layout, digest_size=FINGERPRINT_BYTES).hexdigest()

@@ -1,7 +1,8 @@
-"""The end of a run: the budget, the targets, and how this node leaves. Runs in the proxy thread.
+"""The end of a run: the budget, the targets, and how this node leaves.
 
-All nodes finish together: at the budget, at the target, or when a peer has finished. They continue to average until they agree with their
-neighbours (the drain), and then leave. A node that gets a signal leaves alone, within ``STOP_S``.
+This module runs in the proxy thread. All nodes finish together: at the budget, at the targets, or
+when a peer has finished. They continue to average until they agree with their neighbours, which is
+called the *drain*, and then they leave. A node that gets a signal leaves alone, within ``STOP_S``.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from zpala.gossip.returns import CRASHED_MAX
 from zpala.gossip.settings import DRAIN_S
 from zpala.gossip.snapshots import Shadow
 
-STOP_S = 1.0  # time for a node that leaves to complete its exchange
+STOP_S = 1.0  # The time that a leaving node has to complete its current exchange.
 
 
 class Shutdown:
@@ -42,19 +43,23 @@ class Shutdown:
         self._goal = goal
         self._drain_until = math.inf
         self._stop_at = math.inf
-        self._reason = ""  # why it stops
+        self._stop_reason = ""
 
     @property
     def stopping(self) -> bool:
-        """This node is about to leave: it starts and accepts no exchanges."""
+        """Whether this node is about to leave, so that it starts and accepts no exchanges."""
         return self._stop_at < math.inf
 
     def deadline(self) -> float:
         return min(self._stop_at, self._drain_until)
 
     def check_finish(self, now: float) -> None:
-        """Ends the run if the budget is used, the target is reached, or a peer has finished. The learner stops after its update."""
-        node, known = self._node, self._known
+        """Ends the run if the budget is used, the targets are reached, or a peer has finished.
+
+        The learner stops after its current update.
+        """
+        node = self._node
+        known = self._known
         if node.finish_reason or not node.changed:
             return
         reasons = [
@@ -64,14 +69,14 @@ class Shutdown:
         ]
         if known.total >= known.budget:
             reasons.append(EndReason.BUDGET)
-        elif self._reached(now):
+        elif self._targets_reached(now):
             reasons.append(EndReason.TARGET)
         if reasons:
             node.finish_reason = reasons[0]
             node.announce = True
 
-    def _reached(self, now: float) -> bool:
-        """Whether the cluster's last 100 episodes reach all targets, if there are any."""
+    def _targets_reached(self, now: float) -> bool:
+        """Returns whether the run has targets, and the cluster's last 100 episodes reach all."""
         if not self._goal.targets:
             return False
         # A node that starts or resumes knows its own episodes before those of the others.
@@ -86,14 +91,16 @@ class Shutdown:
         )
 
     def finish(self, now: float) -> None:
-        """The learner has stopped: averages until the neighbours are close."""
+        """Starts the final averaging with the neighbours, after the learner has stopped."""
         self._node.enter(Phase.FINISHED, now)
         self._drain_until = now + DRAIN_S
 
     def stop(self, reason: str, now: float) -> None:
-        """Leaves without waiting for the others, within ``STOP_S``."""
+        """Makes this node leave within ``STOP_S``, without waiting for the others."""
         if not self.stopping:
-            self._stop_at, self._reason, self._drain_until = now + STOP_S, reason, math.inf
+            self._stop_at = now + STOP_S
+            self._stop_reason = reason
+            self._drain_until = math.inf
 
     def check_drained(self, now: float) -> None:
         """Reports that this node is close to its neighbours, and leaves when all nodes are.
@@ -107,7 +114,7 @@ class Shutdown:
             self.stop("timeout", now)
             return
         close = not node.settings.enabled or self._drain.close(node.live())
-        # the last snapshot contains every delta
+        # The node is settled when its last snapshot contains every delta.
         settled = self._exchanges.current is None and not self._shadow.queued
         if node.phase is Phase.DRAINED and not close:
             node.enter(Phase.FINISHED, now)
@@ -117,13 +124,16 @@ class Shutdown:
             self.leave("drained", now)
 
     def _all_drained(self, now: float) -> bool:
-        """Whether all nodes are drained. Nodes that are not neighbours, whose state may be old, delay the end by at most ``dead_s``."""
-        near = self._node.live()
-        if not near:
+        """Returns whether all nodes have completed the final averaging.
+
+        Nodes that are not neighbours delay the end by at most ``dead_s``, because the information
+        about them may be old.
+        """
+        neighbours = self._node.live()
+        if not neighbours:
             return True
-        if self._node.settings.enabled and not all(
-            member.condition.phase == Phase.DRAINED for member in near
-        ):
+        neighbours_drained = all(member.condition.phase == Phase.DRAINED for member in neighbours)
+        if self._node.settings.enabled and not neighbours_drained:
             return False
         others = self._known.others(now)
         return (
@@ -132,12 +142,13 @@ class Shutdown:
         )
 
     def check_stop(self, now: float) -> None:
+        """Leaves after ``stop``, as soon as the current exchange has ended or the time is up."""
         if (
             self.stopping
             and self._node.phase is not Phase.LEAVING
             and (self._exchanges.current is None or now >= self._stop_at)
         ):
-            self.leave(self._reason, now)
+            self.leave(self._stop_reason, now)
 
     def leave(self, reason: str, now: float) -> None:
         """Sends LEAVE to all peers and ``Drained`` to the learner."""
@@ -149,5 +160,8 @@ class Shutdown:
 
 
 def _reaches(mean: float | None, target: float) -> bool:
-    """Whether ``mean`` is known and at least ``target``. Rounding may leave the mean of equal values, such as 0.1, below them."""
+    """Returns whether ``mean`` is known and at least ``target``, apart from rounding.
+
+    Rounding may leave the mean of equal values, such as 0.1, slightly below them.
+    """
     return mean is not None and (mean >= target or math.isclose(mean, target))

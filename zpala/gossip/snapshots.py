@@ -1,13 +1,15 @@
-"""Snapshots of the parameters: their buffers, the one that is frozen for an exchange, and the arithmetic of averaging.
+"""Snapshots of the parameters: their buffers, freezing them, and the arithmetic of averaging.
 
 * ``BufferPool`` counts the holders of each buffer.
-* ``Shadow`` has the parameters that the learner will have after all queued deltas: the last published snapshot plus the deltas that it
-  doesn't contain yet. Only the shadow is frozen for an exchange; with the last snapshot alone, several exchanges would use the same
-  difference. Freezing copies nothing: the exchange becomes a holder of the buffer, which is then read-only.
+* ``Shadow`` has the parameters that the learner will have after all queued deltas: the last
+  published snapshot plus the deltas that it doesn't contain yet. Exchanges freeze the shadow. If
+  they froze the last snapshot, several exchanges would correct the same difference. Freezing copies
+  nothing: the exchange becomes a holder of the buffer, which is then read-only.
 
-All of it runs in the proxy thread. It must not start the thread pools of BLAS or OpenMP, which would take cores from the learner. OpenBLAS
-uses its pool for dot products of more than 10,000 elements, so these are computed in shorter rows. Vectors are processed in blocks that
-stay in the cache.
+This module runs in the proxy thread. It must not start the thread pools of BLAS or OpenMP, which
+would take cores from the learner. OpenBLAS uses its pool for dot products of more than 10,000
+elements, so these are computed in shorter rows. Vectors are processed in blocks that stay in the
+cache.
 """
 
 from __future__ import annotations
@@ -26,19 +28,22 @@ from zpala.gossip.settings import MIXING_WEIGHT
 
 Vector = npt.NDArray[np.float32]
 
-MAX_QUEUED = 2  # deltas that the learner has not applied; with as many, no new exchange starts
-# relative; above it, two models have so little in common that their average is worse than both
+MAX_QUEUED = 2  # No exchange starts while the learner has this many deltas left to apply.
+# Above this relative distance, two models have so little in common that their average is worse than
+# both.
 MAX_DISTANCE = 1.0
-MAX_NORM_RATIO = 10.0  # between the norms of two models; above it, one of them is broken
-ROW_ELEMENTS = 8192  # one dot product; below the 10,000 from which OpenBLAS may use its pool
-BLOCK_ELEMENTS = 16 * ROW_ELEMENTS  # 512 KiB, half of a usual L2 cache
+# If the norms of two models differ by more than this factor, one of the models is broken.
+MAX_NORM_RATIO = 10.0
+# The length of one dot product. From 10,000 elements on, OpenBLAS may use its thread pool.
+ROW_ELEMENTS = 8192
+BLOCK_ELEMENTS = 16 * ROW_ELEMENTS  # A block has 512 KiB, half of a usual L2 cache.
 
 
 class BufferPool:
-    """``buffers``: arrays f32[numel], all of one length.
+    """Counts the references to a fixed set of buffers, which are arrays f32[numel] of one length.
 
-    A buffer without a holder is free. Holders are exchanges, queued deltas, the shadow, the learner, and the proxy until it has sent the
-    buffer. A buffer with several holders is read-only.
+    A buffer without a holder is free. Holders are exchanges, queued deltas, the shadow, the
+    learner, and the proxy until it has sent the buffer. A buffer with several holders is read-only.
     """
 
     def __init__(self, buffers: Sequence[Vector]) -> None:
@@ -50,7 +55,7 @@ class BufferPool:
             raise ValueError("the pool needs float32 vectors of one length")
         self.buffers = tuple(buffers)
         self._holders = [0] * len(buffers)
-        # a stack: the buffer that is still in the cache goes out first
+        # This is a stack, so that the buffer that is still in the cache is reused first.
         self._free = list(range(len(buffers) - 1, -1, -1))
 
     def __getitem__(self, index: int) -> Vector:
@@ -62,7 +67,7 @@ class BufferPool:
         return len(self._free)
 
     def take(self) -> int | None:
-        """Holds a free buffer and returns its index; None if there is none."""
+        """Makes the caller the holder of a free buffer; returns its index, or None without one."""
         if not self._free:
             return None
         index = self._free.pop()
@@ -84,32 +89,40 @@ class BufferPool:
             self._free.append(index)
 
     def is_exclusive(self, index: int) -> bool:
-        """Whether its only holder may write it."""
+        """Returns whether the buffer has exactly one holder, which may therefore write to it."""
         return self._holders[index] == 1
 
 
 class Shadow:
-    """Holds one buffer of ``pool``, from the first snapshot on, and those of the deltas.
+    """The parameters that the learner will have after it has applied all queued deltas.
 
-    While its buffer has other holders, one more must stay free: the shadow moves to it, or the learner gets it for the next snapshot. So
-    callers of ``freeze`` check ``moves``.
+    The shadow holds the buffers of these deltas, and one more buffer from the first snapshot on.
+    While that buffer has other holders, the pool must keep one buffer free: the shadow moves to it,
+    or the learner gets it for the next snapshot. So callers of ``freeze`` check ``moves``.
+
+    Attributes:
+        version: The number of updates in the last published snapshot.
+        ready: Whether there is something to freeze. It is False before the first snapshot, and
+            after ``retire``.
+        revision: A number that changes whenever the shadow's content may have changed.
+        sequence: The number of the newest delta; 0 before the first.
     """
 
     def __init__(self, pool: BufferPool) -> None:
         self.version = 0
-        # False until the first snapshot, and after ``retire``: nothing to freeze
         self.ready = False
-        self.revision = 0  # changes whenever the shadow's content may have changed
-        self.sequence = 0  # number of the newest delta, 0 before the first
+        self.revision = 0
+        self.sequence = 0
         self._pool = pool
         self._buffer = -1
-        # buffers of the newest, which the last published snapshot does not contain
+        # The buffers of the deltas that the last published snapshot doesn't contain.
         self._deltas: deque[int] = deque()
-        self._missing = 0  # number of them that the shadow's buffer does not contain yet
+        # The number of these deltas that the shadow's buffer doesn't contain yet.
+        self._missing = 0
 
     @property
     def queued(self) -> int:
-        """Deltas that the last published snapshot does not contain."""
+        """The number of deltas that the last published snapshot doesn't contain."""
         return len(self._deltas)
 
     @property
@@ -122,13 +135,21 @@ class Shadow:
         return self.ready and self._missing > 0 and not self._pool.is_exclusive(self._buffer)
 
     def publish(self, buffer: int, version: int, applied_through: int) -> None:
-        """Replaces the last snapshot by the one in pool buffer ``buffer``, which passes from the caller to the shadow.
+        """Replaces the last snapshot with a new one.
 
-        It contains the deltas up to ``applied_through``; their buffers are released. Raises ValueError if there are no such deltas.
+        Args:
+            buffer: The pool buffer with the snapshot. It passes from the caller to the shadow.
+            version: The number of updates in the snapshot.
+            applied_through: The sequence number of the last delta that the snapshot contains. The
+                buffers of the deltas up to this one are released.
+
+        Raises:
+            ValueError: No delta with that number has been queued.
         """
         if applied_through > self.sequence:
             raise ValueError(
-                f"the learner says it applied delta {applied_through}, but only {self.sequence} exist"
+                f"the learner says it applied delta {applied_through}, but only {self.sequence} "
+                "exist"
             )
         while len(self._deltas) > self.sequence - applied_through:
             self._pool.release(self._deltas.popleft())
@@ -141,11 +162,11 @@ class Shadow:
         self.revision += 1
 
     def retire(self) -> None:
-        """The learner has replaced its parameters: ``ready`` is False until it has published the new ones."""
+        """Prevents freezing until the next snapshot, as the learner has replaced its parameters."""
         self.ready = False
 
     def queue(self, buffer: int) -> int:
-        """Adds the delta in pool buffer ``buffer``, which passes from the caller to the shadow; returns its sequence number."""
+        """Takes over the pool buffer of a new delta, and returns the delta's sequence number."""
         self.sequence += 1
         self._deltas.append(buffer)
         self._missing += 1
@@ -153,7 +174,10 @@ class Shadow:
         return self.sequence
 
     def freeze(self) -> int:
-        """The index of the buffer with the present shadow. The caller becomes a holder, so the buffer is read-only until it is released."""
+        """Adds the missing deltas to the shadow, and returns the index of its buffer.
+
+        The caller becomes a holder, so the buffer is read-only until the caller releases it.
+        """
         while self._missing:
             before = self._buffer
             if not self._pool.is_exclusive(before):
@@ -172,27 +196,32 @@ class Shadow:
         return self._buffer
 
 
-# ---- the arithmetic of one exchange ------------------------------------------------------------------------------------------------------
+# ---- the arithmetic of one exchange --------------------------------------------------------------
 
 
 class Squares(NamedTuple):
-    """>= 0; inf or nan when something is not finite."""
+    """The squared norms of one exchange. They are inf or nan if an element is not finite."""
 
-    norm: float  # peer.peer
-    distance: float  # (peer - own).(peer - own)
+    norm: float  # ||peer||^2
+    distance: float  # ||peer - own||^2
 
 
 def delta_into(
     peer: Vector, own: Vector, out: Vector, digest: xxhash.xxh3_64 | None = None
 ) -> Squares:
-    """out = ``MIXING_WEIGHT`` * (peer - own), and the squares for ``refusal``, in one pass; ``out`` may be ``peer`` or ``own`` itself.
+    """Writes ``MIXING_WEIGHT`` * (peer - own) to ``out``, in one pass over the vectors.
 
-    The peer's delta is exactly the negative of this one, because rounding is symmetric in sign. So an exchange adds zero to the sum over
-    all nodes.
+    The peer's delta is exactly the negative of this one, because rounding is symmetric in sign. So
+    an exchange adds zero to the sum over all nodes.
 
     Args:
-        peer, own, out: f32[numel], contiguous.
-        digest: is updated with the bytes of ``peer``.
+        peer: The peer's parameters, a contiguous array f32[numel].
+        own: This node's parameters, with the same layout.
+        out: The array for the result, with the same layout. It may be ``peer`` or ``own`` itself.
+        digest: A hash that is updated with the bytes of ``peer``.
+
+    Returns:
+        The squared norms of ``peer`` and of ``peer - own``.
     """
     factor = np.float32(MIXING_WEIGHT)
     norm = distance = 0.0
@@ -210,17 +239,23 @@ def delta_into(
 
 
 def checksum(buffer: Vector) -> int:
-    """xxh3_64 of the bytes, an int in [0, 2^64). Detects damage, not malice. Source: github.com/Cyan4973/xxHash."""
+    """Returns the xxh3_64 digest of the bytes, an integer in [0, 2^64).
+
+    It detects damage, but not deliberate changes. Source: github.com/Cyan4973/xxHash.
+    """
     return xxhash.xxh3_64_intdigest(buffer.data)
 
 
 def square_norm(buffer: Vector, digest: xxhash.xxh3_64 | None = None) -> float:
-    """buffer.buffer, >= 0. inf or nan exactly when an element is not finite or the squares overflow float32 (|x| about 1e19).
+    """Returns the squared Euclidean norm of a vector.
 
-    Rows are summed in float32, the rows' sums in float64. Two machines may differ in the last digits: never compare for equality.
+    The result is inf or nan exactly when an element is not finite, or the squares overflow float32
+    (|x| about 1e19). Rows are summed in float32, and their sums in float64. Two machines may differ
+    in the last digits, so never compare results for equality.
 
     Args:
-        digest: is updated with the bytes, in the same pass.
+        buffer: The vector.
+        digest: A hash that is updated with the vector's bytes in the same pass.
     """
     norm = 0.0
     with np.errstate(over="ignore", invalid="ignore"):
@@ -235,9 +270,10 @@ def square_norm(buffer: Vector, digest: xxhash.xxh3_64 | None = None) -> float:
 def relative_distance(
     own_square_norm: float, peer_square_norm: float, square_distance: float
 ) -> float:
-    """||peer - own|| / max(||own||, ||peer||), from the squares: 0.0 for two zero vectors, inf when anything is not finite.
+    """Returns ||peer - own|| / max(||own||, ||peer||), given the squares of these norms.
 
-    At most 2. Both nodes of an exchange compute it from the same two snapshots.
+    The result is at most 2. It is 0.0 for two zero vectors, and inf if an argument is not finite.
+    Both nodes of an exchange compute it from the same two snapshots.
     """
     if not all(map(math.isfinite, (own_square_norm, peer_square_norm, square_distance))):
         return math.inf
@@ -246,12 +282,15 @@ def relative_distance(
 
 
 def refusal(own_square_norm: float, peer_square_norm: float, distance: float) -> str | None:
-    """Why a peer's snapshot is rejected: "nonfinite", "norm" or "diverged"; None: it is accepted. ``distance``: relative."""
+    """Returns why a peer's snapshot is rejected ("nonfinite", "norm" or "diverged"), or None.
+
+    ``distance`` is the result of ``relative_distance``.
+    """
     if not math.isfinite(distance):
         return "nonfinite"
-    if max(own_square_norm, peer_square_norm) > MAX_NORM_RATIO**2 * min(
-        own_square_norm, peer_square_norm
-    ):
+    larger = max(own_square_norm, peer_square_norm)
+    smaller = min(own_square_norm, peer_square_norm)
+    if larger > MAX_NORM_RATIO**2 * smaller:
         return "norm"
     return "diverged" if distance > MAX_DISTANCE else None
 
@@ -259,67 +298,83 @@ def refusal(own_square_norm: float, peer_square_norm: float, distance: float) ->
 def _block_square_norm(block: Vector) -> float:
     if len(block) < ROW_ELEMENTS:
         return float(np.vecdot(block, block))
-    whole = len(block) - len(block) % ROW_ELEMENTS
-    rows = block[:whole].reshape(-1, ROW_ELEMENTS)
-    rest = block[whole:]
+    rows_end = len(block) - len(block) % ROW_ELEMENTS
+    rows = block[:rows_end].reshape(-1, ROW_ELEMENTS)
+    rest = block[rows_end:]
     return float(np.vecdot(rows, rows).sum(dtype=np.float64)) + float(np.vecdot(rest, rest))
 
 
 class Snapshot(NamedTuple):
-    """A frozen copy of this node's parameters. ``buffer``: of the pool, to be released; ``checksum``: xxh3_64 of its bytes."""
+    """A frozen copy of this node's parameters.
+
+    Attributes:
+        buffer: The index of the pool buffer with the copy. The receiver must release it.
+        version: The number of updates in the parameters.
+        checksum: The xxh3_64 digest of the buffer's bytes.
+        square_norm: The squared norm of the parameters, without running statistics.
+        finite: Whether that norm and all running statistics are finite.
+    """
 
     buffer: int
     version: int
     checksum: int
-    square_norm: float  # of the parameters, without running statistics
+    square_norm: float
     finite: bool
 
 
 class Snapshots:
-    """Freezes this node's parameters and compares them with those of peers. ``schema``: of both."""
+    """Freezes this node's parameters, and compares them with a peer's in the same layout."""
 
     def __init__(self, schema: Schema, pool: BufferPool, shadow: Shadow) -> None:
-        self._nbytes, self._learnt_from = schema.nbytes, schema.learnt_from
+        self._nbytes = schema.nbytes
+        self._learnt_from = schema.learnt_from
         self._pool = pool
         self._shadow = shadow
-        # of a shadow revision: it is often frozen again unchanged
+        # The last frozen revision of the shadow and its snapshot. The shadow is often frozen again
+        # unchanged, and then its checksum and norm are reused.
         self._last: tuple[int, Snapshot] | None = None
 
     def freeze(self) -> Snapshot:
-        """The shadow at this moment. The caller must release its buffer."""
+        """Returns a snapshot of the current shadow. The caller must release its buffer."""
         buffer = self._shadow.freeze()
         if self._last is None or self._last[0] != self._shadow.revision:
-            vector, k, digest = self._pool[buffer], self._learnt_from, xxhash.xxh3_64()
-            digest.update(vector[:k].data)
-            norm = square_norm(vector[k:], digest)
-            # squares of large statistics may be infinite
-            finite = math.isfinite(norm) and bool(np.isfinite(vector[:k]).all())
-            self._last = (
-                self._shadow.revision,
-                Snapshot(buffer, self._shadow.version, digest.intdigest(), norm, finite),
-            )
+            vector = self._pool[buffer]
+            statistics = vector[: self._learnt_from]
+            digest = xxhash.xxh3_64()
+            digest.update(statistics.data)
+            norm = square_norm(vector[self._learnt_from :], digest)
+            # The statistics are checked by element, because the squares of large ones may overflow.
+            finite = math.isfinite(norm) and bool(np.isfinite(statistics).all())
+            snapshot = Snapshot(buffer, self._shadow.version, digest.intdigest(), norm, finite)
+            self._last = (self._shadow.revision, snapshot)
         return self._last[1]._replace(buffer=buffer)
 
     def compare(
         self, own: Snapshot, payload: memoryview | None, checksum: int, out: int
     ) -> tuple[float, str | None]:
-        """Writes w (peer - own) to pool buffer ``out``.
+        """Checks a peer's parameters, and computes the delta ``MIXING_WEIGHT`` * (peer - own).
 
-        Returns: the relative distance, and None or the reason why the peer's copy in ``payload`` can't be used.
+        Args:
+            own: The frozen parameters of this node.
+            payload: The bytes of the peer's parameters.
+            checksum: The checksum that the peer has sent with them.
+            out: The index of the pool buffer for the delta.
+
+        Returns:
+            The relative distance, and the reason why the peer's parameters can't be used, or None.
         """
         if payload is None or payload.nbytes != self._nbytes:
             return math.inf, "size"
-        mine, delta = self._pool[own.buffer], self._pool[out]
-        peer, k, digest = (
-            np.frombuffer(payload, dtype=np.float32),
-            self._learnt_from,
-            xxhash.xxh3_64(),
-        )
-        delta_into(peer[:k], mine[:k], delta[:k], digest)
-        parameters = delta_into(peer[k:], mine[k:], delta[k:], digest)
+        mine = self._pool[own.buffer]
+        delta = self._pool[out]
+        peer = np.frombuffer(payload, dtype=np.float32)
+        split = self._learnt_from  # The running statistics come before the parameters.
+        digest = xxhash.xxh3_64()
+        delta_into(peer[:split], mine[:split], delta[:split], digest)
+        squares = delta_into(peer[split:], mine[split:], delta[split:], digest)
         if digest.intdigest() != checksum:
             return math.inf, "checksum"
-        distance = relative_distance(own.square_norm, parameters.norm, parameters.distance)
-        if not np.isfinite(peer[:k]).all():
+        distance = relative_distance(own.square_norm, squares.norm, squares.distance)
+        if not np.isfinite(peer[:split]).all():
             return distance, "nonfinite"
-        return distance, refusal(own.square_norm, parameters.norm, distance)
+        return distance, refusal(own.square_norm, squares.norm, distance)

@@ -1,12 +1,14 @@
-"""The start of a run, and joining it later. Runs in the proxy thread.
+"""The start of a run, and joining it later. This module runs in the proxy thread.
 
-Nodes wait until enough of them are connected. Then the one with the highest version starts the run, of equals that with the lowest rank:
-it gives the run its nonce and its parameters. A new node has version 0, so a checkpoint always wins over new parameters. All other nodes
-join the run, at its start as well as later: they copy parameters and optimiser state of a node that learns.
+Nodes wait until enough of them are connected. Then the node with the highest version starts the
+run; in a tie, the lowest rank does. That node gives the run its id and its parameters. A new node
+has version 0, so a checkpoint always wins over new parameters. All other nodes join the run, at its
+start as well as later: they copy the parameters and the optimiser state of a node that learns.
 
-A node that learns may have to join again: when its parameters have diverged, or when two runs have begun at the same time, because some
-nodes were not connected yet. Then the younger run joins the older one. Meanwhile the learner continues without waiting for peers. If no
-peer can send its state, the node keeps its own.
+A node that learns may have to join again. This happens when its parameters have diverged. It also
+happens when two runs have begun at the same time, because some nodes were not connected yet; then
+the younger run joins the older one. Meanwhile the learner continues without waiting for peers. If
+no peer can send its state, the node keeps its own.
 """
 
 from __future__ import annotations
@@ -23,16 +25,17 @@ from zpala.gossip.heartbeats import KnownProcesses
 from zpala.gossip.membership import ACTIVE, Member, NodeState, Phase
 from zpala.gossip.state_transfer import Donor, Joiner
 
-# shortest time that a node looks for a running cluster if it doesn't wait for all nodes
+# A node looks for a running cluster for at least this time, unless all nodes are connected.
 DISCOVER_S = 1.5
-MISSING_SHOWN = 10  # names in a log line
-REJOIN_FAILURES = 3  # failed transfers; then a node that joins again keeps its own state
-NONCE = re.compile("[0-9a-f]{16}")
-YOUNG_S = 30.0  # since the start of a run; later it joins no other
+MISSING_SHOWN = 10  # The largest number of node names in one log line.
+# After this many failed transfers, a node that joins again keeps its own state.
+REJOIN_FAILURES = 3
+RUN_ID_PATTERN = re.compile("[0-9a-f]{16}")
+YOUNG_S = 30.0  # A run that is older than this never joins another run.
 
 
 class Seen(NamedTuple):
-    """A live node: a peer with a session each way, or one known from heartbeats."""
+    """A live node: a peer with a session in each direction, or a node known from heartbeats."""
 
     rank: int
     phase: str
@@ -41,13 +44,19 @@ class Seen(NamedTuple):
 
 
 def run_to_join(seen: Sequence[Seen]) -> bytes:
-    """The nonce of the run that most live nodes are in, of equals the smallest; empty if none learns yet."""
+    """Returns the id of the run with the most live nodes; empty if no node learns yet.
+
+    In a tie, the smallest id wins.
+    """
     counts = Counter(node.nonce for node in seen if node.phase in ACTIVE)
     return min(counts, key=lambda nonce: (-counts[nonce], nonce), default=b"")
 
 
 def leads(rank: int, version: int, seen: Sequence[Seen]) -> bool:
-    """Whether this node starts the run: all others wait, it has the highest version, and of equals the lowest rank."""
+    """Returns whether the node with ``rank`` and ``version`` should start the run.
+
+    It should if all others wait and it has the highest version. In a tie, the lowest rank wins.
+    """
     return all(
         node.phase == Phase.WAITING and (-version, rank) < (-node.version, node.rank)
         for node in seen
@@ -55,10 +64,16 @@ def leads(rank: int, version: int, seen: Sequence[Seen]) -> bool:
 
 
 class Startup:
-    """Takes a node from WAITING to RUNNING.
+    """Takes a node from the phase WAITING to RUNNING, by starting a run or joining one.
 
-    ``nonce`` becomes the run's if this node starts it. With ``resumed`` it has learned in that run before, and joins no other.
-    ``starts_anew``: see ``History``.
+    Args:
+        node: The state of this node.
+        known: The table of the run's processes.
+        joiner: The part that copies another node's state.
+        donor: The part that sends this node's state.
+        nonce: The id that the run gets if this node starts it.
+        resumed: Whether this node has learned in that run before. It then joins no other.
+        starts_anew: Whether this node is meant to start a new run; see ``History``.
     """
 
     def __init__(
@@ -80,23 +95,22 @@ class Startup:
         self._resumed = resumed
         self._starts_anew = starts_anew
         self._predecessor_noticed = False
-        self._source: Member | None = None  # the peer to copy when this node joins again; None: any
-        self._failures = 0  # of the joiner, when ``rejoin`` was called
+        # The peer whose state this node copies when it joins again. None means any peer.
+        self._source: Member | None = None
+        self._failures_before = 0  # The count of failed transfers when ``rejoin`` was called.
 
     def deadline(self, now: float) -> float:
-        """When the next timeout ends, in monotonic seconds; inf once this node learns."""
+        """Returns when the next timeout ends, in monotonic seconds; inf once this node learns."""
         if self._node.phase is Phase.JOINING:
             return self._joiner.deadline()
-        ends = (
-            self._node.since + limit_s for limit_s in (DISCOVER_S, self._settings.start_timeout_s)
-        )
-        return min(
-            (end for end in ends if end > now and self._node.phase is Phase.WAITING),
-            default=math.inf,
-        )
+        if self._node.phase is not Phase.WAITING:
+            return math.inf
+        limits_s = (DISCOVER_S, self._settings.start_timeout_s)
+        ends = (self._node.since + limit_s for limit_s in limits_s)
+        return min((end for end in ends if end > now), default=math.inf)
 
     def step(self, now: float) -> None:
-        """Starts or joins a run if it is time, unless the learner is busy with a state."""
+        """Starts or joins a run if it is time, unless the learner is copying a state."""
         self._notice_predecessor()
         if self._node.halted or self._joiner.installing or self._donor.capturing:
             return
@@ -107,16 +121,18 @@ class Startup:
         elif self._node.phase is Phase.JOINING:
             self._join(now)
 
-    # ---- waiting ----------------------------------------------------------------------------------------------------------------------
+    # ---- waiting ---------------------------------------------------------------------------------
 
     def _look_for_run(self, now: float) -> None:
-        node, seen = self._node, self._seen(now)
+        node = self._node
+        seen = self._live_nodes(now)
         nonce = run_to_join(seen)
         if nonce and self._resumed and nonce != self._own_nonce:
             node.fail(
                 ExitCode.NETWORK,
-                f"the other nodes are in run {nonce.hex()}, and this node's checkpoint is of run {self._own_nonce.hex()}. Joining "
-                "would replace what it has learned. Stop the others and resume all together. Or, to join them, start this node with "
+                f"the other nodes are in run {nonce.hex()}, and this node's checkpoint is of run "
+                f"{self._own_nonce.hex()}. Joining would replace what it has learned. "
+                "Stop the others and resume all together. Or, to join them, start this node with "
                 "--resume never, and another --run-dir if it has one.",
             )
         elif nonce:
@@ -124,50 +140,49 @@ class Startup:
             node.nonce = nonce
             self._joiner.begin()
             node.enter(Phase.JOINING, now)
-        elif self._enough(len(seen) + 1, now) and leads(node.rank, node.version, seen):
-            missing = [
-                host.name
-                for host in node.hosts
-                if host.rank not in {node.rank, *(peer.rank for peer in seen)}
-            ]
-            more = (
-                f" and {len(missing) - MISSING_SHOWN} more" if len(missing) > MISSING_SHOWN else ""
-            )
-            without = f" without {missing[:MISSING_SHOWN]}{more}" if missing else ""
+        elif self._has_enough_nodes(len(seen) + 1, now) and leads(node.rank, node.version, seen):
+            connected = {node.rank, *(peer.rank for peer in seen)}
+            missing = [host.name for host in node.hosts if host.rank not in connected]
+            without = f" without {missing[:MISSING_SHOWN]}" if missing else ""
+            if len(missing) > MISSING_SHOWN:
+                without += f" and {len(missing) - MISSING_SHOWN} more"
             node.out.log(
                 "warning" if missing and self._settings.wait_for == "all" else "info",
                 f"starting run {self._own_nonce.hex()}{without}",
             )
-            self._donor.capture()  # the others get this state even if the first update takes long
+            # The state is captured now, so that the others get it even if the first update is slow.
+            self._donor.capture()
 
-    def _seen(self, now: float) -> list[Seen]:
-        """All live nodes: neighbours with a session each way, and others known from heartbeats, which wait, too."""
-        near = [member for member in self._node.members if member.live and member.established]
-        far = [
+    def _live_nodes(self, now: float) -> list[Seen]:
+        """Returns the connected neighbours, and the waiting nodes known from heartbeats."""
+        neighbours = [
+            Seen(peer.rank, peer.condition.phase, peer.nonce, peer.condition.version)
+            for peer in self._node.members
+            if peer.live and peer.established
+        ]
+        others = [
             Seen(rank, process.phase, b"", process.version)
             for rank, process in self._known.others(now)
+            if process.phase == Phase.WAITING
         ]
-        return [
-            Seen(peer.rank, peer.condition.phase, peer.nonce, peer.condition.version)
-            for peer in near
-        ] + [node for node in far if node.phase == Phase.WAITING]
+        return neighbours + others
 
-    def _enough(self, connected: int, now: float) -> bool:
-        """Whether the run can start with ``connected`` nodes, this one included."""
-        node, size = self._node, len(self._node.hosts)
-        if connected >= size:
+    def _has_enough_nodes(self, connected: int, now: float) -> bool:
+        """Returns whether the run can start with ``connected`` nodes, this one included."""
+        node = self._node
+        if connected >= len(node.hosts):
             return True
-        if now < max(node.since + DISCOVER_S, node.unknown_until):  # a run may be under way
+        if now < max(node.since + DISCOVER_S, node.unknown_until):  # A run may be under way.
             return False
         wait_for = self._settings.wait_for
-        return (
-            wait_for != "all" and connected >= wait_for
-        ) or now >= node.since + self._settings.start_timeout_s
+        if wait_for != "all" and connected >= wait_for:
+            return True
+        return now >= node.since + self._settings.start_timeout_s
 
     def captured(self, version: int, now: float) -> None:
-        """The learner has copied its state for the donor."""
+        """Starts the run if this node was waiting for its learner to copy the initial state."""
         if self._node.rejoining:
-            self._donor.withdraw()  # it was asked before
+            self._donor.withdraw()  # The state was requested before this node began to join again.
         elif self._node.phase is Phase.WAITING:
             self._node.nonce = self._own_nonce
             self._node.version = version
@@ -178,10 +193,10 @@ class Startup:
         self._node.enter(Phase.RUNNING, now)
         self._node.out.learner(Start())
 
-    # ---- joining ----------------------------------------------------------------------------------------------------------------------
+    # ---- joining ---------------------------------------------------------------------------------
 
     def _join(self, now: float) -> None:
-        """Continues to copy a state; back to WAITING when no node of the run is live."""
+        """Continues to copy a state, or goes back to WAITING if no node of the run is live."""
         node = self._node
         if donors := self._donors():
             self._joiner.on_timer(donors, now)
@@ -192,7 +207,7 @@ class Startup:
         node.enter(Phase.WAITING, now)
 
     def _notice_predecessor(self) -> None:
-        """Refuses or warns, once, if this node's line has trained before in a run that this process doesn't resume."""
+        """Fails or warns, once, if this rank has trained before in a run that it isn't resuming."""
         node = self._node
         if (
             self._predecessor_noticed
@@ -201,64 +216,82 @@ class Startup:
         ):
             return
         self._predecessor_noticed = True
-        names = (
-            ", ".join(node.name(member) for member in self._donors()[:MISSING_SHOWN])
-            or "other nodes"
+        donor_names = [node.name(member) for member in self._donors()[:MISSING_SHOWN]]
+        names = ", ".join(donor_names) or "other nodes"
+        fact = (
+            f"run {node.nonce.hex()}, in which this node has trained before, is still running on "
+            f"{names}"
         )
-        fact = f"run {node.nonce.hex()}, in which this node has trained before, is still running on {names}"
-        advice = "For a new run, stop all nodes (zpala stop HOSTS.txt), and start them with --resume never"
+        advice = (
+            "For a new run, stop all nodes (zpala stop HOSTS.txt), and start them with --resume "
+            "never"
+        )
         if self._starts_anew:
             node.fail(
                 ExitCode.NETWORK,
-                f"{fact}. {advice}. To rejoin the old run, add --run-dir with its directory, and --resume auto.",
+                f"{fact}. {advice}. To rejoin the old run, add --run-dir with its directory, and "
+                "--resume auto.",
             )
         else:
             node.out.log(
                 "warning",
-                f"{fact}: this node continues with the model and the env_steps of that run. {advice}",
+                f"{fact}: this node continues with the model and the env_steps of that run. "
+                f"{advice}",
             )
 
     def _donors(self) -> list[Member]:
+        """Returns the peers whose state this node can copy."""
         nonce = self._node.nonce
-        of_run = [
+        same_run = [
             member
             for member in self._node.members
             if member.nonce == nonce and member.condition.phase in ACTIVE
         ]
-        return [member for member in of_run if member.live and member.established]
+        return [member for member in same_run if member.live and member.established]
 
     def adopted(self, version: int, now: float) -> None:
-        """The learner has installed the state of another node."""
+        """Enters the phase RUNNING, after the learner has installed the state of another node."""
         self._notice_predecessor()
         if self._node.halted:
             return
         if self._node.rejoining:
-            # a version never falls while a process learns
+            # A version never falls while a process learns.
             self._node.version = max(self._node.version, version)
-            self._continue(now)
+            self._end_rejoin(now)
         else:
             self._node.version = version
             self._start_learning(now)
 
-    # ---- joining again ----------------------------------------------------------------------------------------------------------------
+    # ---- joining again ---------------------------------------------------------------------------
 
     def rejoin(self, source: Member | None, now: float) -> None:
-        """Replaces the state of this node, which is RUNNING, by that of ``source``, or of any node of its run."""
+        """Begins to replace the state of this running node with that of ``source``.
+
+        If ``source`` is None, any node of the run will do.
+        """
         self._source = source
-        self._failures = self._node.counters["adoption_failures"]
+        self._failures_before = self._node.counters["adoption_failures"]
         self._donor.withdraw()
         self._joiner.begin()
         self._node.rejoining = True
         self._node.enter(Phase.JOINING, now)
 
     def gives_way(self, run: str, now: float) -> bool:
-        """A peer is in ``run``, a nonce as 16 hex digits: whether this node leaves its own run for it.
+        """Leaves this node's new run for a peer's run, if that began slightly earlier.
 
-        Nonces begin with the time in seconds, so the smaller one is older. No node joins a much older run: it is probably a leftover.
+        Run ids begin with the time in seconds, so the smaller id is older. No node joins a much
+        older run, because that is probably a leftover.
+
+        Args:
+            run: The id of the peer's run, as 16 hex digits.
+            now: The time in monotonic seconds.
+
+        Returns:
+            Whether this node has begun to join the peer's run.
         """
         node = self._node
         young = node.phase is Phase.RUNNING and now - node.since < YOUNG_S and not self._resumed
-        if not young or not NONCE.fullmatch(run) or run >= node.nonce.hex():
+        if not young or not RUN_ID_PATTERN.fullmatch(run) or run >= node.nonce.hex():
             return False
         older_s = int.from_bytes(node.nonce[:4]) - int(run[:8], 16)
         if older_s > self._settings.start_timeout_s + YOUNG_S:
@@ -270,7 +303,7 @@ class Startup:
 
     def _join_again(self, now: float) -> None:
         donors = [donor for donor in self._donors() if self._source in (None, donor)]
-        failures = self._node.counters["adoption_failures"] - self._failures
+        failures = self._node.counters["adoption_failures"] - self._failures_before
         if failures < REJOIN_FAILURES and donors:
             self._joiner.on_timer(donors, now)
         elif (
@@ -284,12 +317,12 @@ class Startup:
             self.stay(now)
 
     def stay(self, now: float) -> None:
-        """Cancels ``rejoin``: RUNNING again with this node's own state."""
+        """Cancels ``rejoin``, so that this node is RUNNING again with its own state."""
         if self._node.rejoining:
             self._joiner.cancel()
-            self._continue(now)
+            self._end_rejoin(now)
 
-    def _continue(self, now: float) -> None:
+    def _end_rejoin(self, now: float) -> None:
         self._source = None
         self._node.rejoining = False
         self._node.changed = True

@@ -1,11 +1,14 @@
-"""State transfer: a node copies parameters, optimiser state, version and counts of another one. Runs in the proxy thread.
+"""State transfer: a node copies the parameters, optimiser state, version and counts of another.
 
-``Joiner`` receives, ``Donor`` sends. The state is sent as whole parts, one after the other, each with its checksum.
-Both ends use the node's state parts (arrays f32[numel]):
+This module runs in the proxy thread. ``Joiner`` receives a state, and ``Donor`` sends one. The
+state is sent as whole parts, one after the other, each with its checksum. Both ends use the node's
+state parts (arrays f32[numel]):
 
-* Joiner: received parts are written to them. From AdoptState until the learner has installed them, they belong to the learner.
-* Donor: from CaptureState to StateCaptured they belong to the learner; then transfers read them. A new state is captured only when no
-  transfer is active. A node that has joined can pass on the state that it has received.
+* The joiner writes the received parts to them. From ``AdoptState`` until the learner has installed
+  them, they belong to the learner.
+* On the donor's side, they belong to the learner from ``CaptureState`` to ``StateCaptured``; then
+  transfers read them. A new state is captured only when no transfer is active. A node that has
+  joined can pass on the state that it has received.
 """
 
 from __future__ import annotations
@@ -21,16 +24,17 @@ from zpala.gossip.membership import Member, NodeState
 from zpala.gossip.messages import ProcessEntry, StateData, StateRequest
 from zpala.gossip.snapshots import Vector, checksum
 
-# a captured state is sent to all nodes that ask within this time, and until the learner's next update
+# A captured state is sent to all nodes that ask within this time, or before the learner's next
+# update.
 FRESH_S = 1.0
-PAUSE_S = 0.4  # after a failed transfer
+PAUSE_S = 0.4  # The pause after a failed transfer.
 
 
 class _Stage(Enum):
     IDLE = auto()
-    SEARCHING = auto()  # no donor
-    FETCHING = auto()  # waiting for part ``_part``
-    INSTALLING = auto()  # by the learner
+    SEARCHING = auto()  # The joiner has no donor yet.
+    FETCHING = auto()  # The joiner waits for a part of the state.
+    INSTALLING = auto()  # The learner installs the state.
 
 
 class Joiner:
@@ -43,13 +47,15 @@ class Joiner:
         self._stage = _Stage.IDLE
         self._donor: Member | None = None
         self._donor_incarnation = 0
-        self._failed = -1  # rank of the last donor that could not give its state
-        self._state_id = 0  # 0: any
+        self._failed_rank = -1  # The rank of the last donor whose transfer failed.
+        self._state_id = 0  # With 0, the joiner accepts any state.
         self._part = 0
         self._adopted: StateData | None = None
-        self._search_at = -math.inf  # no donor is chosen before
+        self._search_at = -math.inf  # No donor is chosen before this time.
         self._give_up_at = math.inf
-        self._asked_in = 0  # session of the last request; within a session nothing is lost
+        self._request_session = (
+            0  # The session of the last request. Within a session no message is lost.
+        )
 
     @property
     def installing(self) -> bool:
@@ -57,13 +63,13 @@ class Joiner:
 
     def begin(self) -> None:
         """Starts a new transfer; ``on_timer`` chooses the donor."""
-        self._stop(_Stage.SEARCHING)
+        self._reset_to(_Stage.SEARCHING)
 
     def cancel(self) -> None:
-        self._stop(_Stage.IDLE)
+        self._reset_to(_Stage.IDLE)
 
     def finish(self) -> StateData:
-        """The learner has installed the state; returns its last part."""
+        """Ends the transfer after the learner has installed the state; returns its last message."""
         if self._stage is not _Stage.INSTALLING or self._adopted is None:
             raise ValueError("nothing is being adopted")
         self._stage = _Stage.IDLE
@@ -73,21 +79,25 @@ class Joiner:
         return self._give_up_at
 
     def on_timer(self, donors: Collection[Member], now: float) -> None:
-        """``donors``: the peers whose state can be copied."""
+        """Chooses one of ``donors``, repeats a lost request, or gives up on the current donor."""
         donor = self._donor
         if donor is not None and self._stage is _Stage.FETCHING:
             if now >= self._give_up_at or self._is_gone(donor, donors):
                 self._fail(
-                    f"{self._node.name(donor)} did not answer within 2 x gossip.exchange_timeout_s, or has left",
+                    f"{self._node.name(donor)} did not answer within 2 x "
+                    "gossip.exchange_timeout_s, or has left",
                     now,
                 )
-            elif donor.session_out not in (0, self._asked_in):
+            elif donor.session_out not in (0, self._request_session):
                 self._ask(donor)
         if self._stage is _Stage.SEARCHING and donors and now >= self._search_at:
             self._choose(donors, now)
 
     def _is_gone(self, donor: Member, donors: Collection[Member]) -> bool:
-        """Whether the donor has died or left. After a mere reset of the connection, the missing part is requested again."""
+        """Returns whether the donor has died or left.
+
+        A mere reset of the connection doesn't count: the missing part is then requested again.
+        """
         return (
             donor.incarnation != self._donor_incarnation
             or not donor.live
@@ -95,13 +105,14 @@ class Joiner:
         )
 
     def _choose(self, donors: Collection[Member], now: float) -> None:
-        others = [member for member in donors if member.rank != self._failed]
-        donor = self._donor = self._node.rng.choice(
-            sorted(others or donors, key=lambda member: member.rank)
-        )
+        others = [member for member in donors if member.rank != self._failed_rank]
+        candidates = sorted(others or donors, key=lambda member: member.rank)
+        donor = self._node.rng.choice(candidates)
+        self._donor = donor
         self._donor_incarnation = donor.incarnation
         self._stage = _Stage.FETCHING
-        self._state_id = self._part = 0
+        self._state_id = 0
+        self._part = 0
         self._ask_next(donor, now)
 
     def _ask_next(self, donor: Member, now: float) -> None:
@@ -109,22 +120,22 @@ class Joiner:
         self._ask(donor)
 
     def _ask(self, donor: Member) -> None:
-        self._asked_in = donor.session_out
+        self._request_session = donor.session_out
         self._node.send(
             donor, StateRequest(session=donor.session_out, state_id=self._state_id, part=self._part)
         )
 
-    def _fail(self, why: str, now: float) -> None:
+    def _fail(self, reason: str, now: float) -> None:
         self._node.counters["adoption_failures"] += 1
         if self._donor is not None:
-            self._failed = self._donor.rank
+            self._failed_rank = self._donor.rank
         self._node.out.log(
-            "warning", f"copying the state of a running node failed: {why}; trying the next one"
+            "warning", f"copying the state of a running node failed: {reason}; trying the next one"
         )
         self._search_at = now + PAUSE_S
-        self._stop(_Stage.SEARCHING)
+        self._reset_to(_Stage.SEARCHING)
 
-    def _stop(self, stage: _Stage) -> None:
+    def _reset_to(self, stage: _Stage) -> None:
         self._stage = stage
         self._donor = None
         self._give_up_at = math.inf
@@ -132,20 +143,22 @@ class Joiner:
     def on_data(
         self, member: Member, message: StateData, payload: memoryview | None, now: float
     ) -> None:
-        """``payload``: the bytes of the part. After the last one, the learner gets ``AdoptState``."""
+        """Checks and stores the part in ``payload``, and asks for the next one.
+
+        After the last part, the learner gets ``AdoptState``.
+        """
         if member is not self._donor or self._stage is not _Stage.FETCHING:
             return
-        # the first answer, or the state that was asked for is gone
+        # This is the first answer, or the donor no longer has the state that was asked for.
         if message.part == 0 and message.state_id != self._state_id:
-            self._state_id, self._part = message.state_id, 0
+            self._state_id = message.state_id
+            self._part = 0
         if (message.state_id, message.part) != (self._state_id, self._part):
             return
         name, array = list(self._parts.items())[self._part]
-        received = (
-            np.frombuffer(payload, dtype=np.float32)
-            if payload is not None and payload.nbytes == array.nbytes
-            else None
-        )
+        received = None
+        if payload is not None and payload.nbytes == array.nbytes:
+            received = np.frombuffer(payload, dtype=np.float32)
         damaged = (
             received is None
             or checksum(received) != message.checksum
@@ -153,10 +166,8 @@ class Joiner:
         )
         if received is None or damaged or message.nonce != self._node.nonce:
             self._node.counters["adoption_rejected"] += 1
-            self._fail(
-                f"{name} of {self._node.name(member)} are {'damaged' if damaged else 'of another run'}",
-                now,
-            )
+            problem = "damaged" if damaged else "of another run"
+            self._fail(f"{name} of {self._node.name(member)} are {problem}", now)
             return
         np.copyto(array, received)
         self._part += 1
@@ -164,7 +175,7 @@ class Joiner:
             self._ask_next(member, now)
             return
         self._adopted = message
-        self._stop(_Stage.INSTALLING)
+        self._reset_to(_Stage.INSTALLING)
         self._node.out.learner(
             AdoptState(version=message.version, optimizer_steps=message.optimizer_steps)
         )
@@ -179,23 +190,26 @@ class Donor:
         parts: Mapping[str, Vector],
         known: Callable[[float], tuple[ProcessEntry, ...]],
     ) -> None:
-        self.capturing = False  # the learner has the parts
+        self.capturing = False  # Whether the learner is writing to the state parts.
         self._node = node
-        self._known = known  # what a joiner must know of the cluster
+        self._known = known  # This function returns the table of processes for a joiner.
         self._arrays = tuple(parts.values())
         self._checksums: list[int] = []
         self._state_id = 0
-        self._held: StateCaptured | None = None  # the state in the parts
+        self._held: StateCaptured | None = None  # The state that is now in the state parts.
         self._held_since = -math.inf
-        self._waiting: dict[int, Member] = {}  # rank -> peer that waits for a newer state
-        # (rank, incarnation) -> last request of an active transfer
+        self._waiting: dict[int, Member] = {}  # The peers that wait for a newer state, by rank.
+        # The time of the last request of every active transfer, by (rank, incarnation).
         self._transfers: dict[tuple[int, int], float] = {}
 
     def array(self, part: int) -> Vector:
         return self._arrays[part]
 
     def on_request(self, member: Member, request: StateRequest, now: float) -> None:
-        """Sends the requested part. If its state has been replaced, sends the first part of the present or of a new one."""
+        """Sends the requested part of the state.
+
+        If that state has been replaced, this sends the first part of the current or of a new state.
+        """
         held = self._held
         if held is not None and request.state_id == self._state_id:
             self._send(member, request.part, now)
@@ -204,7 +218,7 @@ class Donor:
         ):
             self._send(member, 0, now)
         else:
-            # it starts over, so its old transfer must not delay the capture
+            # The peer starts over, so its old transfer must not delay the capture.
             self._transfers.pop((member.rank, member.incarnation), None)
             self._waiting[member.rank] = member
             self.on_timer(now)
@@ -214,13 +228,15 @@ class Donor:
         if self._waiting and not self.capturing:
             timeout_s = self._node.settings.exchange_timeout_s
             self._transfers = {
-                process: at for process, at in self._transfers.items() if now - at < timeout_s
+                process: requested_at
+                for process, requested_at in self._transfers.items()
+                if now - requested_at < timeout_s
             }
             if not self._transfers:
                 self.capture()
 
     def withdraw(self) -> None:
-        """This node's state is about to be replaced: stops all transfers."""
+        """Stops all transfers, because this node's state is about to be replaced."""
         self._held = None
         self._waiting.clear()
         self._transfers.clear()
@@ -233,7 +249,7 @@ class Donor:
         self._node.out.learner(CaptureState(state_id=self._state_id))
 
     def on_captured(self, captured: StateCaptured, now: float) -> bool:
-        """True when this is the state that was asked for."""
+        """Starts to serve a captured state; returns False if it is not the one asked for."""
         if not self.capturing or captured.state_id != self._state_id:
             return False
         self.capturing = False
@@ -241,11 +257,13 @@ class Donor:
         return True
 
     def hold(self, state: StateCaptured, now: float) -> None:
-        """The parts have ``state``."""
+        """Records that the state parts hold ``state``, and sends it to the waiting peers."""
         self._state_id += 1
-        self._held, self._held_since = state, now
+        self._held = state
+        self._held_since = now
         self._checksums = [checksum(array) for array in self._arrays]
-        waiting, self._waiting = self._waiting, {}
+        waiting = self._waiting
+        self._waiting = {}
         for member in waiting.values():
             self._send(member, 0, now)
 

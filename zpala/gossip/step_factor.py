@@ -1,16 +1,20 @@
-"""The factor by which a node's learning rate grows because other nodes average with it. Used by the learner's thread.
+"""The factor by which a node's learning rate grows because other nodes average with it.
 
-The mean of n equally long steps u_i with correlation rho has the length |u| sqrt(rho + (1 - rho) / n). ``StepFactor.value`` is the inverse
-of that root, so that the averaged model moves as far per update as one node does alone: 1 for equal steps, sqrt(n) for independent ones.
+This module runs in the learner thread. The mean of n equally long steps u_i with correlation rho
+has the length |u| sqrt(rho + (1 - rho) / n). ``StepFactor.value`` is the inverse of that root, so
+that the averaged model moves as far per update as one node does alone. It is 1 for equal steps, and
+sqrt(n) for independent ones.
 
-rho follows from the distances D between the snapshots of two nodes that average. Independent parts of steps drive the nodes apart, and
-averaging pulls them together. Both balance: k updates of n nodes add k (n - 1) (1 - rho) |u|^2 to the sum of squared distances from the
-mean; their n / 2 exchanges with mixing weight w remove 2 w (1 - w) D^2 each. Hence
+rho follows from the distances D between the snapshots of two nodes that average. The independent
+parts of steps drive the nodes apart, and averaging pulls them together. The two effects balance. k
+updates of n nodes add k (n - 1) (1 - rho) |u|^2 to the sum of squared distances from the mean.
+Their n / 2 exchanges with mixing weight w remove 2 w (1 - w) D^2 each. Hence
 
     1 - rho = w (1 - w) D^2 n / ((n - 1) k |u|^2 c).
 
-Adam's momentum b correlates a node's successive steps, so nodes drift apart faster: c = (1 + a b) / (1 - a b), where a is the
-share of a node's distance from the mean that an update leaves, a = 1 - w n / (k (n - 1)).
+The factor c accounts for Adam's momentum b, which correlates a node's successive steps, so that
+nodes drift apart faster: c = (1 + a b) / (1 - a b). Here a = 1 - w n / (k (n - 1)) is the share of
+a node's distance from the mean that remains after an update.
 """
 
 from __future__ import annotations
@@ -19,17 +23,20 @@ import math
 
 from zpala.gossip.settings import MIXING_WEIGHT
 
-SMOOTHING = 0.1  # weight of the newest value in running means
+SMOOTHING = 0.1  # The weight of the newest value in running means.
 
 
 class StepFactor:
-    """Estimates the factor of one node.
+    """Estimates the factor on one node's learning rate from the distances to its peers.
 
     Args:
-        momentum: decay of the optimiser's first moment, in [0, 1); 0 without one.
+        momentum: The decay of the optimiser's first moment, in [0, 1); 0 if it has none.
+
     Attributes:
-        nodes: live nodes, this one included; follows joins and leaves within some ten updates.
-        value: multiplies the learning rate, in [1, sqrt(nodes)]. Starts at 1, and is exactly 1 for a node alone.
+        nodes: The smoothed number of live nodes, this one included. It follows a change within some
+            ten updates.
+        value: The factor on the learning rate, in [1, sqrt(nodes)]. It starts at 1, and is exactly
+            1 for a node alone.
     """
 
     def __init__(self, momentum: float) -> None:
@@ -38,15 +45,19 @@ class StepFactor:
         self.restart()
 
     def restart(self) -> None:
-        """The parameters are another node's: nothing is known of the distances yet."""
+        """Forgets all measurements, for example after this node has copied another's state."""
         self.value = 1.0
-        self._independence = 0.0  # 1 - rho
-        self._updates = 0  # since the last exchange
-        # Running means over exchanges, all from 0 on with the same weights, so that their ratios are right from the first one on.
-        self._exchanges = self._updates_each = self._square_moved = self._square_distance = 0.0
+        self._independence = 0.0  # This is the estimate of 1 - rho.
+        self._updates = 0  # The number of updates since the last exchange.
+        # These are running means over exchanges. All start at 0 and use the same weights, so their
+        # ratios are right from the first exchange on.
+        self._exchanges = 0.0
+        self._updates_per_exchange = 0.0
+        self._square_moved = 0.0
+        self._square_distance = 0.0
 
     def updated(self, live: int) -> None:
-        """The next update is about to be made, with ``live`` nodes, this one included."""
+        """Recomputes ``value`` before an update, with ``live`` nodes including this one."""
         self._updates += 1
         self.nodes += SMOOTHING * (live - self.nodes)
         if abs(live - self.nodes) < 0.01:
@@ -54,25 +65,26 @@ class StepFactor:
         self.value = 1.0 / math.sqrt(1.0 - self._independence * (1.0 - 1.0 / self.nodes))
 
     def exchanged(self, live: int, square_distance: float, square_moved: float) -> None:
-        """An exchange was applied.
+        """Updates the estimate of the steps' correlation, after the learner has applied a delta.
 
         Args:
-            live: nodes, this one included; at least 2.
-            square_distance: D^2 between the two snapshots.
-            square_moved: sum of |u|^2 over the updates since the last exchange, in the same unit.
+            live: The number of live nodes, this one included; at least 2.
+            square_distance: The squared distance D^2 between the two snapshots.
+            square_moved: The sum of |u|^2 over the updates since the last exchange.
         """
         self._exchanges += SMOOTHING * (1.0 - self._exchanges)
-        self._updates_each += SMOOTHING * (self._updates - self._updates_each)
+        self._updates_per_exchange += SMOOTHING * (self._updates - self._updates_per_exchange)
         self._square_moved += SMOOTHING * (square_moved - self._square_moved)
         self._square_distance += SMOOTHING * (square_distance - self._square_distance)
         self._updates = 0
         if self._square_moved > 0.0:
-            w, share = MIXING_WEIGHT, live / (live - 1)
-            repeated = self._momentum * max(
-                0.0, 1.0 - w * share * self._exchanges / self._updates_each
+            # The letters are those of the module's docstring.
+            w = MIXING_WEIGHT
+            node_ratio = live / (live - 1)
+            a = max(0.0, 1.0 - w * node_ratio * self._exchanges / self._updates_per_exchange)
+            ab = self._momentum * a
+            c = (1.0 + ab) / (1.0 - ab)
+            independence = (
+                w * (1.0 - w) * node_ratio * self._square_distance / (self._square_moved * c)
             )
-            accumulated = (1.0 + repeated) / (1.0 - repeated)
-            found = (
-                w * (1.0 - w) * share * self._square_distance / (self._square_moved * accumulated)
-            )
-            self._independence += SMOOTHING * (min(found, 1.0) - self._independence)
+            self._independence += SMOOTHING * (min(independence, 1.0) - self._independence)

@@ -10,7 +10,14 @@ DIGEST_BYTES = 16
 
 @dataclass(frozen=True, slots=True)
 class Topology:
-    """A graph over ``size`` nodes. ``name``: as the user gave it; ``source``: its file."""
+    """The graph that says which nodes average with each other.
+
+    Attributes:
+        name: The name of the topology, as the user gave it.
+        source: The file that defines the topology.
+        size: The number of nodes.
+        adjacency: The ranks of every node's neighbours.
+    """
 
     name: str
     source: str
@@ -18,10 +25,10 @@ class Topology:
     adjacency: tuple[frozenset[int], ...]
 
     def neighbours(self, index: int) -> frozenset[int]:
-        """The ranks that node ``index`` (0 to size - 1) can average with."""
+        """Returns the ranks that node ``index`` (0 to size - 1) can average with."""
         return self.adjacency[index]
 
     def digest(self) -> str:
-        """32 hex digits, equal exactly for equal graphs."""
+        """Returns 32 hex digits that are equal exactly for equal graphs."""
         text = ";".join(",".join(map(str, sorted(row))) for row in self.adjacency)
         return hashlib.blake2b(text.encode(), digest_size=DIGEST_BYTES).hexdigest()
