@@ -76,7 +76,7 @@ def test_every_problem_has_its_name(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         assert found(hosts, until=lambda problems: problems == expected) == expected
         text = as_text(look(hosts, None))
         assert f"n2 (127.0.0.1:{ports[2]}): port closed: no program listens on port {ports[2]}" in text
-        monkeypatch.setitem(codec._PREFIXES, Query, codec.MAGIC + bytes([codec.VERSION + 1, codec._STARTS[Query][-1]]))
+        monkeypatch.setitem(codec._PREFIXES, Query, codec.MAGIC + bytes([codec.VERSION + 1, codec._PREFIXES[Query][-1]]))
         assert found(hosts)["n0"] == "other version"
 
 
