@@ -33,6 +33,9 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
 def on_page_markdown(markdown: str, page: Page, config: MkDocsConfig, files: Files) -> str:
     """Replaces the links that leave the manual. Broken links stay, so that MkDocs reports them."""
+    if page.file.src_uri == "troubleshooting.md":
+        # A search for the words of an error finds this page first. Front matter would show in plain Markdown.
+        page.meta["search"] = {"boost": 2}
 
     def replace(link: re.Match[str]) -> str:
         target = _target(page.file, link)

@@ -120,17 +120,17 @@ def _text(text: str) -> str:
 
 def _table(title: str, section: str, settings: Iterable[tuple[str, Any]]) -> list[str]:
     options = {field: option.replace("_", "-") for option, field in OPTION_FIELDS.items()}
-    lines = ["", f"## {title}", "", "| field | default | option | meaning |", "|---|---|---|---|"]
+    lines = ["", f"## {title}", "", "| field | meaning |", "|---|---|"]
     for name, field in settings:
         if name.rpartition(".")[0] == section:
-            option = f"`--{options[name]}`" if name in options else ""
-            lines.append(f"| `{name.rpartition('.')[2]}` | {_default(field)} | {option} | {_meaning(field)} |")
+            option = f" Option: `--{options[name]}`." if name in options else ""
+            lines.append(f"| `{name.rpartition('.')[2]}` | {_meaning(field)}{_default(field)}{option} |")
     return lines
 
 
 def _default(field: Any) -> str:
     value = field.get_default(call_default_factory=True)
-    return "" if value is None or value == {} else f"`{json.dumps(value)}`"
+    return "" if value is None or value == {} else f" Default: `{json.dumps(value)}`."
 
 
 def _meaning(field: Any) -> str:
