@@ -7,13 +7,13 @@ from typing import Any
 from examples.benchmarks.sb3_learner import Recipe
 from zpala.config.sections import Config
 from zpala.errors import ConfigError
-from zpala.rl.algorithms.a2c import PolicyGradientSettings
 from zpala.rl.algorithms.dqn import DQNSettings
 from zpala.rl.algorithms.ppo import PPOSettings
 from zpala.rl.algorithms.sac import SACSettings
 from zpala.rl.environments.names import AtariGame, resolve
 from zpala.rl.learning.hyperparameters import value_at
 from zpala.rl.learning.off_policy import ReplaySettings
+from zpala.rl.learning.policy_gradient import PolicyGradientSettings
 
 
 def translate(config: Config) -> Recipe:

@@ -8,9 +8,9 @@ import gymnasium
 import numpy as np
 from gymnasium import spaces
 
-from zpala.rl.algorithms.a2c import PolicyGradient
 from zpala.rl.environments.make import make_environments
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
+from zpala.rl.learning.policy_gradient import PolicyGradient
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import build_network
 

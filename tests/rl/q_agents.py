@@ -6,14 +6,14 @@ from typing import TypeVar
 
 from tests.rl.rollouts import spec
 from zpala.rl.environments.stepping import EnvironmentSpec
+from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
-from zpala.rl.learning.q_learning import QLearning
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import ActionValues, build_network
 
 FOUR = spec(num_actions=4)
 
-Agent = TypeVar("Agent", bound=QLearning)
+Agent = TypeVar("Agent", bound=Algorithm)
 
 
 def small_network(given: EnvironmentSpec = FOUR, *, normalize: bool = False) -> ActionValues:

@@ -31,7 +31,7 @@ def test_an_acceleration_changes_nothing_but_the_rounding(acceleration: str, cas
     fast = agent_of(case, CPU)
     fast.reuse_activations = acceleration == "activations"
     if acceleration == "graphs":
-        monkeypatch.setattr(cuda_graphs, "WARM_UP", 1)
+        monkeypatch.setattr(cuda_graphs, "WARM_UP_RUNS", 1)
         fast.executor = cuda_graphs.Graphs(TapeRecorder())
     found = list(learn(fast, given, CPU, updates))
 

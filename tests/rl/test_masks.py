@@ -23,7 +23,7 @@ from zpala.rl.environments.make import environment_spec, make_environments
 from zpala.rl.environments.observations import unpack
 from zpala.rl.environments.stepping import EnvironmentSpec
 from zpala.rl.learning.algorithm import Algorithm, learn_from
-from zpala.rl.learning.exploration import explored
+from zpala.rl.learning.exploration import epsilon_greedy_actions
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import ILLEGAL, ActionValues, ActorCritic, build_network
@@ -205,7 +205,7 @@ def test_exploration_takes_all_legal_actions_alike() -> None:
     given = spec(num_actions=5).with_masks()
     network = build_network(given, "mlp", (16,), "tanh", False, 1, heads="action_values")
     values = network(masked_rows(given, torch.tensor([[0, 1, 1, 0, 1]]))).expand(3000, 5)
-    chosen = explored(values, (torch.ones(3000, dtype=torch.bool), torch.arange(3000) / 3000), masked=True)
+    chosen = epsilon_greedy_actions(values, (torch.ones(3000, dtype=torch.bool), torch.arange(3000) / 3000), masked=True)
     assert chosen.bincount(minlength=5).tolist() == pytest.approx([0, 1000, 1000, 0, 1000], abs=1)
 
 

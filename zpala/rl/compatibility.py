@@ -1,6 +1,7 @@
-"""Unsupported combinations of algorithm, action space and network: one table, checked before anything starts.
+"""Rejects unsupported combinations of algorithm, action space and network before a run starts.
 
-``networks.build_network`` checks combinations with observations, such as a network for images on vectors.
+``networks.build_network`` checks the combinations with observations, such as an image network for
+vector observations.
 """
 
 from __future__ import annotations
@@ -16,72 +17,88 @@ from zpala.rl.registry import ALGORITHMS
 
 
 def refuse_combinations(
-    name: str, kind: type[Algorithm], spec: EnvironmentSpec, network: Mapping[str, Any]
+    name: str, algorithm_class: type[Algorithm], spec: EnvironmentSpec, network: Mapping[str, Any]
 ) -> None:
-    """Raises ConfigError for the first rule that algorithm ``name`` breaks; the text has the field, the reason and the alternatives.
+    """Checks that an algorithm supports the environment's actions and the network's settings.
 
     Args:
-        network: keyword arguments of ``build_network``.
+        name: The algorithm's name, for the message.
+        algorithm_class: The class of the algorithm.
+        spec: The description of the environment's observations and actions.
+        network: The keyword arguments for ``build_network``.
+
+    Raises:
+        ConfigError: The combination breaks a rule. The message names the setting, the reason and
+            the alternatives.
     """
-    learns_values, twin_critics, actions = (
-        kind.HEADS == "action_values",
-        kind.HEADS == "twin_critics",
-        spec.actions.describe(),
-    )
-    bounded = (
+    learns_action_values = algorithm_class.HEADS == "action_values"
+    has_twin_critics = algorithm_class.HEADS == "twin_critics"
+    has_lstm = network["core"] != "none"
+    actions = spec.actions.describe()
+    has_finite_bounds = (
         isinstance(spec.actions, Box)
         and max(map(abs, (*spec.actions.low, *spec.actions.high))) < NO_BOUND
     )
-    policies, values = _names("actor_critic"), _names("action_values")
+    policy_algorithms = _algorithms_with("actor_critic")
+    value_algorithms = _algorithms_with("action_values")
     rules = (
         (
-            learns_values and not isinstance(spec.actions, Discrete),
-            f"algorithm.name: {name} supports only Discrete actions, but those of {spec.id} are {actions}. Use {policies}.",
+            learns_action_values and not isinstance(spec.actions, Discrete),
+            f"algorithm.name: {name} supports only Discrete actions, "
+            f"but those of {spec.id} are {actions}. Use {policy_algorithms}.",
         ),
         (
-            twin_critics and not bounded,
-            f"algorithm.name: {name} supports only Box actions with finite bounds, but those of {spec.id} are {actions}. Use {policies}.",
+            has_twin_critics and not has_finite_bounds,
+            f"algorithm.name: {name} supports only Box actions with finite bounds, "
+            f"but those of {spec.id} are {actions}. Use {policy_algorithms}.",
         ),
         (
-            (learns_values or twin_critics) and network["core"] != "none",
-            f"network.lstm_size: {name} learns from single steps and can't use an LSTM. Set it to 0, or use {policies}.",
+            (learns_action_values or has_twin_critics) and has_lstm,
+            f"network.lstm_size: {name} learns from single steps and can't use an LSTM. "
+            f"Set it to 0, or use {policy_algorithms}.",
         ),
         (
-            not kind.SUPPORTS_LSTM and network["core"] != "none",
-            f"network.lstm_size: {name} doesn't use an LSTM. Set it to 0. If the algorithm passes the LSTM's state to network.step and "
-            "network.unroll, write SUPPORTS_LSTM = True in its class.",
+            not algorithm_class.SUPPORTS_LSTM and has_lstm,
+            f"network.lstm_size: {name} doesn't use an LSTM. Set it to 0. "
+            "If the algorithm passes the LSTM's state to network.step and network.unroll, "
+            "write SUPPORTS_LSTM = True in its class.",
         ),
         (
-            learns_values and network["separate_critic"] is True,
+            learns_action_values and network["separate_critic"] is True,
             f"network.separate_critic: {name} has no critic. Set it to auto.",
         ),
         (
-            twin_critics and network["separate_critic"] is False,
+            has_twin_critics and network["separate_critic"] is False,
             f"network.separate_critic: {name} always has separate critics. Set it to auto.",
         ),
         (
-            not learns_values and network["dueling"],
-            f"network.dueling: {name} doesn't learn action values. Set it to false, or use {values}.",
+            not learns_action_values and network["dueling"],
+            f"network.dueling: {name} doesn't learn action values. "
+            f"Set it to false, or use {value_algorithms}.",
         ),
         (
-            not twin_critics and network["critic_layer_norm"],
-            f"network.critic_layer_norm: only the critics of sac have layer normalisation, and the algorithm is {name}. Set it to false.",
+            not has_twin_critics and network["critic_layer_norm"],
+            "network.critic_layer_norm: only the critics of sac have layer normalisation, "
+            f"and the algorithm is {name}. Set it to false.",
         ),
         (
             network["squash_actions"] and not isinstance(spec.actions, Box),
-            f"network.squash_actions: it needs Box actions, but those of {spec.id} are {actions}. Set it to false.",
+            "network.squash_actions: it needs Box actions, "
+            f"but those of {spec.id} are {actions}. Set it to false.",
         ),
         (
-            network["squash_actions"] and not kind.SUPPORTS_SQUASHING,
-            f"network.squash_actions: {name} doesn't squash its actions. Set it to false. If the algorithm acts with "
-            "distribution.actions(draws) and learns from the draws, write SUPPORTS_SQUASHING = True in its class.",
+            network["squash_actions"] and not algorithm_class.SUPPORTS_SQUASHING,
+            f"network.squash_actions: {name} doesn't squash its actions. Set it to false. "
+            "If the algorithm acts with distribution.actions(draws) and learns from the draws, "
+            "write SUPPORTS_SQUASHING = True in its class.",
         ),
     )
-    for broken, text in rules:
-        if broken:
-            raise ConfigError(text)
+    for is_broken, message in rules:
+        if is_broken:
+            raise ConfigError(message)
 
 
-def _names(heads: str) -> str:
-    *first, last = [name for name, kind in ALGORITHMS.items() if heads == kind.HEADS]
-    return f"{', '.join(first)} or {last}"
+def _algorithms_with(heads: str) -> str:
+    """Returns the names of the shipped algorithms with these ``HEADS``, such as "a2c or ppo"."""
+    *others, last = [name for name, algorithm in ALGORITHMS.items() if heads == algorithm.HEADS]
+    return f"{', '.join(others)} or {last}"

@@ -1,6 +1,7 @@
-"""Finds an algorithm by name, shipped or the user's own, and creates it.
+"""Finds a shipped algorithm or the user's algorithm by name, and creates it.
 
-Your own algorithm is a subclass of ``Algorithm`` in a file (``path/to/mine.py:Class``) or a module (``module:Class``) on this machine.
+The user's algorithm is a subclass of ``Algorithm`` on this machine, in a file
+(``path/to/mine.py:Class``) or in a module (``module:Class``).
 """
 
 from __future__ import annotations
@@ -34,53 +35,59 @@ ALGORITHMS: Mapping[str, type[Algorithm]] = {
 
 
 def find_algorithm(name: str) -> type[Algorithm]:
-    """The class for ``name``: one of ``ALGORITHMS``, ``path/to/mine.py:Class`` or ``module:Class``.
+    """Returns the class of the algorithm ``name``.
+
+    Args:
+        name: A key of ``ALGORITHMS``, ``path/to/mine.py:Class`` or ``module:Class``.
 
     Raises:
-        ConfigError: it doesn't exist, isn't an algorithm, or its file or module raised.
+        ConfigError: The class doesn't exist or isn't a complete algorithm, or importing it failed.
     """
     if name in ALGORITHMS:
         return ALGORITHMS[name]
     module_name, _, attribute = name.rpartition(":")
     if not module_name:
-        close = difflib.get_close_matches(name.lower(), ALGORITHMS, n=1, cutoff=0.5)
-        hint = f" Did you mean {close[0]!r}?" if close else ""
+        similar = difflib.get_close_matches(name.lower(), ALGORITHMS, n=1, cutoff=0.5)
+        hint = f" Did you mean {similar[0]!r}?" if similar else ""
         raise ConfigError(
-            f"unknown algorithm {name!r}.{hint} Known: {', '.join(ALGORITHMS)}; your own: path/to/mine.py:Class or module:Class"
+            f"unknown algorithm {name!r}.{hint} Known: {', '.join(ALGORITHMS)}; "
+            "your own: path/to/mine.py:Class or module:Class"
         )
     try:
-        found = load(name)
+        loaded = load(name)
     except NotDefined as error:
         module = error.module
-        classes = [
-            each
-            for each, value in vars(module).items()
+        class_names = [
+            class_name
+            for class_name, value in vars(module).items()
             if _is_algorithm(value) and value.__module__ == module.__name__
         ]
-        have = (
-            f"its algorithms are {', '.join(classes)}"
-            if classes
-            else "it has no subclass of zpala.Algorithm"
-        )
-        raise ConfigError(f"{name}: {module_name} has no class {attribute!r}; {have}") from None
+        if class_names:
+            hint = f"its algorithms are {', '.join(class_names)}"
+        else:
+            hint = "it has no subclass of zpala.Algorithm"
+        raise ConfigError(f"{name}: {module_name} has no class {attribute!r}; {hint}") from None
     except ConfigError as error:
         raise ConfigError(f"{name}: {error}") from error
-    if not _is_algorithm(found):
-        what = f"not a subclass of Algorithm: write class {attribute}(Algorithm), and import it with from zpala import Algorithm"
+    if not _is_algorithm(loaded):
+        if not inspect.isclass(loaded):
+            raise ConfigError(f"{name}: {attribute} is a {type(loaded).__name__}, not a class")
         raise ConfigError(
-            f"{name}: {attribute} is {what if inspect.isclass(found) else f'a {type(found).__name__}, not a class'}"
+            f"{name}: {attribute} is not a subclass of Algorithm: "
+            f"write class {attribute}(Algorithm), and import it with from zpala import Algorithm"
         )
-    kind: type[Algorithm] = found
-    if missing := sorted(kind.__abstractmethods__):
+    algorithm_class: type[Algorithm] = loaded
+    if missing := sorted(algorithm_class.__abstractmethods__):
         raise ConfigError(
-            f"{name}: {attribute} does not define {', '.join(missing)}: zpala/rl/learning/algorithm.py describes the methods"
+            f"{name}: {attribute} does not define {', '.join(missing)}: "
+            "zpala/rl/learning/algorithm.py describes the methods"
         )
-    settings: object = kind.Settings
-    if not (inspect.isclass(settings) and issubclass(settings, AlgorithmSettings)):
+    settings_class: object = algorithm_class.Settings
+    if not (inspect.isclass(settings_class) and issubclass(settings_class, AlgorithmSettings)):
         raise ConfigError(
             f"{name}: {attribute}.Settings must be a subclass of zpala.AlgorithmSettings"
         )
-    return kind
+    return algorithm_class
 
 
 def build_algorithm(
@@ -91,24 +98,26 @@ def build_algorithm(
     *,
     seed: int,
 ) -> Algorithm:
-    """Creates the algorithm ``settings.name``. See ``Algorithm``.
+    """Creates the algorithm that ``settings.name`` names. ``Algorithm`` describes the arguments.
 
     Raises:
-        ConfigError: see ``find_algorithm``; or the constructor of the user's class raised.
+        ConfigError: ``find_algorithm`` failed, or the constructor of the user's class raised an
+            exception.
     """
-    kind = find_algorithm(settings.name)
+    algorithm_class = find_algorithm(settings.name)
     if flat.parameters.is_cuda:
-        # convolutions and LSTMs would round their inputs to 10 bits
+        # With TF32, convolutions and LSTMs would round their inputs to 10 bits of mantissa.
         torch.backends.cudnn.allow_tf32 = False
     try:
-        algorithm = kind(network, flat, optimizer, settings, seed=seed)
+        algorithm = algorithm_class(network, flat, optimizer, settings, seed=seed)
     except Exception as error:
         if settings.name in ALGORITHMS:
             raise
         raise ConfigError(
             f"can't create {settings.name}: {type(error).__name__}: {error}{raised_at(error)}"
         ) from error
-    if settings.name not in ALGORITHMS:  # the shipped ones clip in their CUDA graphs
+    if settings.name not in ALGORITHMS:
+        # The shipped algorithms clip their gradients themselves, inside their CUDA graphs.
         optimizer.max_grad_norm = algorithm.max_grad_norm
     return algorithm
 

@@ -1,7 +1,8 @@
-"""Derives all seeds of the cluster from one root seed, so that random streams differ and are reproducible.
+"""Derives all seeds of a run from one root seed, so that they differ and are reproducible.
 
-A seed is a path in the tree of ``numpy.random.SeedSequence`` spawn keys, such as (purpose, node, actor).
-The network's initial parameters use the root seed itself and are equal on every node; everything else differs between nodes.
+A seed is a path in the tree of ``numpy.random.SeedSequence`` spawn keys, such as (purpose, node,
+actor). The network's initial parameters use the root seed itself, and so are equal on every node.
+All other seeds differ between nodes.
 """
 
 from __future__ import annotations
@@ -11,44 +12,56 @@ import random
 import numpy as np
 import torch
 
-# First element of every spawn key: keeps the streams of different purposes apart.
-_ACTOR, _TORCH, _REPLACEMENT = 1, 2, 3
+# The first element of a spawn key is its purpose, so that different purposes get different seeds.
+_ACTOR = 1
+_TORCH = 2
+_REPLACEMENT = 3
 
 
 def environment_seeds(
     seed: int, node_index: int, actor: int, count: int, updates: int = 0
 ) -> list[int]:
-    """``count`` seeds in [0, 2**31), one for each environment of actor ``actor`` (from 0): every simulator takes an int of 31 bits.
+    """Returns a seed for each environment of one actor.
+
+    The seeds are in [0, 2**31), because every simulator accepts an integer of 31 bits.
 
     Args:
-        seed: root seed, at least 0.
-        node_index: the node's rank.
-        updates: number of updates before the environments start; above 0 when the node resumes.
+        seed: The root seed, at least 0.
+        node_index: The node's rank.
+        actor: The actor's index on its node, from 0.
+        count: Number of environments of the actor.
+        updates: Number of updates before the environments start. It is above 0 when the node
+            resumes.
     """
-    sequence = np.random.SeedSequence(
-        seed, spawn_key=(_ACTOR, node_index, actor, *([updates] if updates else []))
-    )
+    spawn_key = [_ACTOR, node_index, actor]
+    if updates:
+        spawn_key.append(updates)
+    sequence = np.random.SeedSequence(seed, spawn_key=tuple(spawn_key))
     return [int(word) & 0x7FFFFFFF for word in sequence.generate_state(count, dtype=np.uint32)]
 
 
 def next_seed(seed: int) -> int:
-    """The seed in [0, 2**31) for the replacement of a simulator that had ``seed``. With the same seed it might crash in the same way."""
-    (word,) = np.random.SeedSequence(seed, spawn_key=(_REPLACEMENT,)).generate_state(
-        1, dtype=np.uint32
-    )
+    """Returns the seed in [0, 2**31) for the replacement of a simulator that had ``seed``.
+
+    With the same seed, the replacement might crash in the same way.
+    """
+    sequence = np.random.SeedSequence(seed, spawn_key=(_REPLACEMENT,))
+    (word,) = sequence.generate_state(1, dtype=np.uint32)
     return int(word) & 0x7FFFFFFF
 
 
 def torch_seed(seed: int, node_index: int) -> int:
-    """The 63-bit seed of the generator from which a node's learner samples its actions."""
-    (word,) = np.random.SeedSequence(seed, spawn_key=(_TORCH, node_index)).generate_state(
-        1, dtype=np.uint64
-    )
+    """Returns the 63-bit seed of the generator with which a node's learner samples actions."""
+    sequence = np.random.SeedSequence(seed, spawn_key=(_TORCH, node_index))
+    (word,) = sequence.generate_state(1, dtype=np.uint64)
     return int(word) & 0x7FFFFFFFFFFFFFFF
 
 
 def seed_process(seed: int) -> None:
-    """Seeds the global generators, which some environments use. Processes that are copies of one would draw equal numbers from them."""
+    """Seeds the global generators of Python, NumPy and PyTorch, which some environments use.
+
+    Otherwise, processes that were forked from the same parent would draw equal numbers.
+    """
     random.seed(seed)
     np.random.seed(seed)
     torch.manual_seed(seed)

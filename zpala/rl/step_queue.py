@@ -1,19 +1,24 @@
-"""Builds rollouts from environments that step at different speeds (variable experience rollout, Wijmans et al. 2022, arXiv 2210.05064).
+"""Builds rollouts from environments that step at different speeds.
 
-A rollout has T * N steps, whichever environments made them. The first T steps of environment n are in column n. Further steps of fast
-environments fill the rest of the slow ones' columns:
+The method is the variable experience rollout of Wijmans et al. 2022 (arXiv 2210.05064). A rollout
+has T * N steps, whichever environments made them. The first T steps of environment n are in column
+n. Further steps of fast environments fill the rest of the slow ones' columns:
 
-    a0 b0 c0        Environment a has made 6 steps, b has made 2, and c has made 4.
-    a1 b1 c1        Step b1 is marked as truncated, so its return bootstraps from b's next observation, as at the end of any rollout.
-    a2 a4 c2        Step b2 will be the first step of column 1 in the next rollout.
+    a0 b0 c0
+    a1 b1 c1
+    a2 a4 c2
     a3 a5 c3
 
-So an algorithm learns from an ordinary rollout, and every step is in exactly one of them.
+Here environment a has made 6 steps, b has made 2, and c has made 4. Step b1 is marked as truncated,
+so its return bootstraps from b's next observation, as at the end of any rollout. Step b2 will be
+the first step of column 1 in the next rollout. So an algorithm learns from an ordinary rollout, and
+every step is in exactly one rollout.
 
-Unlike in the paper, steps enter rollouts in segments of a fixed length. A rollout that took all finished steps would mostly end while an
-environment is in a slow step. The rewards of slow steps would then be missing from the returns of the steps before them, and the agent
-would misjudge the actions that lead there (the task ``Roads`` in examples/benchmarks/uneven_simulator.py). The price is that a segment
-may have begun before the last update.
+Unlike in the paper, steps enter rollouts in segments of a fixed length. A rollout that took all
+finished steps would mostly end while an environment is in a slow step. The rewards of slow steps
+would then be missing from the returns of the steps before them, and the agent would misjudge the
+actions that lead there (the task ``Roads`` in examples/benchmarks/uneven_simulator.py). The price
+is that a segment may have begun before the last update.
 """
 
 from __future__ import annotations
@@ -28,20 +33,25 @@ from torch import Tensor
 
 from zpala.rl.rollout import NO_STEP, PerStep, Rollout
 
-# or T if that is less; several times the horizon of usual advantages, 1 / (1 - gamma lambda) = 17
+# A segment has this many steps, or T if that is less. That is several times the horizon of usual
+# advantages, 1 / (1 - gamma lambda) = 17.
 SEGMENT_STEPS = 64
-# of a rollout that may end early, so that few steps have to wait for the next one
+# A rollout that may end early has this many segments, so that few steps have to wait for the next
+# rollout.
 ROUND_SEGMENTS = 6
 
 
 class StepQueue:
-    """Keeps the finished steps of all columns until they fill ``rollout``.
+    """Keeps the finished steps of all environments until they fill a rollout.
 
     Args:
-        extra, device: See ``Rollout``.
+        rollout: The rollout to fill. Each of its columns stands for one environment.
+        extra: The further tensors that the algorithm stores for every step, by name.
+        device: The device of those further tensors.
 
     Attributes:
-        current: A rollout of one row with the current step of every column. The algorithm acts on it, and the actors write into it.
+        current: A rollout of one row with the current step of every column. The algorithm acts on
+            it, and the actors write into it.
     """
 
     def __init__(
@@ -59,17 +69,23 @@ class StepQueue:
         self._finished = Rollout(rollout.spec, 1, capacity, extra=extra, device=device)
         self._origins = np.zeros(capacity, np.int64)  # the column that has made each finished step
         self._size = 0
-        # finished steps of each column that are not admitted to the next rollout
+        # These count each column's finished steps that wait, and those that are admitted to the
+        # next rollout.
         self._waiting = np.zeros(columns, np.int64)
         self._admitted = np.zeros(columns, np.int64)
-        # the cell of each column's last step, counted from the next rollout's first cell
+        # The cell of each column's last step, counted from the first cell of the next rollout.
         self._last_cells = np.full(columns, NO_STEP)
 
     def resize(self, rollout: Rollout, ends_early: bool) -> None:
-        """Fills ``rollout`` from now on, which is at most as long as the first one. ``ends_early``: It may be taken before it is full."""
-        segment_steps = (
-            math.ceil(rollout.num_steps / ROUND_SEGMENTS) if ends_early else rollout.num_steps
-        )
+        """Changes the rollout that the queue fills.
+
+        Args:
+            rollout: The new rollout, which is at most as long as the first one.
+            ends_early: Whether the learner may take the rollout before it is full.
+        """
+        segment_steps = rollout.num_steps
+        if ends_early:
+            segment_steps = math.ceil(rollout.num_steps / ROUND_SEGMENTS)
         segment_steps = min(SEGMENT_STEPS, segment_steps)
         if rollout is self._rollout and segment_steps == self._segment_steps:
             return
@@ -81,7 +97,7 @@ class StepQueue:
         self._admit(segment_steps)
 
     def filled_steps(self) -> float:
-        """Returns the mean number of steps that the complete segments give to a column."""
+        """Returns the mean number of steps per column that are ready for the next rollout."""
         return float(self._admitted.mean())
 
     def is_full(self) -> bool:
@@ -89,7 +105,10 @@ class StepQueue:
         return bool(self._admitted.sum() == self._cells)
 
     def add(self, columns: range) -> None:
-        """Takes the finished step of ``columns`` from ``current``, and prepares their next one. The queue must not be full."""
+        """Takes the finished step of ``columns`` from ``current``, and prepares their next step.
+
+        The queue must not be full.
+        """
         source = slice(columns.start, columns.stop)
         target = slice(self._size, self._size + len(columns))
         for finished, current in zip(_tensors(self._finished), _tensors(self.current), strict=True):
@@ -101,38 +120,53 @@ class StepQueue:
         self._admit(self._segment_steps)
 
     def fill_rollout(self) -> None:
-        """Moves the complete segments into the rollout. If the queue isn't full, the other cells become invalid."""
+        """Moves the complete segments into the rollout. Cells that stay empty become invalid."""
         origins = self._origins[: self._size]
         by_origin = np.argsort(origins, kind="stable")
-        ranks = np.arange(self._size) - np.searchsorted(origins[by_origin], origins[by_origin])
-        admitted = ranks < self._admitted[origins[by_origin]]
-        places, ranks = by_origin[admitted], ranks[admitted]
-        cells = self._cells_for(origins[places], ranks)
-        self._copy_to_rollout(places, cells)
-        self._link(places, cells, ranks)
+        sorted_origins = origins[by_origin]
+        # The steps of each column are numbered from 0, in the order of their arrival.
+        step_numbers = np.arange(self._size) - np.searchsorted(sorted_origins, sorted_origins)
+        admitted = step_numbers < self._admitted[sorted_origins]
+        positions = by_origin[admitted]
+        step_numbers = step_numbers[admitted]
+        cells = self._cells_for(origins[positions], step_numbers)
+        self._copy_to_rollout(positions, cells)
+        self._link(positions, cells, step_numbers)
         self._keep(np.sort(by_origin[~admitted]))
         self._admitted[:] = 0
         self._admit(self._segment_steps)
 
-    def _admit(self, least_steps: int) -> None:
-        """Admits the waiting steps of each column that has at least ``least_steps`` to the next rollout, as far as that has room."""
-        for column in np.flatnonzero(self._waiting >= least_steps):
+    def _admit(self, steps_min: int) -> None:
+        """Admits waiting steps to the next rollout, as far as it has room.
+
+        Only columns with at least ``steps_min`` waiting steps are admitted.
+        """
+        for column in np.flatnonzero(self._waiting >= steps_min):
             count = min(self._waiting[column], self._cells - self._admitted.sum())
             self._waiting[column] -= count
             self._admitted[column] += count
 
-    def _cells_for(self, origins: NDArray[np.int64], ranks: NDArray[np.int64]) -> NDArray[np.int64]:
-        """Returns the cell t * N + n for each step. The steps are sorted by ``origins``, and ``ranks`` counts those of one origin."""
-        num_steps, num_envs = self._rollout.num_steps, self._rollout.num_envs
-        cells = ranks * num_envs + origins
-        surplus = ranks >= num_steps
+    def _cells_for(
+        self, origins: NDArray[np.int64], step_numbers: NDArray[np.int64]
+    ) -> NDArray[np.int64]:
+        """Returns the cell t * N + n of the rollout for each step.
+
+        Args:
+            origins: The column that has made each step, in ascending order.
+            step_numbers: The index of each step among those of its column.
+        """
+        num_steps = self._rollout.num_steps
+        num_envs = self._rollout.num_envs
+        cells = step_numbers * num_envs + origins
+        surplus = step_numbers >= num_steps
         free_columns, free_rows = np.nonzero(np.arange(num_steps) >= self._admitted[:, np.newaxis])
         cells[surplus] = (free_rows * num_envs + free_columns)[: np.count_nonzero(surplus)]
         return cells
 
-    def _copy_to_rollout(self, places: NDArray[np.int64], cells: NDArray[np.int64]) -> None:
+    def _copy_to_rollout(self, positions: NDArray[np.int64], cells: NDArray[np.int64]) -> None:
         rollout = self._rollout
-        source, target = torch.from_numpy(places), torch.from_numpy(cells)
+        source = torch.from_numpy(positions)
+        target = torch.from_numpy(cells)
         for flags in (rollout.valid, rollout.terminated, rollout.truncated):
             flags.fill_(False)
         # A step's next observation stays only where no other step lies in the row below it.
@@ -141,14 +175,22 @@ class StepQueue:
             tensor.flatten(0, 1)[target] = finished[0, source]
 
     def _link(
-        self, places: NDArray[np.int64], cells: NDArray[np.int64], ranks: NDArray[np.int64]
+        self,
+        positions: NDArray[np.int64],
+        cells: NDArray[np.int64],
+        step_numbers: NDArray[np.int64],
     ) -> None:
-        """Notes the predecessor of every step, and truncates episodes where a column doesn't continue with their next step."""
-        rollout, origins = self._rollout, self._origins[places]
+        """Records the predecessor of every step in the rollout.
+
+        It also truncates an episode where the next row of its column doesn't hold its next step.
+        """
+        rollout = self._rollout
+        origins = self._origins[positions]
         predecessors = np.full(self._cells, NO_STEP)
-        predecessors[cells] = np.where(ranks > 0, np.roll(cells, 1), self._last_cells[origins])
+        previous_cells = np.roll(cells, 1)
+        predecessors[cells] = np.where(step_numbers > 0, previous_cells, self._last_cells[origins])
         rollout.predecessors = predecessors.reshape(rollout.num_steps, rollout.num_envs)
-        newest = ranks == self._admitted[origins] - 1
+        newest = step_numbers == self._admitted[origins] - 1
         self._last_cells[origins[newest]] = cells[newest]
         self._last_cells -= self._cells
 
@@ -158,15 +200,15 @@ class StepQueue:
         rollout.split[:-1] = continues[:-1] & (rollout.predecessors[1:] != cells_above)
         arrays["truncated"] |= rollout.split
         split = rollout.split.reshape(-1)[cells]
-        next_observations = self._finished.observations[1, torch.from_numpy(places[split])]
+        next_observations = self._finished.observations[1, torch.from_numpy(positions[split])]
         rollout.final_observations.flatten(0, 1)[torch.from_numpy(cells[split])] = next_observations
 
-    def _keep(self, places: NDArray[np.int64]) -> None:
-        """Removes all finished steps but those at ``places``."""
-        self._size = len(places)
-        self._origins[: self._size] = self._origins[places]
+    def _keep(self, positions: NDArray[np.int64]) -> None:
+        """Removes all finished steps from the queue, except those at ``positions``."""
+        self._size = len(positions)
+        self._origins[: self._size] = self._origins[positions]
         for finished in _tensors(self._finished):
-            finished[:, : self._size] = finished[:, torch.from_numpy(places)]
+            finished[:, : self._size] = finished[:, torch.from_numpy(positions)]
 
 
 def _tensors(rollout: Rollout) -> list[Tensor]:

@@ -9,11 +9,12 @@ from torch import Tensor
 
 from tests.rl.marks import agent_for
 from tests.rl.rollouts import categorical
-from zpala.rl.algorithms.a2c import A2C, DRAWS, A2CLoss, A2CSettings, a2c_loss
+from zpala.rl.algorithms.a2c import A2C, A2CLoss, A2CSettings, a2c_loss
 from zpala.rl.environments.action_spaces import Discrete
 from zpala.rl.environments.stepping import EnvironmentSpec
 from zpala.rl.learning.algorithm import learn_from
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
+from zpala.rl.learning.policy_gradient import DRAWS
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import build_network
 from zpala.rl.rollout import Rollout

@@ -287,7 +287,7 @@ def test_random_streams_and_target_continue_from_the_local_state() -> None:
         vector.copy_(first.optimizer.state[name])
     second.load_local_state({name: tensor.clone() for name, tensor in first.local_state().items()})
     second.replay = copy.deepcopy(first.replay)
-    second._owed = first._owed
+    second._steps_due = first._steps_due
     rollouts = [going_on(agent, last, 7) for agent in (first, second)]
     assert torch.equal(rollouts[0].actions, rollouts[1].actions)
     found = [agent.update(rollout, 1e-2, 0.5) for agent, rollout in zip((first, second), rollouts, strict=True)]

@@ -11,12 +11,13 @@ import torch
 from tests.rl.marks import agent_for
 from tests.rl.q_agents import q_agent, small_network
 from tests.rl.rollouts import assert_views, spec
-from zpala.rl.algorithms.a2c import A2C, A2CSettings, PolicyGradient
+from zpala.rl.algorithms.a2c import A2C, A2CSettings
 from zpala.rl.algorithms.nstep_q import NStepQ, NStepQSettings
 from zpala.rl.algorithms.ppo import PPO, PPOSettings
 from zpala.rl.environments.make import make_environments
 from zpala.rl.learning.algorithm import learn_from
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
+from zpala.rl.learning.policy_gradient import PolicyGradient
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import build_network
 from zpala.rl.rollout import Rollout

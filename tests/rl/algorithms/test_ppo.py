@@ -119,14 +119,14 @@ def test_every_valid_step_is_used_once_per_epoch(size: int, minibatches: int, pa
     rollout.valid.fill_(True)
     rollout.valid[4, 1] = rollout.valid[7, 2] = False
     seen: list[torch.Tensor] = []
-    learn, sizes_padded = agent._learn, set()
+    learn, sizes_padded = agent._gradient, set()
 
     def watch(minibatch: Minibatch, fixed: Fixed) -> torch.Tensor:
-        sizes_padded.add(len(minibatch.chosen))
-        seen.append(fixed["observations"].flatten(0, 1)[minibatch.chosen[minibatch.valid]])
+        sizes_padded.add(len(minibatch.indices))
+        seen.append(fixed["observations"].flatten(0, 1)[minibatch.indices[minibatch.valid]])
         return learn(minibatch, fixed)
 
-    agent._learn = watch  # type: ignore[method-assign]
+    agent._gradient = watch  # type: ignore[method-assign]
     averaged: list[int] = []
     agent.average = lambda: averaged.append(agent.optimizer.steps)
     statistics = agent.update(rollout, 1e-3, 0.0)

@@ -222,7 +222,7 @@ def test_random_streams_and_target_continue_from_the_local_state(droq: bool) -> 
         vector.copy_(first.optimizer.state[name])
     second.optimizer.steps = first.optimizer.steps
     second.load_local_state({name: tensor.clone() for name, tensor in first.local_state().items()})
-    second.replay, second._owed = copy.deepcopy(first.replay), first._owed
+    second.replay, second._steps_due = copy.deepcopy(first.replay), first._steps_due
     rollouts = [going_on(agent, last, 7) for agent in (first, second)]
     assert torch.equal(rollouts[0].actions, rollouts[1].actions)
     found = [agent.update(rollout, 1e-2, 0.5) for agent, rollout in zip((first, second), rollouts, strict=True)]

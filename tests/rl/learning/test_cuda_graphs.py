@@ -21,7 +21,7 @@ from zpala.rl.algorithms.sac import SAC, SACSettings
 from zpala.rl.environments.action_spaces import Box
 from zpala.rl.environments.stepping import EnvironmentSpec
 from zpala.rl.learning.algorithm import Algorithm, Executor, Fixed, learn_from
-from zpala.rl.learning.cuda_graphs import MOST_SHAPES, WARM_UP, CudaRecorder, Graphs
+from zpala.rl.learning.cuda_graphs import SHAPES_MAX, WARM_UP_RUNS, CudaRecorder, Graphs
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import build_network
@@ -31,7 +31,7 @@ CPU = torch.device("cpu")
 STEPS, ENVS, GROUPS, UPDATES = 4, 6, ((0, 3), (3, 6)), 10
 BOX = EnvironmentSpec("test", (3,), spec().observation_dtype, Box((-1.0, -2.0), (1.0, 2.0)), 1, False, "test")
 IMAGES = spec((4, 36, 36), "uint8", 3)
-A2C_FUNCTIONS = {"PolicyGradient._act", "PolicyGradient._values", "A2C._learn"}
+A2C_FUNCTIONS = {"PolicyGradient._act", "PolicyGradient._values", "A2C._gradient"}
 # Class and settings of an algorithm, environment, options of the network, and the functions that graphs record.
 Case = tuple[type[Algorithm], Any, EnvironmentSpec, dict[str, Any], set[str]]
 CASES: dict[str, Case] = {
@@ -63,28 +63,28 @@ CASES: dict[str, Case] = {
         PPOSettings(epochs=3, minibatch_size=8, clip_range=(0.2, 0.0), gae_lambda=0.95),
         spec(),
         {},
-        {"PolicyGradient._act", "PolicyGradient._values", "PPO._look_back", "PPO._learn"},
+        {"PolicyGradient._act", "PolicyGradient._values", "PPO._gae_returns", "PPO._gradient"},
     ),
     "ppo squashed": (
         PPO,
         PPOSettings(epochs=3, minibatch_size=8, target_kl=0.002),
         BOX,
         {"squash_actions": True},
-        {"PolicyGradient._act", "PolicyGradient._values", "PPO._look_back", "PPO._learn"},
+        {"PolicyGradient._act", "PolicyGradient._values", "PPO._gae_returns", "PPO._gradient"},
     ),
     "ppo lstm": (
         PPO,
         PPOSettings(epochs=2, minibatch_size=8, clip_range=(0.2, 0.0)),
         spec(),
         {"core": "lstm", "core_size": 8},
-        {"PolicyGradient._act", "PolicyGradient._values", "PPO._look_back", "PPO._learn_sequences"},
+        {"PolicyGradient._act", "PolicyGradient._values", "PPO._gae_returns", "PPO._lstm_gradient"},
     ),
     "nstep_q images": (
         NStepQ,
         NStepQSettings(target_update_steps=3),
         IMAGES,
         {"channels_last": True, "dueling": True},
-        {"QLearning._act", "NStepQ._bootstrap", "NStepQ._learn"},
+        {"NStepQ._act", "NStepQ._bootstrap", "NStepQ._gradient"},
     ),
     "a2c resnet": (
         A2C,
@@ -93,15 +93,15 @@ CASES: dict[str, Case] = {
         {"name": "impala_resnet"},
         A2C_FUNCTIONS,
     ),
-    "nstep_q": (NStepQ, NStepQSettings(target_update_steps=3), spec(), {}, {"QLearning._act", "NStepQ._bootstrap", "NStepQ._learn"}),
+    "nstep_q": (NStepQ, NStepQSettings(target_update_steps=3), spec(), {}, {"NStepQ._act", "NStepQ._bootstrap", "NStepQ._gradient"}),
     "dqn": (
         DQN,
         DQNSettings(capacity=600, learning_starts=30, batch_size=8, prioritized=True, target_update_steps=5),
         spec(),
         {"dueling": True},
-        {"QLearning._act", "DQN._descent"},
+        {"DQN._act", "DQN._gradient"},
     ),
-    "sac": (SAC, SACSettings(capacity=600, learning_starts=30, batch_size=8, train_frequency=4.0), BOX, {}, {"SAC._act", "SAC._descent"}),
+    "sac": (SAC, SACSettings(capacity=600, learning_starts=30, batch_size=8, train_frequency=4.0), BOX, {}, {"SAC._act", "SAC._gradient"}),
 }
 
 
@@ -232,17 +232,17 @@ def graphs() -> Graphs:
 
 def test_every_run_counts_once_whether_it_warms_up_is_recorded_or_replayed(graphs: Graphs) -> None:
     counting = Counting()
-    for number in range(1, WARM_UP + 5):
+    for number in range(1, WARM_UP_RUNS + 5):
         assert graphs.run(counting.add, Pair(torch.ones(2), None), {}).item() == 2.0 * number
         assert counting.total.item() == 2.0 * number
-    assert counting.asked == WARM_UP + 1
+    assert counting.asked == WARM_UP_RUNS + 1
     assert graphs.recorded == {"Counting.add": 1}
 
 
 def test_another_shape_and_an_empty_place_are_other_recordings(graphs: Graphs) -> None:
     counting = Counting()
     total = 0.0
-    for number in range(WARM_UP + 3):
+    for number in range(WARM_UP_RUNS + 3):
         for inputs in (Pair(torch.ones(2), None), Pair(torch.ones(3), None), Pair(torch.ones(3), torch.full((1,), float(number)))):
             total += float(inputs.x.sum())
             wanted = total if inputs.y is None else total + number
@@ -253,7 +253,7 @@ def test_another_shape_and_an_empty_place_are_other_recordings(graphs: Graphs) -
 def test_inputs_are_left_alone_and_may_be_anything_that_fits(graphs: Graphs) -> None:
     counting = Counting()
     x = torch.arange(12.0).view(3, 4)
-    for _ in range(WARM_UP + 2):
+    for _ in range(WARM_UP_RUNS + 2):
         before = counting.total.item()
         graphs.run(counting.add, Pair(x[:, 1], None), {})  # not contiguous
         assert counting.total.item() == before + 1.0 + 5.0 + 9.0
@@ -263,18 +263,18 @@ def test_inputs_are_left_alone_and_may_be_anything_that_fits(graphs: Graphs) -> 
 def test_a_fixed_tensor_that_moved_is_not_read_at_its_old_place(graphs: Graphs) -> None:
     counting = Counting()
     first, second = torch.zeros(2), torch.full((2,), 5.0)
-    for _ in range(WARM_UP + 2):
+    for _ in range(WARM_UP_RUNS + 2):
         graphs.run(counting.read, Pair(torch.ones(2), None), {"offset": first})
     first += 1.0  # what lies there is read anew
     assert graphs.run(counting.read, Pair(torch.ones(2), None), {"offset": first}).tolist() == [2.0, 2.0]
-    for _ in range(WARM_UP + 2):
+    for _ in range(WARM_UP_RUNS + 2):
         assert graphs.run(counting.read, Pair(torch.ones(2), None), {"offset": second}).tolist() == [6.0, 6.0]
 
 
 def test_what_cannot_be_recorded_runs_eagerly_and_says_so_once(graphs: Graphs, caplog: pytest.LogCaptureFixture) -> None:
     counting = Counting()
     with caplog.at_level(logging.WARNING, logger="zpala"):
-        for number in range(1, WARM_UP + 5):
+        for number in range(1, WARM_UP_RUNS + 5):
             assert graphs.run(counting.look, Pair(torch.tensor([-1.0, 3.0]), None), {}).tolist() == [3.0]
             assert counting.total.item() == 2.0 * number
             graphs.run(counting.look, Pair(torch.ones(number + 2), None), {})
@@ -294,11 +294,11 @@ def test_a_mistake_of_the_function_is_no_fallback(graphs: Graphs) -> None:
 def test_too_many_shapes_run_eagerly_and_the_known_ones_are_replayed(graphs: Graphs, caplog: pytest.LogCaptureFixture) -> None:
     counting = Counting()
     total = 0
-    for _ in range(WARM_UP + 2):
-        for size in range(1, MOST_SHAPES + 10):
+    for _ in range(WARM_UP_RUNS + 2):
+        for size in range(1, SHAPES_MAX + 10):
             total += size
             assert graphs.run(counting.add, Pair(torch.ones(size), None), {}).item() == total
-    assert graphs.recorded == {"Counting.add": MOST_SHAPES}
+    assert graphs.recorded == {"Counting.add": SHAPES_MAX}
     assert [record.getMessage() for record in caplog.records] == [
         "Counting.add has inputs of more than 32 shapes: further ones run without a CUDA graph"
     ]

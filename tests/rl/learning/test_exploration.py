@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 
-from zpala.rl.learning.exploration import EpsilonGreedy, deal, explored
+from zpala.rl.learning.exploration import EpsilonGreedy, assign_final_epsilons, epsilon_greedy_actions
 from zpala.rl.learning.hyperparameters import value_at
 from zpala.system.user_code.objects import name_of
 
@@ -22,16 +22,16 @@ def test_epsilons_are_dealt_in_their_shares() -> None:
     for num_envs in (1, 2, 3, 5, 10, 16, 33):
         totals = dict.fromkeys(PAPER, 0)
         for node in range(600):
-            dealt = deal(FINALS, num_envs, seed=node)
+            dealt = assign_final_epsilons(FINALS, num_envs, seed=node)
             assert len(dealt) == num_envs
             for final, share in PAPER.items():
                 assert math.floor(share * num_envs - 1e-9) <= dealt.count(final) <= math.ceil(share * num_envs + 1e-9)
                 totals[final] += dealt.count(final)
         for final, share in PAPER.items():
             assert totals[final] / (600 * num_envs) == pytest.approx(share, abs=0.05)
-    assert deal(FINALS, 10, seed=7) == deal(FINALS, 10, seed=7)
-    assert len({tuple(deal(FINALS, 7, seed=2**62 + node)) for node in range(50)}) > 2
-    assert deal((0.2,), 3, seed=1) == [0.2, 0.2, 0.2]
+    assert assign_final_epsilons(FINALS, 10, seed=7) == assign_final_epsilons(FINALS, 10, seed=7)
+    assert len({tuple(assign_final_epsilons(FINALS, 7, seed=2**62 + node)) for node in range(50)}) > 2
+    assert assign_final_epsilons((0.2,), 3, seed=1) == [0.2, 0.2, 0.2]
 
 
 def test_a_function_gives_all_environments_the_same_epsilon() -> None:
@@ -46,12 +46,12 @@ def test_every_environment_explores_as_often_as_its_epsilon_says() -> None:
     steps, envs = 5_000, 4
     for progress in (0.25, 1.0):
         greedy.begin(steps, envs, progress)
-        epsilons = [value_at((1.0, final, 0.5), progress) for final in deal((0.1, 0.9), envs, 3)]
+        epsilons = [value_at((1.0, final, 0.5), progress) for final in assign_final_epsilons((0.1, 0.9), envs, 3)]
         assert sorted(set(epsilons)) == pytest.approx([0.55, 0.95] if progress == 0.25 else [0.1, 0.9])
         assert greedy.mean_epsilon == pytest.approx(sum(epsilons) / envs)
         values = torch.zeros(envs, 5)
         values[:, 2] = 1.0
-        actions = torch.stack([explored(values, greedy.chance(t, 0, envs)) for t in range(steps)]).numpy()
+        actions = torch.stack([epsilon_greedy_actions(values, greedy.randomness(t, 0, envs)) for t in range(steps)]).numpy()
         for n, epsilon in enumerate(epsilons):
             found = np.bincount(actions[:, n], minlength=5) / steps
             expected = np.full(5, 0.2 * epsilon)
@@ -66,14 +66,14 @@ def test_actions_do_not_depend_on_how_environments_are_grouped() -> None:
         greedy = EpsilonGreedy(FALLING, FINALS, 11, CPU)
         greedy.begin(9, 6, 0.0)
         greedy.begin(9, 6, 0.2)
-        rows = [[explored(values[t, a:b], greedy.chance(t, a, b)) for a, b in itertools.pairwise(cuts)] for t in range(9)]
+        rows = [[epsilon_greedy_actions(values[t, a:b], greedy.randomness(t, a, b)) for a, b in itertools.pairwise(cuts)] for t in range(9)]
         taken.append(torch.stack([torch.cat(row) for row in rows]))
     assert torch.equal(taken[0], taken[1])
     assert torch.equal(taken[0], taken[2])
     assert (taken[0] != values.argmax(-1)).any()
     other = EpsilonGreedy(FALLING, FINALS, 12, CPU)
     other.begin(9, 6, 0.2)
-    assert not torch.equal(taken[0], torch.stack([explored(values[t], other.chance(t, 0, 6)) for t in range(9)]))
+    assert not torch.equal(taken[0], torch.stack([epsilon_greedy_actions(values[t], other.randomness(t, 0, 6)) for t in range(9)]))
 
 
 def test_a_stream_continues_where_its_state_was_taken() -> None:
@@ -84,7 +84,7 @@ def test_a_stream_continues_where_its_state_was_taken() -> None:
     rows = []
     for greedy in (first, second):
         greedy.begin(3, 4, 0.0)
-        rows.append(torch.stack([explored(values, greedy.chance(t, 0, 4)) for t in range(3)]))
+        rows.append(torch.stack([epsilon_greedy_actions(values, greedy.randomness(t, 0, 4)) for t in range(3)]))
     assert torch.equal(rows[0], rows[1])
 
 
@@ -92,5 +92,5 @@ def test_any_action_is_taken_with_the_probability_epsilon() -> None:
     values = torch.zeros(40_000, 4)
     values[:, 1] = 1.0
     chance = torch.rand((2, 40_000), generator=torch.Generator().manual_seed(0))
-    found = np.bincount(explored(values, (chance[0] < 0.4, chance[1])).numpy(), minlength=4) / 40_000
+    found = np.bincount(epsilon_greedy_actions(values, (chance[0] < 0.4, chance[1])).numpy(), minlength=4) / 40_000
     np.testing.assert_allclose(found, [0.1, 0.7, 0.1, 0.1], atol=0.012)

@@ -6,7 +6,7 @@ import torch
 
 from tests.rl.q_agents import small_network
 from tests.rl.rollouts import assert_views
-from zpala.rl.learning.q_learning import TargetNetwork
+from zpala.rl.learning.target_network import TargetNetwork
 from zpala.rl.models.flat_parameters import FlatParameters
 
 

@@ -9,12 +9,13 @@ import torch
 from torch import Tensor, nn
 
 from tests.rl.rollouts import assert_views, spec
-from zpala.rl.algorithms.a2c import A2C, STATES, VALUES, A2CSettings, PolicyGradient
+from zpala.rl.algorithms.a2c import A2C, A2CSettings
 from zpala.rl.algorithms.ppo import PPO, Minibatch, PPOSettings
 from zpala.rl.environments.make import make_environments
 from zpala.rl.environments.stepping import Environments, EnvironmentSpec
 from zpala.rl.learning.algorithm import Fixed
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
+from zpala.rl.learning.policy_gradient import STATES, VALUES, PolicyGradient
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.lstm import LSTM
 from zpala.rl.models.networks import ActorCritic, Output, build_network
@@ -226,15 +227,15 @@ def test_ppo_learns_from_every_valid_step_once_per_epoch(monkeypatch: pytest.Mon
     valid = rollout.valid.flatten().nonzero().squeeze(-1)
     values = agent._forward(agent._fixed(rollout)).values
     chosen: list[int] = []
-    descent = agent._descent
+    descent = agent._backward
 
     def seen(output: Output, steps: Fixed, minibatch: Minibatch) -> Tensor:
-        cells = torch.arange(20).view(5, 4)[:, minibatch.chosen].flatten()
+        cells = torch.arange(20).view(5, 4)[:, minibatch.indices].flatten()
         torch.testing.assert_close(output.values, values[cells])  # the learning rate is 0: in every epoch
         chosen.extend(cells[minibatch.valid].tolist())
         return descent(output, steps, minibatch)
 
-    monkeypatch.setattr(agent, "_descent", seen)
+    monkeypatch.setattr(agent, "_backward", seen)
     assert agent.update(rollout, 0.0, 0.0).finite
     assert sorted(chosen) == sorted(valid.tolist() * 3)
     assert not rollout.valid.all()
@@ -249,8 +250,8 @@ def test_in_evaluation_a_game_remembers_itself_alone() -> None:
     remembered = []
     for t in range(6):
         agent.choose(observations[t], begins[t], None)
-        assert agent._remembered is not None
-        remembered.append(agent._remembered.clone())
+        assert agent._evaluation_state is not None
+        remembered.append(agent._evaluation_state.clone())
     expected: Mapping[int, list[Tensor]] = {0: list(observations[:, 0]), 1: list(observations[3:, 1])}
     for n, seen in expected.items():
         state = torch.zeros(1, agent.network.state_size)

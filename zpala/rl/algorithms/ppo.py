@@ -1,13 +1,25 @@
-"""Proximal policy optimisation with a clipped objective (Schulman et al. 2017, arXiv 1707.06347, equation 7).
+"""Proximal policy optimisation (PPO) with the clipped objective.
 
-``ppo_loss`` computes the loss; ``PPO`` learns from a rollout in several epochs of minibatches. Details that the paper leaves open follow
-Huang et al. 2022, "The 37 implementation details of proximal policy optimization" (ICLR blog track), with these differences:
+One update:
 
-* The value loss is the mean squared error, without OpenAI's 1/2. It is not clipped by default: Andrychowicz et al. 2021 (arXiv 2006.05990)
-  found that it hurts.
-* Truncated episodes bootstrap from their final observation. Reset steps are in no minibatch.
-* ``target_kl`` stops an update above 1.5 times its value, as stable-baselines3 does.
-* Nodes divide the batch. A node's share of a minibatch is too small for statistics, so it normalises advantages over its rollout.
+1. Collect a rollout with actions that are sampled from the policy (``PolicyGradient.act``). Store
+the log-probability of every action and the value of every observation.
+2. Compute returns and advantages by generalised advantage estimation (GAE).
+3. For ``epochs`` passes, shuffle the rollout and split it into minibatches.
+4. For each minibatch, make one optimiser step on ``ppo_loss``.
+
+The source is Schulman et al. 2017 (arXiv 1707.06347, equation 7). Details that the paper leaves
+open follow Huang et al. 2022, "The 37 implementation details of proximal policy optimization" (ICLR
+blog track), with these differences:
+
+* The value loss is the mean squared error, without OpenAI's factor 1/2. It is not clipped by
+  default, because Andrychowicz et al. 2021 (arXiv 2006.05990) found that clipping hurts.
+* Truncated episodes bootstrap from their final observation. Steps that only reset an environment
+  are in no minibatch.
+* An update stops early when the KL divergence exceeds 1.5 times ``target_kl``, as in
+  stable-baselines3.
+* Several nodes divide the rollout and each minibatch among them. A node's share of a minibatch is
+  too small for statistics, so the node then normalises the advantages over its rollout.
 """
 
 from __future__ import annotations
@@ -23,38 +35,49 @@ from pydantic import Field
 from torch import Tensor
 from torch.nn import functional
 
-from zpala.rl.algorithms.a2c import (
+from zpala.rl.learning.algorithm import Fixed, Statistics
+from zpala.rl.learning.hyperparameters import Schedule, value_at
+from zpala.rl.learning.optimizers import apply_step, backward_and_clip
+from zpala.rl.learning.policy_gradient import (
     BEGINS,
     LOG_PROBABILITIES,
+    OBSERVATIONS,
     STATES_BEFORE,
     VALUES,
     PolicyGradient,
     PolicyGradientSettings,
     explained_variance,
+    normalize_advantages,
 )
-from zpala.rl.learning.algorithm import Fixed, Statistics
-from zpala.rl.learning.hyperparameters import Schedule, value_at
-from zpala.rl.learning.optimizers import apply_step, backward_and_clip
-from zpala.rl.learning.returns import Batch
+from zpala.rl.learning.returns import Batch, discounts, lambda_returns, mean_weights
 from zpala.rl.models.distributions import Evaluated
 from zpala.rl.models.networks import Output
 from zpala.rl.rollout import PerStep, Rollout
 
-# stable-baselines3, ppo.py: an update stops when the approximate KL exceeds this multiple of target_kl
+# An update stops when the approximate KL divergence exceeds this multiple of ``target_kl``. The
+# factor is from ppo.py of stable-baselines3.
 KL_TOLERANCE = 1.5
-STEPS_MIN = 4  # of a divided rollout
-LSTM_STEPS_MIN = 32  # the gradient of an LSTM reaches back only to the beginning of its rollout
-OBSERVATIONS, ACTIONS, RETURNS = "observations", "actions", "returns"
-ADVANTAGES = "advantages"  # in ``fixed``, if they are normalised over the rollout
-# tensors of the rollout in the loss
-LEARNT = ACTIONS, LOG_PROBABILITIES, VALUES, RETURNS, ADVANTAGES
-# of a minibatch: see ``PPOLoss``
-NUMBERS = ("policy_loss", "value_loss", "entropy", "approx_kl", "clip_fraction", "grad_norm")
-KL = NUMBERS.index("approx_kl")
+# Nodes that divide a rollout keep at least this many steps each. An LSTM needs more, because its
+# gradient reaches back only to the beginning of the rollout.
+STEPS_MIN = 4
+LSTM_STEPS_MIN = 32
+
+# Names of the tensors [T, N, ...] from which minibatches are taken.
+ACTIONS = "actions"
+RETURNS = "returns"
+ADVANTAGES = "advantages"  # exists only if the advantages are normalised over the rollout
+LOSS_INPUTS = ACTIONS, LOG_PROBABILITIES, VALUES, RETURNS, ADVANTAGES
+
+# Names of the statistics of one minibatch: the terms of ``PPOLoss``, then the gradient's norm.
+STATISTICS = ("policy_loss", "value_loss", "entropy", "approx_kl", "clip_fraction", "grad_norm")
 
 
 class PPOSettings(PolicyGradientSettings):
-    """Defaults: stable-baselines3's PPO, with its 2,048 env_steps per rollout from 16 environments."""
+    """Settings of PPO.
+
+    The defaults are those of stable-baselines3. Its 2,048 env_steps per rollout come from 16
+    environments here.
+    """
 
     name: str = "ppo"
     num_steps: int = 128
@@ -66,7 +89,8 @@ class PPOSettings(PolicyGradientSettings):
     minibatch_size: int = Field(
         64,
         ge=1,
-        description="Approximate env_steps per optimiser step; a rollout is split into equal parts.",
+        description="Approximate env_steps per optimiser step; "
+        "a rollout is split into equal parts.",
     )
     clip_range: Schedule = Field(
         0.2,
@@ -82,15 +106,259 @@ class PPOSettings(PolicyGradientSettings):
     )
 
 
+class Minibatch(NamedTuple):
+    """Selects the B steps of the rollout from which one optimiser step learns.
+
+    B depends only on the size of the rollout, so that few CUDA graphs have to be recorded.
+
+    Attributes:
+        indices: Indices i64[B] into the flattened rollout. With an LSTM, they are the indices
+            i64[C] of environments whose T steps are all used, and B = T * C.
+        valid: Which steps count, bool[B]. It is false for padding and for steps that only reset.
+        clip_range: The current value of a scheduled clip range, as a f32 scalar. It is None if the
+            setting is a constant.
+    """
+
+    indices: Tensor
+    valid: Tensor
+    clip_range: Tensor | None
+
+
+class PPO(PolicyGradient):
+    """Proximal policy optimisation, which learns from each rollout in epochs of minibatches.
+
+    Nodes average all parameters. Each node keeps its own optimiser state and random generator.
+    ``Algorithm`` describes the constructor's arguments.
+
+    Example:
+        ```python
+        class MyPPO(zpala.PPO):
+            class Settings(zpala.PPOSettings):
+                epochs: int = 4
+        ```
+    """
+
+    Settings = PPOSettings
+    settings: PPOSettings
+
+    def per_step(self) -> dict[str, PerStep]:
+        """Makes ``act`` store the old log-probabilities and the old values in the rollout."""
+        return {**super().per_step(), LOG_PROBABILITIES: PerStep(), VALUES: PerStep()}
+
+    def update(self, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
+        """Makes ``epochs`` passes over the rollout, with one optimiser step per minibatch.
+
+        Returns:
+            The means of the losses and other statistics over the minibatches that were used.
+            ``minibatches`` is their number.
+        """
+        settings = self.settings
+        if not rollout.valid.any():
+            return Statistics(True, {})
+
+        # Compute the returns once, from the old values. ``fixed`` holds the rollout on the device.
+        batch = self._batch(rollout)
+        fixed = dict(self._fixed(rollout))
+        returns, explained_on_device = self.executor.run(self._gae_returns, batch, fixed)
+        explained = float(explained_on_device)
+        fixed[RETURNS] = self.executor.hold(RETURNS, returns)
+        fixed[ACTIONS] = self.executor.hold(ACTIONS, batch.actions)
+        if self.share < 1.0 and settings.normalize_advantage:
+            # This node has only a share of each minibatch, so it normalises over the rollout.
+            weights = mean_weights(self._to_device(batch.valid).flatten())
+            advantages = normalize_advantages((returns - fixed[VALUES]).flatten(), weights)
+            fixed[ADVANTAGES] = self.executor.hold(ADVANTAGES, advantages.view_as(returns))
+
+        # Early stopping uses the mean KL of as many shares as make up one whole minibatch.
+        recent_kls: deque[float] = deque(maxlen=round(1.0 / self.share))
+        gradient = self._lstm_gradient if self.network.state_size else self._gradient
+        sums = dict.fromkeys(STATISTICS, 0.0)
+        num_minibatches = 0
+        finite = True
+        for minibatch in self._minibatches(rollout, progress):
+            results = self.executor.learn(gradient, minibatch, fixed).tolist()
+            _, grad_norm, *loss_terms = results
+            statistics = dict(zip(STATISTICS, (*loss_terms, grad_norm), strict=True))
+
+            if settings.target_kl is not None:
+                recent_kls.append(statistics["approx_kl"])
+                if fmean(recent_kls) > KL_TOLERANCE * settings.target_kl:
+                    break
+
+            finite = apply_step(results, self.flat, self.optimizer, learning_rate)
+            num_minibatches += 1
+            for name, number in statistics.items():
+                sums[name] += number
+            if not finite:
+                break
+            self.average()  # averages the parameters with other nodes
+
+        means = {}
+        if num_minibatches:
+            means = {name: total / num_minibatches for name, total in sums.items()}
+        return Statistics(
+            finite,
+            {**means, "explained_variance": explained, "minibatches": float(num_minibatches)},
+        )
+
+    def _gae_returns(self, batch: Batch, fixed: Fixed) -> tuple[Tensor, Tensor]:
+        """Returns the value targets f32[T, N], and the explained variance of the old values.
+
+        The targets minus the old values are the advantages of GAE.
+        """
+        old_values = fixed[VALUES]
+        returns = lambda_returns(
+            batch.rewards,
+            discounts(batch.terminated, batch.truncated, self.settings.gamma),
+            old_values,
+            batch.final_values,
+            batch.bootstrap_values,
+            self.settings.gae_lambda,
+        )
+        return returns, explained_variance(old_values, returns, batch.valid)
+
+    def _minibatches(self, rollout: Rollout, progress: float) -> Iterator[Minibatch]:
+        """Yields the minibatches of all epochs. Every epoch shuffles the rollout again."""
+        settings = self.settings
+        clip_range = None
+        if not isinstance(settings.clip_range, int | float):
+            clip_range = torch.tensor(value_at(settings.clip_range, progress), dtype=torch.float32)
+        if self.network.state_size:
+            shuffle = self._shuffle_environments
+            valid_steps = self._to_device(rollout.valid)
+        else:
+            shuffle = self._shuffle_steps
+            # The valid steps are found on the CPU, because Python needs their number.
+            valid_steps = self._to_device(rollout.valid.flatten().nonzero().squeeze(-1))
+        for _ in range(settings.epochs):
+            for indices, valid in shuffle(valid_steps, rollout):
+                yield Minibatch(indices, valid, clip_range)
+
+    def _shuffle_steps(
+        self, valid_steps: Tensor, rollout: Rollout
+    ) -> Iterator[tuple[Tensor, Tensor]]:
+        """Yields the indices and masks of one epoch's minibatches, which are nearly equally large.
+
+        Each minibatch is padded to the size that it would have if all steps were valid.
+
+        Args:
+            valid_steps: Indices i64[V] of the valid steps in the flattened rollout.
+            rollout: The rollout to learn from.
+        """
+        size = math.ceil(rollout.valid.numel() / self._minibatches_per_epoch(rollout))
+        order = torch.randperm(len(valid_steps), generator=self._generator, device=self.device)
+        shuffled = valid_steps[order]
+        positions = torch.arange(size, device=self.device)
+        all_valid = positions < size
+        if self.share < 1.0:
+            # Nodes that make equally many optimiser steps end their updates together, and so begin
+            # their rollouts together.
+            count = min(self._minibatches_per_epoch(rollout), len(valid_steps))
+        else:
+            count = math.ceil(len(valid_steps) / size)
+        for indices in shuffled.tensor_split(count):
+            length = indices.numel()
+            if length == size:
+                yield indices, all_valid
+            else:
+                yield functional.pad(indices, (0, size - length)), positions < length
+
+    def _shuffle_environments(
+        self, valid_steps: Tensor, rollout: Rollout
+    ) -> Iterator[tuple[Tensor, Tensor]]:
+        """Yields the indices and masks of one epoch's minibatches for a network with an LSTM.
+
+        Such a minibatch has all steps of one or more environments.
+
+        Args:
+            valid_steps: Which steps of the rollout are valid, bool[T, N].
+            rollout: The rollout to learn from.
+        """
+        num_envs = rollout.num_envs
+        order = torch.randperm(num_envs, generator=self._generator, device=self.device)
+        for columns in order.tensor_split(min(self._minibatches_per_epoch(rollout), num_envs)):
+            yield columns, valid_steps[:, columns].flatten()
+
+    def _minibatches_per_epoch(self, rollout: Rollout) -> int:
+        """Returns the number of minibatches in an epoch, whatever the number of nodes."""
+        num_steps = self.settings.num_steps if self.share < 1.0 else rollout.num_steps
+        return max(1, round(num_steps * rollout.num_envs / self.settings.minibatch_size))
+
+    def _gradient(self, minibatch: Minibatch, fixed: Fixed) -> Tensor:
+        """Runs the network on a minibatch of single steps, then calls ``_backward``."""
+        indices = minibatch.indices
+        # ``index_select`` copies whole rows, whereas indexing would copy images byte by byte.
+        output = self.network(fixed[OBSERVATIONS].flatten(0, 1).index_select(0, indices))
+        steps = {name: fixed[name].flatten(0, 1)[indices] for name in LOSS_INPUTS if name in fixed}
+        return self._backward(output, steps, minibatch)
+
+    def _lstm_gradient(self, minibatch: Minibatch, fixed: Fixed) -> Tensor:
+        """Runs a recurrent network on a minibatch of sequences, then calls ``_backward``."""
+        columns = minibatch.indices
+        output = self.network.unroll(
+            fixed[OBSERVATIONS][:, columns],
+            fixed[BEGINS][:, columns],
+            fixed[STATES_BEFORE][:, columns],
+        )
+        steps = {
+            name: fixed[name][:, columns].flatten(0, 1) for name in LOSS_INPUTS if name in fixed
+        }
+        return self._backward(output, steps, minibatch)
+
+    def _backward(self, output: Output, steps: Fixed, minibatch: Minibatch) -> Tensor:
+        """Computes the loss and its gradient. Returns the result of ``backward_and_clip``.
+
+        Args:
+            output: The network's output for the minibatch.
+            steps: The minibatch's tensors [B, ...], by the names in ``LOSS_INPUTS``.
+            minibatch: The mask of valid steps, and the clip range.
+        """
+        settings = self.settings
+        clip_range: float | Tensor | None = minibatch.clip_range
+        if clip_range is None:
+            clip_range = value_at(settings.clip_range, 0.0)
+        loss = ppo_loss(
+            self.policy.evaluate(output.policy, steps[ACTIONS]),
+            output.values,
+            steps[LOG_PROBABILITIES],
+            steps[VALUES],
+            steps[RETURNS],
+            minibatch.valid,
+            clip_range=clip_range,
+            clip_range_values=settings.clip_range_values,
+            entropy_coefficient=self._entropy_coefficient,
+            value_coefficient=settings.value_coefficient,
+            normalize_advantage=settings.normalize_advantage,
+            advantages=steps.get(ADVANTAGES),
+        )
+        # Unlike A2C, PPO clips the gradient to the same norm with any number of nodes.
+        return backward_and_clip(self.flat, loss.total, settings.max_grad_norm, loss[1:])
+
+    def shortest_rollout(self) -> int | None:
+        """Returns the fewest steps that a rollout keeps when several nodes divide it.
+
+        Returns:
+            About twice the horizon of the advantages, which is 1 / (1 - gamma lambda). A subclass
+            with its own ``update``, or without ``SUPPORTS_UNEVEN_STEPS``, gets None: its rollouts
+            are not divided.
+        """
+        if not self.SUPPORTS_UNEVEN_STEPS or type(self).update is not PPO.update:
+            return None
+        settings = self.settings
+        horizon = 1.0 / max(1.0 - settings.gamma * settings.gae_lambda, 1.0 / settings.num_steps)
+        steps_min = LSTM_STEPS_MIN if self.network.state_size else STEPS_MIN
+        return max(math.floor(2.0 * horizon), steps_min)
+
+
 class PPOLoss(NamedTuple):
-    """Scalars f32; ``total`` carries the graph."""
+    """PPO's total loss, its three terms and two diagnostics, all f32 scalars."""
 
     total: Tensor
     policy: Tensor
     value: Tensor
     entropy: Tensor
-    approx_kl: Tensor
-    clip_fraction: Tensor
+    approx_kl: Tensor  # an estimate of the KL divergence between the old and the new policy
+    clip_fraction: Tensor  # the share of steps whose ratio is outside the clip range
 
 
 def ppo_loss(
@@ -108,229 +376,53 @@ def ppo_loss(
     normalize_advantage: bool = False,
     advantages: Tensor | None = None,
 ) -> PPOLoss:
-    """total = -mean(min(ratio A, clip(ratio) A)) + value_coefficient mean((R - V)^2) - entropy_coefficient mean(H(pi(.|s))), valid steps.
+    """Computes PPO's loss as a mean over the valid steps of a minibatch.
 
-    ratio = pi(a|s) / pi_old(a|s), clip(ratio) = ratio limited to [1 - clip_range, 1 + clip_range], A = R - V_old, normalised to mean 0 and
-    (population) standard deviation 1 with ``normalize_advantage``. With ``clip_range_values`` the squared error is the larger one of V and
-    of V limited to [V_old - clip_range_values, V_old + clip_range_values].
+        total = -mean(min(ratio A, clip(ratio) A)) + value_coefficient mean((R - V)^2)
+                - entropy_coefficient mean(H(pi(.|s)))
+
+    Here ratio = pi(a|s) / pi_old(a|s), and the advantage is A = R - V_old. The minibatch has B >= 1
+    steps. Gradients flow only through ``evaluated`` and ``values``.
 
     Args:
-        evaluated: log pi(a|s) and H(pi(.|s)), f32[B] each, B at least 1.
-        values, old_log_probabilities, old_values, returns: f32[B]; all but ``values`` without a graph.
-        valid: bool[B]; where it is False, the others have any finite values.
-        advantages: f32[B], which replace A as they are.
+        evaluated: The log-probabilities log pi(a|s) and the entropies H(pi(.|s)), f32[B] each.
+        values: The critic's current values V, f32[B].
+        old_log_probabilities: The log-probabilities when the actions were chosen, f32[B].
+        old_values: The values V_old when the actions were chosen, f32[B].
+        returns: The returns R, f32[B].
+        valid: Which steps count, bool[B]. The other tensors must be finite at all steps.
+        clip_range: The ratio is clipped to [1 - clip_range, 1 + clip_range].
+        clip_range_values: If given, V is also clipped to within this distance of V_old. The larger
+            of the two squared errors counts.
+        entropy_coefficient: Weight of the entropy bonus.
+        value_coefficient: Weight of the value loss.
+        normalize_advantage: Whether to scale A to mean 0 and standard deviation 1.
+        advantages: If given, these f32[B] replace A, and are not normalised again.
     """
     log_probabilities, entropies = evaluated
-    weight = _weights(valid)
-    advantage = returns - old_values
-    if advantages is not None:
-        advantage = advantages
-    elif normalize_advantage:
-        advantage = _normalized(advantage, weight)
+    weights = mean_weights(valid)  # torch.dot(x, weights) is the mean of x over the valid steps
+    if advantages is None:
+        advantages = returns - old_values
+        if normalize_advantage:
+            advantages = normalize_advantages(advantages, weights)
+
     log_ratio = log_probabilities - old_log_probabilities
     ratio = log_ratio.exp()
     low: Any = 1.0 - clip_range
     high: Any = 1.0 + clip_range
-    policy = -torch.dot(torch.min(ratio * advantage, ratio.clamp(low, high) * advantage), weight)
-    squares = (returns - values).square()
+    objective = torch.min(ratio * advantages, ratio.clamp(low, high) * advantages)
+    policy_loss = -torch.dot(objective, weights)
+
+    squared_errors = (returns - values).square()
     if clip_range_values is not None:
-        limited = old_values + (values - old_values).clamp(-clip_range_values, clip_range_values)
-        squares = torch.max(squares, (returns - limited).square())
-    value = torch.dot(squares, weight)
-    entropy = torch.dot(entropies, weight)
+        change = (values - old_values).clamp(-clip_range_values, clip_range_values)
+        clipped_values = old_values + change
+        squared_errors = torch.max(squared_errors, (returns - clipped_values).square())
+    value_loss = torch.dot(squared_errors, weights)
+
+    entropy = torch.dot(entropies, weights)
     with torch.no_grad():
-        approx_kl = torch.dot(ratio - 1.0 - log_ratio, weight)
-        clip_fraction = torch.dot(((ratio - 1.0).abs() > clip_range).float(), weight)
-    total = policy + value_coefficient * value - entropy_coefficient * entropy
-    return PPOLoss(total, policy, value, entropy, approx_kl, clip_fraction)
-
-
-def _weights(valid: Tensor) -> Tensor:
-    """Returns the weights f32[B] of a mean over the steps that are ``valid`` bool[B]."""
-    weight = valid.to(torch.float32)
-    return weight / weight.sum().clamp_(min=1.0)
-
-
-def _normalized(advantage: Tensor, weight: Tensor) -> Tensor:
-    if len(advantage) == 1:  # a single one would become 0
-        return advantage
-    advantage = advantage - torch.dot(advantage, weight)
-    return advantage / (torch.dot(advantage.square(), weight).sqrt() + 1e-8)
-
-
-class Minibatch(NamedTuple):
-    """Steps to learn from. Their number B depends only on the rollout's size, so that few CUDA graphs are recorded."""
-
-    # i64[B], cells of the flattened rollout; of a recurrent network i64[C], environments with all T steps, B = T * C
-    chosen: Tensor
-    valid: Tensor  # bool[B], False: a reset step, or padding
-    clip_range: Tensor | None  # f32 scalar; None: that of the settings
-
-
-class PPO(PolicyGradient):
-    """Several epochs of minibatches per rollout. Averaged: all parameters. Local: the optimiser's state, the random stream.
-
-    The rollout has the log-probability of every action and the value of every observation, as computed in ``act``.
-    """
-
-    Settings = PPOSettings
-    settings: PPOSettings
-
-    def per_step(self) -> dict[str, PerStep]:
-        return {**super().per_step(), LOG_PROBABILITIES: PerStep(), VALUES: PerStep()}
-
-    def shortest_rollout(self) -> int | None:
-        """Returns about twice the horizon of the advantages, 1 / (1 - gamma lambda). A subclass with its own loop gets None."""
-        if not self.SUPPORTS_UNEVEN_STEPS or type(self).update is not PPO.update:
-            return None
-        horizon = 1.0 / max(
-            1.0 - self.settings.gamma * self.settings.gae_lambda, 1.0 / self.settings.num_steps
-        )
-        return max(
-            math.floor(2.0 * horizon), LSTM_STEPS_MIN if self.network.state_size else STEPS_MIN
-        )
-
-    def update(self, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
-        """``epochs`` passes over the valid steps of the rollout.
-
-        The statistics are means over the minibatches that were used; ``minibatches`` counts them.
-        """
-        settings = self.settings
-        if not rollout.valid.any():
-            return Statistics(True, {})
-        batch, fixed = self._batch(rollout), self._fixed(rollout)
-        returns, variance = self.executor.run(self._look_back, batch, fixed)
-        explained = float(variance)
-        fixed = {
-            **fixed,
-            RETURNS: self.executor.hold(RETURNS, returns),
-            ACTIONS: self.executor.hold(ACTIONS, batch.actions),
-        }
-        if self.share < 1.0 and settings.normalize_advantage:
-            advantages = _normalized(
-                (returns - fixed[VALUES]).flatten(), _weights(self._move(batch.valid).flatten())
-            )
-            fixed[ADVANTAGES] = self.executor.hold(ADVANTAGES, advantages.view_as(returns))
-        clip_range = None
-        if not isinstance(settings.clip_range, int | float):
-            clip_range = torch.tensor(value_at(settings.clip_range, progress), dtype=torch.float32)
-        sums, used, finite = [0.0] * len(NUMBERS), 0, True
-        # together they have the steps of a whole minibatch
-        divergences: deque[float] = deque(maxlen=round(1.0 / self.share))
-        for found in self._gradients(rollout, clip_range, fixed):
-            _, grad_norm, *numbers = found
-            divergences.append(numbers[KL])
-            if (
-                settings.target_kl is not None
-                and fmean(divergences) > KL_TOLERANCE * settings.target_kl
-            ):
-                break
-            finite = apply_step(found, self.flat, self.optimizer, learning_rate)
-            sums, used = [a + b for a, b in zip(sums, (*numbers, grad_norm), strict=True)], used + 1
-            if not finite:
-                break
-            self.average()
-        means = (
-            {name: total / used for name, total in zip(NUMBERS, sums, strict=True)} if used else {}
-        )
-        return Statistics(
-            finite, {**means, "explained_variance": explained, "minibatches": float(used)}
-        )
-
-    def _look_back(self, batch: Batch, fixed: Fixed) -> tuple[Tensor, Tensor]:
-        """The returns f32[T, N], and the explained variance of the old values."""
-        returns = self._returns(batch, fixed[VALUES])
-        return returns, explained_variance(fixed[VALUES], returns, batch.valid)
-
-    def _gradients(
-        self, rollout: Rollout, clip_range: Tensor | None, fixed: Fixed
-    ) -> Iterator[list[float]]:
-        """Computes the gradient of every minibatch, in ``epochs`` random orders; yields the results of ``backward_and_clip``.
-
-        Args:
-            fixed: the rollout on the device, [T, N, ...] each.
-        """
-        recurrent = self.network.state_size > 0
-        split, learn = (
-            (self._environments, self._learn_sequences) if recurrent else (self._steps, self._learn)
-        )
-        # on the host, which needs their number
-        valid = rollout.valid if recurrent else rollout.valid.flatten().nonzero().squeeze(-1)
-        valid = self._move(valid)
-        for _ in range(self.settings.epochs):
-            for chosen, learnt in split(valid, rollout):
-                yield self.executor.learn(
-                    learn, Minibatch(chosen, learnt, clip_range), fixed
-                ).tolist()
-
-    def _steps(self, valid: Tensor, rollout: Rollout) -> Iterator[tuple[Tensor, Tensor]]:
-        """One epoch: the cells ``valid`` i64[V] in nearly equal parts, padded to the size that they have in a rollout without resets."""
-        size = math.ceil(rollout.valid.numel() / self._parts(rollout))
-        order = valid[torch.randperm(len(valid), generator=self._generator, device=self.device)]
-        places = torch.arange(size, device=self.device)
-        everywhere = places < size
-        parts = math.ceil(len(valid) / size)
-        # nodes that make equally many steps end their updates together, and so begin their rollouts together
-        if self.share < 1.0:
-            parts = min(self._parts(rollout), len(valid))
-        for part in order.tensor_split(parts):
-            length = part.numel()
-            if length == size:
-                yield part, everywhere
-            else:
-                yield functional.pad(part, (0, size - length)), places < length
-
-    def _environments(self, valid: Tensor, rollout: Rollout) -> Iterator[tuple[Tensor, Tensor]]:
-        """One epoch of a recurrent network: a minibatch is the whole rollout of some environments, at least of one."""
-        envs = valid.shape[1]
-        order = torch.randperm(envs, generator=self._generator, device=self.device)
-        for columns in order.tensor_split(min(self._parts(rollout), envs)):
-            yield columns, valid[:, columns].flatten()
-
-    def _parts(self, rollout: Rollout) -> int:
-        """Returns the number of minibatches in an epoch, which doesn't depend on the number of nodes."""
-        num_steps = self.settings.num_steps if self.share < 1.0 else rollout.num_steps
-        return max(1, round(num_steps * rollout.num_envs / self.settings.minibatch_size))
-
-    def _learn(self, minibatch: Minibatch, fixed: Fixed) -> Tensor:
-        # Whole rows: indexing would copy byte by byte.
-        output = self.network(fixed[OBSERVATIONS].flatten(0, 1).index_select(0, minibatch.chosen))
-        steps = {
-            name: fixed[name].flatten(0, 1)[minibatch.chosen] for name in LEARNT if name in fixed
-        }
-        return self._descent(output, steps, minibatch)
-
-    def _learn_sequences(self, minibatch: Minibatch, fixed: Fixed) -> Tensor:
-        columns = minibatch.chosen
-        output = self.network.unroll(
-            fixed[OBSERVATIONS][:, columns],
-            fixed[BEGINS][:, columns],
-            fixed[STATES_BEFORE][:, columns],
-        )
-        return self._descent(
-            output,
-            {name: fixed[name][:, columns].flatten(0, 1) for name in LEARNT if name in fixed},
-            minibatch,
-        )
-
-    def _descent(self, output: Output, steps: Fixed, minibatch: Minibatch) -> Tensor:
-        """The gradient, and the result of ``backward_and_clip`` with the statistics, from the network's output for ``steps`` [B, ...]."""
-        settings = self.settings
-        loss = ppo_loss(
-            self.policy.evaluate(output.policy, steps[ACTIONS]),
-            output.values,
-            steps[LOG_PROBABILITIES],
-            steps[VALUES],
-            steps[RETURNS],
-            minibatch.valid,
-            clip_range=value_at(settings.clip_range, 0.0)
-            if minibatch.clip_range is None
-            else minibatch.clip_range,
-            clip_range_values=settings.clip_range_values,
-            entropy_coefficient=self._entropy_coefficient,
-            value_coefficient=settings.value_coefficient,
-            normalize_advantage=settings.normalize_advantage,
-            advantages=steps.get(ADVANTAGES),
-        )
-        # the same with more nodes
-        return backward_and_clip(self.flat, loss.total, settings.max_grad_norm, loss[1:])
+        approx_kl = torch.dot(ratio - 1.0 - log_ratio, weights)
+        clip_fraction = torch.dot(((ratio - 1.0).abs() > clip_range).float(), weights)
+    total = policy_loss + value_coefficient * value_loss - entropy_coefficient * entropy
+    return PPOLoss(total, policy_loss, value_loss, entropy, approx_kl, clip_fraction)

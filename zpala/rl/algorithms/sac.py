@@ -1,10 +1,20 @@
-"""Soft actor-critic with two critics and an automatic temperature (Haarnoja et al. 2018, arXiv 1812.05905).
+"""Soft actor-critic (SAC) with two critics and an automatically tuned temperature.
 
-The policy maximises return plus temperature times entropy. One optimiser step updates policy, critics and temperature, each with the
-gradient of its own loss. There is no initial phase of random actions, because the initial policy is almost uniform between the bounds.
+The policy maximises the return plus the temperature times its entropy. Every step of an environment
+goes into the replay buffer. After ``learning_starts`` env_steps, the base class ``OffPolicy`` calls
+``SAC._learn`` at least once per ``train_frequency`` env_steps. One such call does this:
 
-DroQ (Hiraoka et al. 2022, arXiv 2110.02034) makes many steps per env_step. It is SAC with ``network.critic_layer_norm``,
-``critic_dropout``, ``policy_delay`` and ``policy_value``; the preset sac-droq sets them.
+1. Sample a batch of transitions from the replay buffer.
+2. Compute the losses of the critics, the policy and the temperature.
+3. Make one optimiser step, in which each of the three gets the gradient of its own loss.
+4. Move the target critics a little towards the critics.
+
+The source is Haarnoja et al. 2018 (arXiv 1812.05905). There is no initial phase of random actions,
+because the initial policy is almost uniform between the bounds.
+
+DroQ (Hiraoka et al. 2022, arXiv 2110.02034) makes many optimiser steps per env_step. It is SAC with
+``network.critic_layer_norm``, ``critic_dropout``, ``policy_delay`` and ``policy_value``, which the
+preset sac-droq sets.
 """
 
 from __future__ import annotations
@@ -21,9 +31,9 @@ from torch.func import functional_call
 from zpala.rl.learning.algorithm import Fixed
 from zpala.rl.learning.hyperparameters import Schedule
 from zpala.rl.learning.off_policy import OffPolicy, ReplaySettings
-from zpala.rl.learning.optimizers import Delay, Optimizer, backward_and_clip
-from zpala.rl.learning.q_learning import TargetAlgorithm, TargetNetwork
+from zpala.rl.learning.optimizers import Delay, Optimizer, apply_step, backward_and_clip
 from zpala.rl.learning.replay_buffer import Replay
+from zpala.rl.learning.target_network import TargetNetwork
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import Heads, Network, TwinCritics
 from zpala.rl.rollout import Rollout
@@ -32,13 +42,16 @@ MASK_OFFSETS = 2**16  # number of different dropout masks
 
 
 class SACSettings(ReplaySettings):
-    """Defaults: stable-baselines3's SAC, except for 16 env_steps between two averages."""
+    """Settings of SAC.
+
+    The defaults are those of stable-baselines3, except that a rollout has 16 env_steps.
+    """
 
     name: str = "sac"
     num_steps: int = 16
     lr: Schedule = 3e-4
     optimizer_epsilon: float = 1e-8
-    max_grad_norm: float = 1e6  # not clipped
+    max_grad_norm: float = 1e6  # so large that gradients are not clipped
     capacity: int = 1_000_000
     batch_size: int = 256
     train_frequency: float = 1.0
@@ -48,7 +61,8 @@ class SACSettings(ReplaySettings):
         0.005,
         gt=0,
         le=1,
-        description="Soft-update factor of the target critics (tau), applied at every optimiser step.",
+        description="Soft-update factor of the target critics (tau), "
+        "applied at every optimiser step.",
     )
     policy_delay: int = Field(
         1,
@@ -57,7 +71,8 @@ class SACSettings(ReplaySettings):
     )
     policy_value: Literal["min", "mean"] = Field(
         "min",
-        description="The policy maximises the smaller one of the two critics' values, or their mean. Targets always use the smaller.",
+        description="The policy maximises the smaller one of the two critics' values, "
+        "or their mean. Targets always use the smaller.",
     )
     critic_dropout: float = Field(
         0.0,
@@ -69,36 +84,49 @@ class SACSettings(ReplaySettings):
         1.0,
         gt=0,
         allow_inf_nan=False,
-        description="Weight of the entropy at the start of a run; the temperature is learned from then on.",
+        description="Weight of the entropy at the start of a run; "
+        "the temperature is learned from then on.",
     )
 
 
 class DropoutMasks:
-    """Random masks for both critics on ``device``. An element is 0 with the probability ``rate``, and 1 / (1 - rate) otherwise.
+    """Provides random dropout masks for both critics.
 
-    On a CPU, drawing every element anew takes half as long as the critics' pass. So a mask is a window, at a random offset, of one
-    longer sequence. The sequence is the same in every run, so that checkpoints don't need it.
+    On a CPU, drawing every element anew takes half as long as the critics' pass. So a mask is a
+    window, at a random offset, of one longer sequence. The sequence is the same in every run, so
+    that checkpoints don't need it.
+
+    Args:
+        rate: The probability that an element is 0. The other elements are 1 / (1 - rate).
+        largest_batch: The largest batch size that ``draw`` will get.
+        units: Number of hidden units in one critic.
+        device: The device of the masks.
     """
 
     def __init__(self, rate: float, largest_batch: int, units: int, device: torch.device) -> None:
         self._units = units
         length = 2 * largest_batch * units + MASK_OFFSETS
-        uniform = torch.rand(
-            length, generator=torch.Generator().manual_seed(0), dtype=torch.float32
-        )
-        self._sequence = (
-            torch.full_like(uniform, 1.0 / (1.0 - rate)).where(uniform >= rate, 0.0).to(device)
-        )
+        generator = torch.Generator().manual_seed(0)
+        uniform = torch.rand(length, generator=generator, dtype=torch.float32)
+        scales = torch.full_like(uniform, 1.0 / (1.0 - rate))
+        self._sequence = scales.where(uniform >= rate, 0.0).to(device)
 
     def draw(self, batch_size: int, generator: torch.Generator) -> Tensor:
-        """Returns a mask f32[2, batch_size, units], which must not be changed. ``generator`` is one of the CPU."""
+        """Returns a mask f32[2, batch_size, units], which the caller must not change.
+
+        ``generator`` must be a CPU generator.
+        """
         shape = (2, batch_size, self._units)
         offset = int(torch.randint(MASK_OFFSETS, (), generator=generator))
         return self._sequence[offset : offset + math.prod(shape)].view(shape)
 
 
 class StepInputs(NamedTuple):
-    """The batch and the random numbers of one optimiser step. For the first six, see ``Transitions``."""
+    """The batch and the random numbers of one optimiser step.
+
+    ``Transitions`` describes the first six fields. The last three are the dropout masks for the
+    three passes through the critics (see ``TwinMLP.forward``), or None without dropout.
+    """
 
     observations: Tensor
     actions: Tensor
@@ -106,27 +134,43 @@ class StepInputs(NamedTuple):
     next_observations: Tensor
     terminated: Tensor
     discounts: Tensor
-    noise: Tensor  # f32[2, B, D], for the actions in the observations and in the next observations
-    target_dropout: Tensor | None  # the masks of the critics' three passes; see ``TwinMLP.forward``
+    noise: Tensor  # f32[2, B, D], samples actions for the observations and the next ones
+    target_dropout: Tensor | None
     critic_dropout: Tensor | None
     actor_dropout: Tensor | None
 
 
-class SAC(OffPolicy, TargetAlgorithm):
-    """Several optimiser steps per rollout. Averaged: policy, critics, temperature. Local: target critics, replay, optimiser's state,
-    random streams.
+class SAC(OffPolicy):
+    """Soft actor-critic, which learns continuous actions from a replay buffer.
 
-    ``critic_loss`` and ``actor_loss`` are those of the paper's equations 5 and 9, ``mean_q`` is the value of the actions taken.
+    Nodes average the policy, the critics and the temperature. Each node keeps its own target
+    critics, replay buffer, optimiser state and random generators. ``Algorithm`` describes the
+    constructor's arguments.
+
+    Among the statistics, ``critic_loss`` and ``actor_loss`` are the paper's equations 5 and 9, and
+    ``mean_q`` is the mean value of the actions taken.
+
+    Attributes:
+        policy: The distribution over actions, whose parameters are the network's outputs.
+        target: The target network of the two critics.
+
+    Example:
+        ```python
+        class MySAC(zpala.SAC):
+            class Settings(zpala.SACSettings):
+                batch_size: int = 512
+        ```
     """
 
     HEADS: ClassVar[Heads] = "twin_critics"
     SUPPORTS_SQUASHING = True
     SUPPORTS_UNEVEN_STEPS = True
+    # These are the defaults of stable-baselines3's SAC.
     DEFAULTS: ClassVar[Mapping[str, object]] = {
         "environment.num_envs": 1,
         "network.hidden_sizes": [256, 256],
         "network.activation": "relu",
-    }  # stable-baselines3
+    }
     NUMBERS = ("grad_norm", "critic_loss", "mean_q", "actor_loss", "entropy", "temperature")
     Settings = SACSettings
     settings: SACSettings
@@ -142,63 +186,77 @@ class SAC(OffPolicy, TargetAlgorithm):
         seed: int,
     ) -> None:
         super().__init__(network, flat, optimizer, settings, seed=seed)
+        critics = self.network.critics
         self.policy = self.network.distribution
-        self.target = TargetNetwork(self.network.critics, flat, 1, settings.target_update_weight)
-        self._generator = self._streams["generator"] = torch.Generator(self.device).manual_seed(
-            seed
+        self.target = TargetNetwork(
+            critics, flat, update_steps=1, update_weight=settings.target_update_weight
         )
-        # a trained network, as in an evaluation, keeps its temperature
+        self._generator = torch.Generator(self.device).manual_seed(seed)
+        self._streams["generator"] = self._generator
+        # A network that is trained already, as in an evaluation, keeps its temperature.
         if self.network.log_temperature.item() == 0.0:
             self.network.log_temperature.detach().fill_(math.log(settings.initial_temperature))
-        # the critics come last in the vector
-        optimizer.delay = Delay(flat.span(self.network.critics).start, settings.policy_delay)
-        units = sum(self.network.critics.mlp.hidden_sizes)
-        self._masks = (
-            DropoutMasks(settings.critic_dropout, settings.batch_size, units, self.device)
-            if settings.critic_dropout
-            else None
-        )
+        # The critics come last in the flat vector, so the delay applies to all other parameters.
+        optimizer.delay = Delay(flat.span(critics).start, settings.policy_delay)
+        self._dropout_masks: DropoutMasks | None = None
+        if settings.critic_dropout:
+            units = sum(critics.mlp.hidden_sizes)
+            self._dropout_masks = DropoutMasks(
+                settings.critic_dropout, settings.batch_size, units, self.device
+            )
+
+    # Acting
 
     def begin(self, rollout: Rollout, progress: float) -> None:
-        """Draws the noise of the whole rollout: actions don't depend on how the environments are grouped."""
+        """Draws the random numbers for the whole rollout.
+
+        Drawing them at once makes the actions independent of how the environments are grouped.
+        """
         shape = (rollout.num_steps, rollout.num_envs, *self.policy.noise_shape)
         self._noise = torch.empty(shape, dtype=torch.float32, device=self.device)
         self.policy.fill(self._noise, self._generator)
 
     def act(self, rollout: Rollout, t: int, start: int, stop: int) -> Tensor:
+        """Samples actions from the policy."""
         with self._acting(rollout, t, start, stop):
-            return self.executor.act(
-                self._act,
-                (self._observation(rollout, t, start, stop), self._noise[t, start:stop]),
-                {},
-            )
+            observations = self._observation(rollout, t, start, stop)
+            return self.executor.act(self._act, (observations, self._noise[t, start:stop]), {})
+
+    def _act(self, inputs: tuple[Tensor, Tensor], fixed: Fixed) -> Tensor:
+        observations, noise = inputs
+        return self.policy.actions(self.policy.draw(self.network.policies(observations), noise))
 
     @torch.inference_mode()
     def choose(
         self, observations: Tensor, begins: Tensor, sampler: torch.Generator | None
     ) -> Tensor:
-        return self.policy.choose(self.network.policies(self._move(observations)).cpu(), sampler)
+        """Returns deterministic actions for evaluation, or samples them with ``sampler``."""
+        outputs = self.network.policies(self._to_device(observations))
+        return self.policy.choose(outputs.cpu(), sampler)
 
-    def _act(self, inputs: tuple[Tensor, Tensor], fixed: Fixed) -> Tensor:
-        observation, noise = inputs
-        return self.policy.actions(self.policy.draw(self.network.policies(observation), noise))
+    # Learning
 
     def _learn(
         self, replay: Replay, learning_rate: float, progress: float
     ) -> tuple[bool, list[float]]:
+        """Makes one optimiser step. Returns whether it was finite, and its statistics."""
         learns_policy = self.optimizer.steps % self.settings.policy_delay == 0
-        descent = self._descent if learns_policy else self._critic_descent
-        found: list[float] = self.executor.learn(descent, self._step_inputs(replay), {}).tolist()
-        return self._step(found, learning_rate), found[1:]
+        gradient = self._gradient if learns_policy else self._critic_gradient
+        results: list[float] = self.executor.learn(gradient, self._step_inputs(replay), {}).tolist()
+        finite = apply_step(results, self.flat, self.optimizer, learning_rate)
+        if finite:
+            self.target.count_step()  # moves the target critics towards the critics
+        return finite, results[1:]
 
     def _step_inputs(self, replay: Replay) -> StepInputs:
-        batch = self._drawn(replay)
+        """Samples a batch, and draws all random numbers that its losses need."""
+        batch = self._sample_batch(replay)
         size = len(batch.rewards)
         noise = torch.empty((2, size, *self.policy.noise_shape), dtype=torch.float32)
-        self.policy.fill(noise, self._draws)
-        masks = [
-            None if self._masks is None else self._masks.draw(size, self._draws) for _ in range(3)
-        ]
+        self.policy.fill(noise, self._batch_generator)
+        masks: list[Tensor | None] = [None, None, None]
+        if self._dropout_masks is not None:
+            masks = [self._dropout_masks.draw(size, self._batch_generator) for _ in range(3)]
         return StepInputs(
             batch.observations,
             batch.actions,
@@ -210,64 +268,73 @@ class SAC(OffPolicy, TargetAlgorithm):
             *masks,
         )
 
-    def _critic_descent(self, inputs: StepInputs, fixed: Fixed) -> Tensor:
-        """Computes the gradient of the critics alone. Returns the result of ``backward_and_clip``."""
-        features = self.network.critics.features(self.network.critic_inputs(inputs.observations))
-        critic_loss, mean_q = self._critic_loss(inputs, features)
-        return backward_and_clip(
-            self.flat, critic_loss, self.settings.max_grad_norm, (critic_loss, mean_q)
-        )
-
-    def _descent(self, inputs: StepInputs, fixed: Fixed) -> Tensor:
-        """Computes the gradient of critics, policy and temperature. Returns the result of ``backward_and_clip``."""
+    def _gradient(self, inputs: StepInputs, fixed: Fixed) -> Tensor:
+        """Computes the gradient of all three losses. Returns ``backward_and_clip``'s result."""
         features = self.network.critics.features(self.network.critic_inputs(inputs.observations))
         critic_loss, mean_q = self._critic_loss(inputs, features)
         actor_loss, entropy = self._actor_loss(inputs, features.detach())
         target_entropy = -inputs.actions.shape[-1]
         temperature_loss = self.network.log_temperature.squeeze() * (entropy - target_entropy)
-        numbers = (critic_loss, mean_q, actor_loss, entropy, self._temperature())
-        return backward_and_clip(
-            self.flat,
-            critic_loss + actor_loss + temperature_loss,
-            self.settings.max_grad_norm,
-            numbers,
-        )
+        statistics = (critic_loss, mean_q, actor_loss, entropy, self._temperature())
+        total = critic_loss + actor_loss + temperature_loss
+        return backward_and_clip(self.flat, total, self.settings.max_grad_norm, statistics)
+
+    def _critic_gradient(self, inputs: StepInputs, fixed: Fixed) -> Tensor:
+        """Computes the gradient of the critics alone. Returns ``backward_and_clip``'s result."""
+        features = self.network.critics.features(self.network.critic_inputs(inputs.observations))
+        critic_loss, mean_q = self._critic_loss(inputs, features)
+        statistics = (critic_loss, mean_q)
+        return backward_and_clip(self.flat, critic_loss, self.settings.max_grad_norm, statistics)
 
     def _critic_loss(self, inputs: StepInputs, features: Tensor) -> tuple[Tensor, Tensor]:
         """Returns the sum of both critics' losses, and their mean value of the actions taken."""
         with torch.no_grad():
-            next_actions, log_probabilities = self._sample(
+            next_actions, log_probabilities = self._sample_actions(
                 inputs.next_observations, inputs.noise[1]
             )
-            next_values = self.target(
-                self.network.critic_inputs(inputs.next_observations),
-                next_actions,
-                inputs.target_dropout,
-            )
-            soft_values = next_values.amin(0) - self._temperature() * log_probabilities
-            targets = inputs.rewards + inputs.discounts * soft_values.masked_fill(
-                inputs.terminated, 0.0
-            )
-        values = self.network.critics.mlp(
-            features, self.policy.bounds.in_units(inputs.actions), inputs.critic_dropout
-        )
-        return 0.5 * (values - targets).square().mean(-1).sum(), values.detach().mean()
+            next_inputs = self.network.critic_inputs(inputs.next_observations)
+            next_q_values = self.target(next_inputs, next_actions, inputs.target_dropout)
+            soft_values = next_q_values.amin(0) - self._temperature() * log_probabilities
+            soft_values = soft_values.masked_fill(inputs.terminated, 0.0)
+            targets = inputs.rewards + inputs.discounts * soft_values
+        actions = self.policy.bounds.in_units(inputs.actions)
+        q_values = self.network.critics.mlp(features, actions, inputs.critic_dropout)  # f32[2, B]
+        loss = 0.5 * (q_values - targets).square().mean(-1).sum()
+        return loss, q_values.detach().mean()
 
     def _actor_loss(self, inputs: StepInputs, features: Tensor) -> tuple[Tensor, Tensor]:
-        """Returns the policy's loss and its entropy. The gradient passes through the critics, but skips their parameters."""
-        actions, log_probabilities = self._sample(inputs.observations, inputs.noise[0])
-        mlp = self.network.critics.mlp
-        constants = {name: parameter.detach() for name, parameter in mlp.named_parameters()}
-        values = functional_call(
-            mlp, constants, (features, actions, inputs.actor_dropout), tie_weights=False
-        )
-        value = values.amin(0) if self.settings.policy_value == "min" else values.mean(0)
-        return (
-            self._temperature() * log_probabilities - value
-        ).mean(), -log_probabilities.detach().mean()
+        """Returns the policy's loss and its entropy.
 
-    def _sample(self, observations: Tensor, noise: Tensor) -> tuple[Tensor, Tensor]:
+        The gradient passes through the critics to the actions, but not to the critics' parameters.
+        """
+        actions, log_probabilities = self._sample_actions(inputs.observations, inputs.noise[0])
+        critics = self.network.critics.mlp
+        detached = {name: parameter.detach() for name, parameter in critics.named_parameters()}
+        critic_inputs = (features, actions, inputs.actor_dropout)
+        q_values = functional_call(critics, detached, critic_inputs, tie_weights=False)
+        values = q_values.amin(0) if self.settings.policy_value == "min" else q_values.mean(0)
+        loss = (self._temperature() * log_probabilities - values).mean()
+        entropy = -log_probabilities.detach().mean()
+        return loss, entropy
+
+    def _sample_actions(self, observations: Tensor, noise: Tensor) -> tuple[Tensor, Tensor]:
+        """Returns sampled actions, scaled to [-1, 1], and their log-probabilities."""
         return self.policy.sample_in_units(self.network.policies(observations), noise)
 
     def _temperature(self) -> Tensor:
         return self.network.log_temperature.detach().squeeze().exp()
+
+    # The target network when a node joins or resumes
+
+    def adopted(self) -> None:
+        """Copies the parameters that came from another node to the target network."""
+        self.target.copy()
+
+    def local_state(self) -> Mapping[str, Tensor]:
+        """Returns the node's own state for a checkpoint, including the target network."""
+        return {**super().local_state(), **self.target.state()}
+
+    def load_local_state(self, state: Mapping[str, Tensor]) -> None:
+        """Loads a result of ``local_state``."""
+        super().load_local_state(state)
+        self.target.load_state(state)

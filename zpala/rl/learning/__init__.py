@@ -1,1 +1,1 @@
-"""The parts that algorithms share: their base classes, returns, optimisers, exploration and the replay buffer."""
+"""The parts that algorithms share: base classes, returns, optimisers and the replay buffer."""

@@ -1,32 +1,33 @@
-"""The interface between the learner and a learning algorithm. ``registry.ALGORITHMS`` has zpala's own.
+"""The interface between the learner and a learning algorithm.
 
-One turn of the loop (``node/learner.py``, which knows no algorithm by name) is one update:
+The learner (``node/learner.py``) knows no algorithm by name. It calls ``start_run`` before a new
+run, and then repeats this update:
 
     algorithm.begin(rollout, progress)
     for every step t, for every actor's environments [start, stop):
         rollout.set_actions(t, start, stop, algorithm.act(rollout, t, start, stop))
     statistics = learn_from(algorithm, rollout, learning_rate, progress)  # calls algorithm.update
-    gossip averages the parameters, or replaces them by another node's: then algorithm.adopted()
+    average the parameters with peers, or copy a peer's and call algorithm.adopted()
 
-With workers and ``SUPPORTS_UNEVEN_STEPS``, no environment waits for another. Then ``begin`` and ``act`` get a rollout of one row, again
-for every batch of actions, and ``update`` gets a rollout that is assembled from those steps (``step_queue.py``). Such an algorithm keeps
-everything that belongs to a step or an environment in ``rollout.extra``, and expects that some actions were chosen before the last update.
+``start_run``, ``learn_from`` and the optimiser apply the settings that all algorithms share:
+``clip_rewards``, ``max_grad_norm``, ``normalize_observations`` and ``freeze``.
 
-``start_run`` comes before the first turn of a new run. These two functions and the optimiser carry out the settings that all algorithms
-share: ``clip_rewards``, ``max_grad_norm``, ``normalize_observations`` and ``freeze``.
+With worker processes and ``SUPPORTS_UNEVEN_STEPS``, no environment waits for another. Then
+``begin`` and ``act`` get a rollout of one row, again for every batch of actions. ``update`` gets a
+rollout that is assembled from those steps (``step_queue.py``).
 
-The learner's thread alone uses it; environments step and gossip averages between these calls. State:
+Only the learner's thread uses the algorithm. Environments step, and parameters are averaged,
+between its calls. The algorithm owns all state that outlives an update:
 
-=============================  =====================================================================================================
-``flat.parameters``            averaged with the neighbours between ``update`` and ``begin``; nothing else is
-``optimizer.state``, ``steps`` local; a node that joins takes them over with the parameters
-``local_state()``              local and in checkpoints: a target network, a random stream. ``adopted``: its parameters were replaced
-``replay_state()``             local: a replay buffer, kept in one checkpoint only
-``per_step()``                 for one rollout: values that ``act`` computes and ``update`` needs
-=============================  =====================================================================================================
+* ``flat.parameters`` are averaged with peers between ``update`` and ``begin``. Nothing else is.
+* ``optimizer.state`` and ``optimizer.steps`` stay on the node. A node that joins the run copies
+  them together with the parameters.
+* ``local_state()``, such as a target network or a random generator, stays on the node and is in
+  every checkpoint.
+* ``replay_state()``, the replay buffer, stays on the node and is kept in one checkpoint only.
 
-The algorithm owns all state that outlives an update. ``act`` gets the columns of the rollout, so environments can differ, for example in
-their exploration rate.
+The tensors of ``per_step()`` last for one rollout: ``act`` computes them, and ``update`` needs
+them.
 """
 
 from __future__ import annotations
@@ -50,18 +51,26 @@ from zpala.rl.rollout import PerStep, Rollout
 
 Inputs = TypeVar("Inputs", bound=tuple[Tensor | None, ...])
 Outputs = TypeVar("Outputs")
+# Tensors by name that stay at the same address on the device between calls; see ``Executor``.
 Fixed = Mapping[str, Tensor]
 
-_STATISTICS = "observation_statistics"
+_NORMALIZER_KEY = "observation_statistics"
 
 
 @dataclass(frozen=True, slots=True)
 class Statistics:
-    """Statistics of one update.
+    """The result of one update of an algorithm.
 
     Attributes:
-        finite: False if a loss or gradient was not finite. That optimiser step was skipped, and the node stops.
-        named: logged as ``losses/<name>``. A number that is not known is left out, or nan.
+        finite: False if a loss or gradient was not finite. That optimiser step was skipped, and the
+            node stops.
+        named: Numbers that are logged as ``losses/<name>``. Leave out a number that is not known,
+            or give nan.
+
+    Example:
+        ```python
+        return zpala.Statistics(True, {"policy_loss": loss.item()})
+        ```
     """
 
     finite: bool
@@ -69,18 +78,23 @@ class Statistics:
 
 
 class Executor:
-    """Runs an algorithm's functions on its device: this one directly, ``Graphs`` as CUDA graphs, and ``Compiler`` as compiled code.
+    """Runs an algorithm's tensor functions on its device.
 
-    A function that can be recorded once and replayed
+    This class simply calls them. Its subclass ``Graphs`` replays them as CUDA graphs, and
+    ``Compiler`` runs them as compiled code. So a function must be one that can be recorded once and
+    replayed:
 
-    * reads only its arguments and tensors with a constant address (parameters, gradients, a target network);
-    * writes only such tensors: a counter on the host would count only once;
-    * draws no random numbers, reads no tensor's value on the host, and has no shape that depends on one.
+    * It reads only its arguments and tensors with a constant address, such as parameters, gradients
+      and a target network.
+    * It writes only such tensors. A counter in Python would count only once.
+    * It draws no random numbers, reads no tensor's value in Python, and has no shape that depends
+      on such a value.
 
-    Algorithms do everything else outside of it: values of truncated episodes, and the optimiser step, which needs a finite gradient.
+    Algorithms do everything else outside these functions. Examples are the values of truncated
+    episodes, and the optimiser step, which first needs to know that the gradient is finite.
 
     Attributes:
-        acting_batches_vary: ``act`` gets batches of many sizes.
+        acting_batches_vary: Whether ``act`` gets batches of many different sizes.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -90,80 +104,130 @@ class Executor:
     def run(
         self, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed
     ) -> Outputs:
-        """``function(inputs, fixed)`` with the inputs moved to the device. The result is valid until the executor is used again.
+        """Calls ``function(inputs, fixed)`` after moving the inputs to the device.
 
         Args:
-            inputs: a tuple of tensors on any device; None where there is none.
-            fixed: tensors on the device. A graph is recorded again when one has moved.
+            function: A function that follows the rules of this class.
+            inputs: A tuple of tensors on any device. Elements may be None.
+            fixed: Tensors on the device. If one changes its address, the graph is recorded again.
+
+        Returns:
+            The function's result, which is valid until the executor is used again.
         """
         moved = [
-            None if each is None else each.to(self._device, non_blocking=True) for each in inputs
+            None if tensor is None else tensor.to(self._device, non_blocking=True)
+            for tensor in inputs
         ]
-        return function(rebuilt(inputs, moved), fixed)
+        return function(same_tuple_type(inputs, moved), fixed)
 
     def act(
         self, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed
     ) -> Outputs:
-        """Does the same as ``run`` for the function that chooses actions, which may be compiled. It must write no tensor."""
+        """Runs the function that chooses actions. It may be compiled, and must write no tensor."""
         return self.run(function, inputs, fixed)
 
     def learn(
         self, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed
     ) -> Outputs:
-        """Does the same as ``run`` for a function that computes a gradient, which may be compiled. It must write only the gradient."""
+        """Runs a function that computes a gradient.
+
+        The function may be compiled, and must write no tensor but the gradient.
+        """
         return self.run(function, inputs, fixed)
 
     def hold(self, name: str, tensor: Tensor) -> Tensor:
-        """``tensor`` on the device, for ``fixed``. Its address is always the same for the same name and shape."""
+        """Returns ``tensor`` on the device, for use in ``fixed``.
+
+        With CUDA graphs, the result always has the same address for the same name and shape.
+        """
         return tensor.to(self._device, non_blocking=True)
 
 
-def rebuilt(inputs: Inputs, tensors: list[Tensor | None]) -> Inputs:
-    """``tensors`` as a tuple of the type of ``inputs``."""
-    kind: Any = type(inputs)
-    return cast(Inputs, kind._make(tensors) if hasattr(kind, "_make") else kind(tensors))
+def same_tuple_type(inputs: Inputs, tensors: list[Tensor | None]) -> Inputs:
+    """Returns ``tensors`` in a tuple of the same type as ``inputs``."""
+    tuple_type: Any = type(inputs)
+    if hasattr(tuple_type, "_make"):  # a NamedTuple
+        return cast(Inputs, tuple_type._make(tensors))
+    return cast(Inputs, tuple_type(tensors))
 
 
 class Algorithm(ABC):
-    """Chooses actions for a rollout and learns from it.
+    """The base class of learning algorithms, which choose actions and learn from rollouts.
+
+    A subclass defines ``act``, ``update`` and ``choose``. The other methods are optional. In the
+    shapes, T is the number of steps in a rollout, N the number of environments, and B a batch size.
 
     Args:
-        network: its parameters are views of ``flat``, on the same device.
-        flat: the parameters that nodes average.
-        optimizer: for the vectors of ``flat``.
-        settings: an instance of the class's ``Settings``. With a field ``scale_with_nodes`` that is true, the learning rate follows the
-            number of live nodes.
-        seed: of the algorithm's random numbers, different on every node (``seeding.torch_seed``).
+        network: The neural network. Its parameters are views of ``flat``, on the same device.
+        flat: All parameters in one vector, which nodes average, and their gradients.
+        optimizer: The optimiser for the vectors of ``flat``.
+        settings: An instance of the class's ``Settings``. If it has a field ``scale_with_nodes``
+            that is true, the learning rate follows the number of live nodes.
+        seed: The seed for the algorithm's random numbers. It differs on every node.
+
     Attributes:
-        executor: can be replaced before the first rollout.
-        reuse_activations: keep the activations of acting for learning (``models.activation_cache``) instead of a second forward pass.
-            The gradients are the same. Can be set before the first rollout.
+        HEADS: The outputs that the network needs: "actor_critic", "action_values" or
+            "twin_critics".
+        SUPPORTS_LSTM: Set it if the algorithm passes an LSTM's state to ``ActorCritic.step`` and
+            ``ActorCritic.unroll``.
+        SUPPORTS_SQUASHING: Set it if the algorithm acts with ``distribution.actions(draws)`` and
+            learns from the draws.
+        SUPPORTS_UNEVEN_STEPS: Set it so that fast environments needn't wait for slow ones.
+            ``begin`` and ``act`` then get rollouts of one step. The algorithm must keep all data
+            about a step or an environment in ``rollout.extra``, and accept actions that were chosen
+            before the last update. A subclass that overrides ``begin`` or ``act`` must set it
+            again.
+        LEARNS_MEANWHILE: Set it if ``learn_meanwhile`` makes optimiser steps.
+        ONE_STEP: Set it if an update is one optimiser step. The algorithm can then reuse the
+            activations from acting, and nodes divide ``num_envs`` among them.
+        Settings: The class that describes the table ``[algorithm]`` of the run file.
+        DEFAULTS: Defaults for settings in other tables, such as ``{"environment.num_envs": 1}``.
+        device: The device of the network.
+        executor: Runs the tensor functions of the shipped algorithms. The node may replace it
+            before the first rollout.
+        reuse_activations: Whether learning reuses the activations from acting instead of a second
+            forward pass. The gradients are the same. The node may set it before the first rollout.
         max_grad_norm: The L2 norm to which gradients are clipped, a f32 scalar on the device.
-        average: averages the parameters with peers, and may wait for them. ``update`` may call it after each of its optimiser steps.
-        nodes: With ``scale_with_nodes``, the number of live nodes that divide the run, this one included.
-        share: With a ``shortest_rollout``, this node's share of the run's batch, in (0, 1]. Below 1, the rollout of ``update`` has
-            about that share of ``settings.num_steps``, followed by invalid steps.
+        average: A function that averages the parameters with peers, and may wait for them.
+            ``update`` may call it after each of its optimiser steps.
+        nodes: With ``scale_with_nodes``, the number of live nodes that divide the run, including
+            this one.
+        share: With a ``shortest_rollout``, this node's share of the run's batch, in (0, 1]. Below
+            1, the rollout of ``update`` has about that share of ``settings.num_steps``, followed by
+            invalid steps.
+
+    Example:
+        ``examples/custom_algorithm.py`` has a complete algorithm. This is its outline:
+
+        ```python
+        class Reinforce(zpala.Algorithm):
+            class Settings(zpala.AlgorithmSettings):
+                num_steps: int = 100
+                lr: zpala.Schedule = 0.01
+
+            def act(self, rollout, t, start, stop): ...
+            def update(self, rollout, learning_rate, progress): ...
+            def choose(self, observations, begins, sampler): ...
+        ```
     """
 
-    HEADS: ClassVar[Heads] = "actor_critic"  # the kind of network
-    # it passes the state of an LSTM to ``ActorCritic.step`` and ``unroll``
+    HEADS: ClassVar[Heads] = "actor_critic"
     SUPPORTS_LSTM: ClassVar[bool] = False
-    # it acts with ``distribution.actions(draws)``, and learns from the draws
     SUPPORTS_SQUASHING: ClassVar[bool] = False
-    # see above; a subclass with another ``begin`` or ``act`` must set it again
     SUPPORTS_UNEVEN_STEPS: ClassVar[bool] = False
-    LEARNS_MEANWHILE: ClassVar[bool] = False  # ``learn_meanwhile`` makes optimiser steps
-    # one optimiser step per rollout: it can reuse the activations of acting, and nodes divide num_envs
+    LEARNS_MEANWHILE: ClassVar[bool] = False
     ONE_STEP: ClassVar[bool] = False
-    # the table [algorithm] of the run file
     Settings: ClassVar[type[AlgorithmSettings]] = AlgorithmSettings
-    DEFAULTS: ClassVar[Mapping[str, object]] = {}  # of other sections: {"environment.num_envs": 1}
+    DEFAULTS: ClassVar[Mapping[str, object]] = {}
 
     def __init_subclass__(cls, **arguments: Any) -> None:
         super().__init_subclass__(**arguments)
-        declaring = next(base for base in cls.__mro__ if "SUPPORTS_UNEVEN_STEPS" in vars(base))
+        # An inherited ``SUPPORTS_UNEVEN_STEPS`` says nothing about a new ``begin`` or ``act``.
+        declaring_class = next(
+            base for base in cls.__mro__ if "SUPPORTS_UNEVEN_STEPS" in vars(base)
+        )
         if any(
-            getattr(cls, method) is not getattr(declaring, method, None)
+            getattr(cls, method) is not getattr(declaring_class, method, None)
             for method in ("begin", "act")
         ):
             cls.SUPPORTS_UNEVEN_STEPS = False
@@ -190,118 +254,211 @@ class Algorithm(ABC):
         self.nodes = 1
         self.share = 1.0
         self.reuse_activations = False
-        # of the whole rollout, on a device that is not the CPU
-        self._observations: Tensor | None = None
-        self._acted_on: Rollout | None = None  # the rollout of ``_observations``
-        # random streams, by their names in ``local_state``
+        # On a GPU, ``_observation`` collects its copies here, so that learning needn't copy again.
+        self._device_observations: Tensor | None = None
+        self._copied_rollout: Rollout | None = None  # the rollout that those copies come from
+        # Checkpoints include the state of every random generator that a subclass adds here.
         self._streams: dict[str, torch.Generator] = {}
 
     @classmethod  # noqa: B027 - optional
     def check_memory(
         cls, settings: Any, spec: EnvironmentSpec, num_envs: int, available_bytes: int
     ) -> None:
-        """Raises ConfigError if the algorithm needs more than ``available_bytes``; the text names the field and a value that fits."""
+        """Checks before a run that the algorithm fits into memory.
+
+        Args:
+            settings: The algorithm's settings.
+            spec: The description of the environment's observations and actions.
+            num_envs: Number of environments on this node. Every agent of an environment counts as
+                one.
+            available_bytes: The memory that this node may use.
+
+        Raises:
+            ConfigError: The algorithm needs more memory. The message should name the setting and a
+                value that fits.
+        """
 
     def per_step(self) -> Mapping[str, PerStep]:
-        """Further tensors of the rollout, by name, which only the algorithm uses. They are in ``rollout.extra``."""
+        """Declares further tensors that the rollout stores for every step.
+
+        Returns:
+            The type and shape of each tensor, by name. ``act`` writes them into ``rollout.extra``,
+            and ``update`` reads them there.
+        """
         return {}
 
     def shortest_rollout(self) -> int | None:
-        """Returns the number of steps down to which nodes may divide ``num_steps``, or None if they must not.
+        """Returns the fewest steps that a rollout keeps when several nodes divide ``num_steps``.
 
-        With a number, ``update`` must follow ``share`` and call ``average`` after every optimiser step.
+        None means that nodes must not divide it. With a number, ``update`` must take ``share`` into
+        account, and call ``average`` after every optimiser step.
         """
         return None
 
     def start(self, rollout: Rollout) -> None:  # noqa: B027 - optional
-        """Called once, before a new run; row 0 of ``rollout`` has its first observations. A resumed run has started before."""
+        """Prepares for a new run. It is called once, and not again when the run resumes.
+
+        Args:
+            rollout: The rollout buffer, with the first observations in row 0.
+        """
 
     def begin(self, rollout: Rollout, progress: float) -> None:  # noqa: B027 - optional
-        """A new rollout begins; the parameters may have changed since the last one. ``progress``: of the cluster, in [0, 1]."""
+        """Prepares for a new rollout. The parameters may have changed since the last one.
+
+        Args:
+            rollout: The rollout buffer that is about to be filled.
+            progress: The fraction of the run that all nodes together have completed, in [0, 1].
+        """
 
     def adopted(self) -> None:  # noqa: B027 - optional
-        """The parameters, and the optimiser's state if there was one, have been replaced by another node's.
+        """Reacts after the parameters have been replaced by those of another node.
 
-        Called before ``begin``: when the run starts from another node's parameters, when this node joins late, and when it has diverged and
-        copies another node. Averaging doesn't call it.
+        The optimiser's state was replaced too, if the other node had one. The learner calls this
+        method before ``begin`` in three cases: the run starts from another node's parameters, this
+        node joins late, or it has diverged and copies another node. Ordinary averaging doesn't call
+        it.
         """
 
     @abstractmethod
     def act(self, rollout: Rollout, t: int, start: int, stop: int) -> Tensor:
-        """Chooses actions [stop - start, ...] for observation ``t`` in [0, T) of the environments [start, stop), on any device.
+        """Chooses the training actions of some environments for one step.
 
-        The caller stores them in the rollout. Within one rollout, it asks once for every (t, environment), in ascending order of t.
+        Within a rollout, the learner asks once for every step of every environment, in ascending
+        order of ``t``. The range of environments lets them differ, for example in how much they
+        explore.
+
+        Args:
+            rollout: The rollout buffer. The observations are
+                ``rollout.observations[t, start:stop]``.
+            t: The step, in [0, T).
+            start: Index of the first environment.
+            stop: Index after the last environment.
+
+        Returns:
+            The actions [stop - start, ...] on any device. The caller stores them in the rollout.
         """
 
     def learn_meanwhile(
         self, env_steps: int, learning_rate: float, progress: float, time_left: Callable[[], float]
     ) -> bool:
-        """Makes optimiser steps while environments step. Only called with ``LEARNS_MEANWHILE``, and not with ``run.deterministic``.
+        """Makes optimiser steps while the environments step.
+
+        The learner calls it only with ``LEARNS_MEANWHILE``, and never with ``run.deterministic``.
 
         Args:
-            env_steps: of the present rollout so far.
-            time_left: seconds until the environments have probably stepped; at most 0 when they have.
-        Returns: False if a loss or gradient was not finite.
+            env_steps: Number of env_steps in the current rollout so far.
+            learning_rate: The current learning rate.
+            progress: The fraction of the run that all nodes together have completed.
+            time_left: Returns the estimated seconds until the environments have stepped, and at
+                most 0 once they have.
+
+        Returns:
+            False if a loss or gradient was not finite.
         """
         return True
 
     @abstractmethod
     def update(self, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
-        """Learns from a full rollout, with any number of optimiser steps. Steps whose gradient is not finite must be skipped.
+        """Learns from a full rollout, with any number of optimiser steps.
 
-        Steps with ``rollout.valid`` False are resets, crashes or absent agents: don't learn from them.
+        An optimiser step whose gradient is not finite must be skipped.
+
+        Args:
+            rollout: The collected steps. Don't learn from those where ``rollout.valid`` is false:
+                they are resets, crashes or absent agents.
+            learning_rate: The learning rate to pass to ``optimizer.step``.
+            progress: The fraction of the run that all nodes together have completed, in [0, 1].
+
+        Returns:
+            Whether all losses and gradients were finite, and the numbers to log.
         """
 
     def last_batch(self, rollout: Rollout) -> Mapping[str, NDArray[Any]]:
-        """What the last optimiser step has learned from, by name; ``rollout`` is the newest one. Saved if the loss was not finite."""
+        """Returns the data of the last optimiser step. It is saved if a loss was not finite.
+
+        Args:
+            rollout: The newest rollout.
+
+        Returns:
+            Arrays by name. By default, they are copies of the rollout's tensors.
+        """
         return rollout.copies()
 
     @abstractmethod
     def choose(
         self, observations: Tensor, begins: Tensor, sampler: torch.Generator | None
     ) -> Tensor:
-        """Actions in evaluation: observations [B, ...] of the CPU -> actions [B, ...] on the CPU.
+        """Chooses actions during an evaluation.
 
         Args:
-            begins: bool[B] of the CPU, where an episode begins and a recurrent network resets its state.
-            sampler: of the CPU, to draw from the policy; None: the best action.
+            observations: The observations [B, ...], on the CPU.
+            begins: Where an episode begins, bool[B] on the CPU. A recurrent network resets its
+                state there.
+            sampler: A CPU generator with which to sample from the policy. None asks for the best
+                actions.
+
+        Returns:
+            The actions [B, ...], on the CPU.
         """
 
     def scale_max_grad_norm(self, factor: float) -> None:  # noqa: B027 - optional
-        """Gradients are clipped to ``factor`` times the norm of the settings from now on. Only called with ``scale_with_nodes``."""
+        """Clips later gradients to ``factor`` times ``settings.max_grad_norm``.
+
+        The learner calls it only with ``scale_with_nodes``. By default, it does nothing.
+        """
 
     def restarted(self) -> None:  # noqa: B027 - optional
-        """All environments have been reset in the middle of their episodes."""
+        """Reacts to a reset of all environments in the middle of their episodes."""
 
     def local_state(self) -> Mapping[str, Tensor]:
-        """Local state for a checkpoint, by name: views or copies."""
+        """Returns the state that only this node has, for a checkpoint.
+
+        Returns:
+            Tensors by name, which may be views. By default, they hold the state of the random
+            generators and the statistics that normalise observations.
+        """
         normalizer = self.network.inputs.normalizer
         streams = {name: stream.get_state() for name, stream in self._streams.items()}
-        return streams if normalizer is None else {**streams, _STATISTICS: normalizer.state()}
+        if normalizer is None:
+            return streams
+        return {**streams, _NORMALIZER_KEY: normalizer.state()}
 
     def load_local_state(self, state: Mapping[str, Tensor]) -> None:
-        """Loads a result of ``local_state``. Raises KeyError or ValueError if it is of another algorithm."""
+        """Loads a result of ``local_state``.
+
+        Raises:
+            KeyError: An entry is missing, for example because another algorithm saved the state.
+            ValueError: An entry doesn't fit this algorithm.
+        """
         for name, stream in self._streams.items():
-            # the state of a GPU's generator doesn't fit the CPU's: a new stream begins
+            # The state of a GPU's generator doesn't fit a CPU's. Such a generator starts anew.
             if len(state[name]) == len(stream.get_state()):
                 stream.set_state(state[name])
         normalizer = self.network.inputs.normalizer
         if normalizer is not None:
-            normalizer.load_state(state[_STATISTICS])
+            normalizer.load_state(state[_NORMALIZER_KEY])
 
     def replay_state(self) -> Mapping[str, Tensor]:
-        """The replay buffer for a checkpoint, by name: views of CPU memory. Empty if the settings exclude it."""
+        """Returns the replay buffer for a checkpoint.
+
+        Returns:
+            Views of CPU memory, by name. The result is empty if there is no replay buffer, or if
+            the settings exclude it from checkpoints.
+        """
         return {}
 
     def load_replay_state(self, state: Mapping[str, Tensor]) -> None:  # noqa: B027 - optional
-        """Loads a result of ``replay_state``, which may be older than the checkpoint, or empty."""
+        """Loads a result of ``replay_state``. It may be empty, or older than the checkpoint."""
 
-    # -- for subclasses ----------------------------------------------------------------------------------------------------------------
+    # Helpers for subclasses
 
     def _acting(
         self, rollout: Rollout, t: int, start: int, stop: int
     ) -> AbstractContextManager[Any]:
-        """Context of the network's forward pass in ``act``: no graph, and activations are kept if learning reuses them."""
+        """Returns the context for the network's forward pass in ``act``.
+
+        It turns off autograd, and keeps the activations if learning will reuse them.
+        """
         if not (self.reuse_activations and self.network.activations.possible):
             return torch.inference_mode()
         return self.network.activations.keeping(
@@ -309,35 +466,40 @@ class Algorithm(ABC):
         )
 
     def _learning(self) -> AbstractContextManager[None]:
-        """Context of the network's forward pass over a whole rollout in ``update``."""
+        """Returns the context for the network's forward pass over a whole rollout in ``update``.
+
+        It provides the activations that ``_acting`` has kept.
+        """
         reuses = self.reuse_activations and self.network.activations.possible
         return self.network.activations.recalling() if reuses else nullcontext()
 
     def _observation(self, rollout: Rollout, t: int, start: int, stop: int) -> Tensor:
-        """Observation ``t`` of the environments [start, stop) on the device."""
+        """Returns observation ``t`` of the environments [start, stop), on the device."""
         observation = rollout.observations[t, start:stop]
         if self.device.type == "cpu":
             return observation
-        self._acted_on = rollout
-        if self._observations is None or self._observations.shape != rollout.observations.shape:
-            with torch.inference_mode(False):  # autograd needs it in ``update``
-                self._observations = torch.empty_like(rollout.observations, device=self.device)
-        return self._observations[t, start:stop].copy_(observation, non_blocking=True)
+        self._copied_rollout = rollout
+        copies = self._device_observations
+        if copies is None or copies.shape != rollout.observations.shape:
+            with torch.inference_mode(False):  # autograd needs the copies in ``update``
+                copies = torch.empty_like(rollout.observations, device=self.device)
+            self._device_observations = copies
+        return copies[t, start:stop].copy_(observation, non_blocking=True)
 
-    def _seen(self, rollout: Rollout) -> Tensor:
-        """The observations [T, N, ...] that actions were chosen from, on the device."""
+    def _rollout_observations(self, rollout: Rollout) -> Tensor:
+        """Returns the observations [T, N, ...] from which actions were chosen, on the device."""
         if self.device.type == "cpu":
             return rollout.observations[:-1]
-        if self._observations is not None and self._acted_on is rollout:
-            return self._observations[:-1]
+        if self._device_observations is not None and self._copied_rollout is rollout:
+            return self._device_observations[:-1]
         return self.executor.hold("observations", rollout.observations[:-1])
 
-    def _move(self, tensor: Tensor) -> Tensor:
+    def _to_device(self, tensor: Tensor) -> Tensor:
         return tensor.to(self.device, non_blocking=True)
 
 
 def start_run(algorithm: Algorithm, rollout: Rollout) -> None:
-    """Prepares ``algorithm`` for a new run, whose first observations are in row 0 of ``rollout``."""
+    """Prepares ``algorithm`` for a new run. Row 0 of ``rollout`` has the first observations."""
     algorithm.network.inputs.start(rollout.observations[0].to(algorithm.device))
     algorithm.start(rollout)
 
@@ -345,7 +507,11 @@ def start_run(algorithm: Algorithm, rollout: Rollout) -> None:
 def learn_from(
     algorithm: Algorithm, rollout: Rollout, learning_rate: float, progress: float
 ) -> Statistics:
-    """Calls ``algorithm.update``. Clips the rewards before it, and adds the observations to their running statistics after it."""
+    """Calls ``algorithm.update``, and applies the settings that all algorithms share.
+
+    It clips the rewards before the update, and adds the observations to their running statistics
+    after it.
+    """
     if algorithm.settings.clip_rewards:
         rollout.rewards.clamp_(-1.0, 1.0)
     statistics = algorithm.update(rollout, learning_rate, progress)
@@ -355,7 +521,9 @@ def learn_from(
 
 
 def _observe(algorithm: Algorithm, rollout: Rollout) -> None:
+    """Adds the rollout's valid observations to the statistics that normalise observations."""
     observations = rollout.observations[:-1].flatten(0, 1).to(algorithm.device, non_blocking=True)
-    # waits for both copies: the actors write to the rollout again
+    # This blocking copy waits for the one above, too. That is necessary because the actors will
+    # soon overwrite the rollout.
     valid = rollout.valid.flatten().to(algorithm.device)
     algorithm.network.inputs.observe(observations, valid)

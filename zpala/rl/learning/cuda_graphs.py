@@ -1,9 +1,16 @@
-"""CUDA graphs: an algorithm's functions are recorded once for each shape of their inputs and then replayed with a single launch.
+"""Runs an algorithm's functions as CUDA graphs, so that each needs only a single launch.
 
-With small networks, the host needs longer to launch hundreds of kernels than the device to run them. A function first runs ``WARM_UP``
-times on the stream that will record it; these runs act and learn as usual. Then it is recorded, which computes nothing, and replayed from
-then on with its inputs copied into place. If it can't be recorded, it runs directly, and the reason is logged. All graphs share their
-memory: a result is valid until the next replay. Source: PyTorch, "CUDA semantics", section "CUDA Graphs".
+With small networks, the host needs longer to launch hundreds of kernels than the device needs to
+run them. So a function is recorded once for each shape of its inputs:
+
+1. It runs ``WARM_UP_RUNS`` times on the stream that will record it. These runs act and learn as
+usual.
+2. It is recorded, which computes nothing. If that fails, the reason is logged, and the function
+runs directly from then on.
+3. Later calls copy their inputs into the graph's buffers, and replay the graph.
+
+All graphs share their memory, so a result is valid only until the next replay. The source is
+PyTorch's page "CUDA semantics", section "CUDA Graphs".
 """
 
 from __future__ import annotations
@@ -18,12 +25,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from zpala.rl.learning.algorithm import Executor, Fixed, Inputs, Outputs, rebuilt
+from zpala.rl.learning.algorithm import Executor, Fixed, Inputs, Outputs, same_tuple_type
 
-# runs in which libraries choose algorithms and allocate workspaces, which isn't possible while recording
-WARM_UP = 3
-# of one function; further ones run directly, because every graph needs memory on the device
-MOST_SHAPES = 32
+# A function runs this often before it is recorded. In these runs, CUDA's libraries choose
+# algorithms and allocate workspaces, which isn't possible while recording.
+WARM_UP_RUNS = 3
+# A function is recorded for at most this many shapes of inputs, because every graph needs memory on
+# the device. Further shapes run directly.
+SHAPES_MAX = 32
 
 _log = logging.getLogger(__name__)
 
@@ -48,24 +57,27 @@ class CudaRecorder:
         return outputs
 
     def record(self, work: Callable[[], Outputs]) -> Callable[[], Outputs]:
-        """Records ``work`` without running it. The returned function runs it, and returns the same tensors every time.
+        """Records ``work`` without running it.
+
+        Returns:
+            A function that runs the recording. It returns the same tensor objects every time.
 
         Raises:
-            RuntimeError: ``work`` can't be recorded; it has not run.
+            RuntimeError: ``work`` can't be recorded. It has not run.
         """
         graph = torch.cuda.CUDAGraph()
         current = torch.cuda.current_stream(self.device)
         try:
-            # "thread_local": other threads may use the device meanwhile.
+            # The mode "thread_local" means that other threads may use the device meanwhile.
             with (
-                _no_garbage(),
+                _without_garbage_collection(),
                 torch.cuda.graph(
                     graph, pool=self._pool, stream=self._stream, capture_error_mode="thread_local"
                 ),
             ):
                 outputs = work()
         finally:
-            torch.cuda.set_stream(current)  # a failed recording doesn't restore it
+            torch.cuda.set_stream(current)  # a failed recording doesn't restore the stream
 
         def replay() -> Outputs:
             graph.replay()
@@ -75,26 +87,34 @@ class CudaRecorder:
 
 
 @contextmanager
-def _no_garbage() -> Iterator[None]:
-    """Collects garbage before the block, and none within it: freeing another graph during a recording makes the recording invalid."""
+def _without_garbage_collection() -> Iterator[None]:
+    """Collects garbage before the block, and turns collection off within it.
+
+    Freeing another graph during a recording would make the recording invalid.
+    """
     gc.collect()
-    was_on = gc.isenabled()
+    was_enabled = gc.isenabled()
     gc.disable()
     try:
         yield
     finally:
-        if was_on:
+        if was_enabled:
             gc.enable()
 
 
 class Graphs(Executor):
-    """Runs functions as CUDA graphs. Functions are identified by name, so every algorithm needs its own instance.
+    """An executor that runs functions as CUDA graphs.
+
+    Functions are identified by name, so every algorithm needs its own instance.
 
     Args:
-        learning: ``FlatParameters.learning``; after a change, backward passes are recorded again.
+        recorder: Records the graphs on the device.
+        learning: Returns the slices of the flat parameters that are not frozen. When they change,
+            the functions are recorded again.
+
     Attributes:
-        recorded: number of shapes of each function that are replayed.
-        refused: the functions that can't be recorded.
+        recorded: Number of recorded graphs, by the name of the function.
+        refused: Names of the functions that can't be recorded.
     """
 
     def __init__(
@@ -103,37 +123,39 @@ class Graphs(Executor):
         super().__init__(recorder.device)
         self._learning = learning
         self._recorder = recorder
-        self._functions: dict[str, dict[_Key, _Recorded]] = {}
+        self._recordings: dict[str, dict[_Key, _Recording]] = {}
         self.recorded: Counter[str] = Counter()
         self.refused: set[str] = set()
-        self._full: set[str] = set()  # functions with ``MOST_SHAPES``
+        self._at_shape_limit: set[str] = set()  # functions that have reached ``SHAPES_MAX``
         self._held: dict[str, Tensor] = {}
 
     def run(
         self, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed
     ) -> Outputs:
         name = function.__qualname__
-        recorded = None if name in self.refused else self._find(name, function, inputs, fixed)
-        if recorded is None:
+        recording = None
+        if name not in self.refused:
+            recording = self._get_or_create_recording(name, function, inputs, fixed)
+        if recording is None:
             return super().run(function, inputs, fixed)
-        recorded.take(inputs)
-        if recorded.replay is None and recorded.runs < WARM_UP:
-            recorded.runs += 1
-            warm: Outputs = self._recorder.warm_up(recorded.work)
-            return warm
-        if recorded.replay is None:
+        recording.copy_inputs(inputs)
+        if recording.replay is None and recording.runs < WARM_UP_RUNS:
+            recording.runs += 1
+            outputs: Outputs = self._recorder.warm_up(recording.work)
+            return outputs
+        if recording.replay is None:
             try:
-                recorded.replay = self._recorder.record(recorded.work)
+                recording.replay = self._recorder.record(recording.work)
                 self.recorded[name] += 1
             except RuntimeError as error:
                 self.refused.add(name)
-                del self._functions[name], self.recorded[name]
-                _log.warning(
-                    "%s runs without a CUDA graph: %s", name, str(error).strip().split("\n")[0]
-                )
+                del self._recordings[name]
+                del self.recorded[name]
+                reason = str(error).strip().split("\n")[0]
+                _log.warning("%s runs without a CUDA graph: %s", name, reason)
                 return super().run(function, inputs, fixed)
-        replayed: Outputs = recorded.replay()
-        return replayed
+        replay_outputs: Outputs = recording.replay()
+        return replay_outputs
 
     def hold(self, name: str, tensor: Tensor) -> Tensor:
         held = self._held.get(name)
@@ -141,30 +163,30 @@ class Graphs(Executor):
             held = self._held[name] = _empty_like(tensor, self._device)
         return held.copy_(tensor, non_blocking=True)
 
-    def _find(
+    def _get_or_create_recording(
         self,
         name: str,
         function: Callable[[Any, Fixed], Any],
         inputs: tuple[Tensor | None, ...],
         fixed: Fixed,
-    ) -> _Recorded | None:
-        """The recording for these inputs; None if the function has too many shapes already."""
-        shapes = self._functions.setdefault(name, {})
+    ) -> _Recording | None:
+        """Returns the recording for these inputs, or None if the function has too many shapes."""
+        shapes = self._recordings.setdefault(name, {})
         key = (*_key(inputs, fixed), *((part.start, part.stop) for part in self._learning()))
-        if key not in shapes and len(shapes) < MOST_SHAPES:
-            shapes[key] = _Recorded(function, inputs, fixed, self._device)
-        elif key not in shapes and name not in self._full:
-            self._full.add(name)
+        if key not in shapes and len(shapes) < SHAPES_MAX:
+            shapes[key] = _Recording(function, inputs, fixed, self._device)
+        elif key not in shapes and name not in self._at_shape_limit:
+            self._at_shape_limit.add(name)
             _log.warning(
                 "%s has inputs of more than %d shapes: further ones run without a CUDA graph",
                 name,
-                MOST_SHAPES,
+                SHAPES_MAX,
             )
         return shapes.get(key)
 
 
-class _Recorded:
-    """One function for one shape of inputs."""
+class _Recording:
+    """Holds the input buffers and the graph of one function, for one shape of inputs."""
 
     def __init__(
         self,
@@ -173,29 +195,35 @@ class _Recorded:
         fixed: Fixed,
         device: torch.device,
     ) -> None:
-        self._function, self._fixed = function, dict(fixed)
-        self._places = [None if each is None else _empty_like(each, device) for each in inputs]
-        self._inputs = rebuilt(inputs, self._places)
+        self._function = function
+        self._fixed = dict(fixed)
+        self._buffers = [
+            None if tensor is None else _empty_like(tensor, device) for tensor in inputs
+        ]
+        self._inputs = same_tuple_type(inputs, self._buffers)
         self.runs = 0
         self.replay: Callable[[], Any] | None = None
 
-    def take(self, inputs: tuple[Tensor | None, ...]) -> None:
-        """Copies ``inputs`` to their places."""
-        for place, each in zip(self._places, inputs, strict=True):
-            if place is not None and each is not None:
-                place.copy_(each, non_blocking=True)
+    def copy_inputs(self, inputs: tuple[Tensor | None, ...]) -> None:
+        """Copies ``inputs`` into the buffers that the graph reads."""
+        for buffer, tensor in zip(self._buffers, inputs, strict=True):
+            if buffer is not None and tensor is not None:
+                buffer.copy_(tensor, non_blocking=True)
 
     def work(self) -> Any:
         return self._function(self._inputs, self._fixed)
 
 
 def _key(inputs: tuple[Tensor | None, ...], fixed: Fixed) -> _Key:
-    """Identifies a recording. Contains the addresses of ``fixed`` tensors, so that a moved tensor gets a new graph."""
+    """Returns the key that identifies a recording.
+
+    It contains the addresses of the ``fixed`` tensors, so that a moved tensor gets a new graph.
+    """
     return (
-        *(None if each is None else (each.shape, each.dtype) for each in inputs),
+        *(None if tensor is None else (tensor.shape, tensor.dtype) for tensor in inputs),
         *(
-            (name, each.data_ptr(), each.shape, each.stride(), each.dtype)
-            for name, each in fixed.items()
+            (name, tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype)
+            for name, tensor in fixed.items()
         ),
     )
 

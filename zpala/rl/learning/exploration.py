@@ -1,7 +1,7 @@
 """Epsilon-greedy actions: each environment has its own probability epsilon of a random action.
 
-An environment's epsilon changes linearly to its final value. All random numbers of a
-rollout are drawn at once, so that actions don't depend on how the environments are grouped.
+An environment's epsilon changes linearly to its final value. All random numbers of a rollout are
+drawn at once, so that actions don't depend on how the environments are grouped.
 """
 
 from __future__ import annotations
@@ -16,76 +16,112 @@ from torch import Tensor
 from zpala.rl.learning.hyperparameters import Schedule, schedule_points, value_at
 from zpala.rl.models.networks import ILLEGAL
 
-# of a policy that is sampled in evaluation (Mnih et al. 2015, table of hyper-parameters)
+# The epsilon of a stochastic evaluation, from the table of hyperparameters in Mnih et al. 2015.
 EVALUATION_EPSILON = 0.05
 
-
-def deal(finals: Sequence[float], num_envs: int, seed: int) -> list[float]:
-    """The final epsilon of every environment [0, num_envs).
-
-    ``num_envs / len(finals)`` environments, rounded down or up, get ``finals[k]``; on average over many nodes the shares are equal. This is
-    systematic sampling: environment i has the quantile (i + u) / num_envs, with one u in [0, 1) from the seed.
-    """
-    quantiles = (np.arange(num_envs) + random.Random(seed).random()) / num_envs
-    return [finals[int(quantile * len(finals))] for quantile in quantiles]
-
-
-# of B actions: bool[B], the action is random; f32[B] in [0, 1), selects the random action
-Chance = tuple[Tensor, Tensor]
+# The random numbers for B actions. The first tensor, bool[B], says which actions are random. The
+# second, f32[B] in [0, 1), selects those actions.
+Randomness = tuple[Tensor, Tensor]
 
 
 class EpsilonGreedy:
-    """Chooses the action of the highest value, or with probability epsilon any action.
+    """Follows the schedule of epsilon, and draws the random numbers for exploring.
 
     Args:
-        epsilon: of all environments; the end of each one's is from ``finals``, unless epsilon is a number or a function.
-        finals: see ``deal``.
-        seed: of random actions, and of the distribution of final values.
+        epsilon: The schedule for all environments.
+        final_epsilons: Values that replace the end of a linear schedule, each for an equal share of
+            the environments. They are ignored if ``epsilon`` is a number or a function.
+        seed: The seed for the random actions, and for assigning the final values.
+        device: The device on which the random numbers are drawn.
+
+    Attributes:
+        generator: The source of the random numbers.
+        mean_epsilon: The mean of epsilon over the environments, in the current rollout.
     """
 
     def __init__(
-        self, epsilon: Schedule, finals: Sequence[float], seed: int, device: torch.device
+        self, epsilon: Schedule, final_epsilons: Sequence[float], seed: int, device: torch.device
     ) -> None:
-        self._finals, self._seed = tuple(finals), seed
         self._epsilon = epsilon
+        self._final_epsilons = tuple(final_epsilons)
+        self._seed = seed
         self._device = device
         self.generator = torch.Generator(device).manual_seed(seed)
-        self._chance = torch.empty(0)
-        self._dealt: list[float] = []
+        self.mean_epsilon = 1.0
+        self._final_by_env: list[float] = []
+        self._uniform = torch.empty(0)  # f32[2, T, N]
         self._explores = torch.empty(0)  # bool[T, N]
-        self.mean_epsilon = 1.0  # over the environments, of the present rollout
 
     def begin(self, num_steps: int, num_envs: int, progress: float) -> None:
-        """Draws the random numbers of a new rollout."""
-        if len(self._dealt) != num_envs:
-            self._dealt = deal(self._finals, num_envs, self._seed)
-        if self._chance.shape != (2, num_steps, num_envs):
-            self._chance = torch.empty(
-                (2, num_steps, num_envs), dtype=torch.float32, device=self._device
-            )
+        """Sets epsilon for the run's ``progress``, and draws the random numbers of a rollout."""
+        if len(self._final_by_env) != num_envs:
+            self._final_by_env = assign_final_epsilons(self._final_epsilons, num_envs, self._seed)
+        shape = (2, num_steps, num_envs)
+        if self._uniform.shape != shape:
+            self._uniform = torch.empty(shape, dtype=torch.float32, device=self._device)
         if isinstance(self._epsilon, tuple):
-            begin, _, fraction = schedule_points(self._epsilon)
-            epsilons = [value_at((begin, final, fraction), progress) for final in self._dealt]
+            start, _, fraction = schedule_points(self._epsilon)
+            epsilons = [value_at((start, end, fraction), progress) for end in self._final_by_env]
         else:
             epsilons = [value_at(self._epsilon, progress)] * num_envs
         self.mean_epsilon = sum(epsilons) / num_envs
-        self._chance.uniform_(generator=self.generator)
-        self._explores = self._chance[0] < torch.tensor(epsilons, dtype=torch.float32).to(
-            self._device, non_blocking=True
-        )
+        self._uniform.uniform_(generator=self.generator)
+        thresholds = torch.tensor(epsilons, dtype=torch.float32)
+        self._explores = self._uniform[0] < thresholds.to(self._device, non_blocking=True)
 
-    def chance(self, t: int, start: int, stop: int) -> Chance:
-        """The random numbers of step ``t`` for the environments [start, stop)."""
-        return self._explores[t, start:stop], self._chance[1, t, start:stop]
+    def randomness(self, t: int, start: int, stop: int) -> Randomness:
+        """Returns the random numbers of step ``t`` for the environments [start, stop)."""
+        return self._explores[t, start:stop], self._uniform[1, t, start:stop]
 
 
-def explored(values: Tensor, chance: Chance, masked: bool = False) -> Tensor:
-    """Actions i64[B] from ``values`` f32[B, A]: the best ones, or random ones by ``chance``. ``masked``: some may be ``ILLEGAL``."""
-    (explores, uniform), count = chance, values.shape[-1]
+def final_epsilon(epsilon: Schedule) -> float:
+    """Returns the value at which the schedule ``epsilon`` ends, or 0 if it is a function."""
+    if isinstance(epsilon, str):
+        return 0.0
+    _, end, _ = schedule_points(epsilon)
+    return end
+
+
+def assign_final_epsilons(choices: Sequence[float], num_envs: int, seed: int) -> list[float]:
+    """Returns the final epsilon of every environment, taken from ``choices``.
+
+    Each choice goes to ``num_envs / len(choices)`` environments, rounded down or up. On average
+    over many nodes, the shares are equal. This is systematic sampling: environment i has the
+    quantile (i + u) / num_envs, with one u in [0, 1) from the seed.
+    """
+    quantiles = (np.arange(num_envs) + random.Random(seed).random()) / num_envs
+    return [choices[int(quantile * len(choices))] for quantile in quantiles]
+
+
+def epsilon_greedy_actions(
+    q_values: Tensor, randomness: Randomness, masked: bool = False
+) -> Tensor:
+    """Returns actions i64[B]: random ones where ``randomness`` says so, elsewhere the best ones.
+
+    Args:
+        q_values: The values f32[B, A] of all actions.
+        randomness: Which actions are random, and the numbers that select them.
+        masked: Whether some values may be ``ILLEGAL``. Those actions are never chosen.
+    """
+    explores, uniform = randomness
     if masked:
-        before = (values != ILLEGAL).cumsum(-1)  # legal actions up to each one
-        number = (uniform * before[:, -1]).long().clamp_(max=before[:, -1] - 1)
-        anything = (before <= number.unsqueeze(-1)).sum(-1)
+        legal_so_far = (q_values != ILLEGAL).cumsum(-1)  # legal actions up to each action
+        num_legal = legal_so_far[:, -1]
+        index_among_legal = (uniform * num_legal).long().clamp_(max=num_legal - 1)
+        random_actions = (legal_so_far <= index_among_legal.unsqueeze(-1)).sum(-1)
     else:
-        anything = (uniform * count).long().clamp_(max=count - 1)
-    return torch.where(explores, anything, values.argmax(dim=-1))
+        num_actions = q_values.shape[-1]
+        random_actions = (uniform * num_actions).long().clamp_(max=num_actions - 1)
+    return torch.where(explores, random_actions, q_values.argmax(dim=-1))
+
+
+def evaluation_actions(q_values: Tensor, sampler: torch.Generator | None, masked: bool) -> Tensor:
+    """Returns the best actions i64[B] for the values f32[B, A], which are on the CPU.
+
+    With a ``sampler``, an action is random with the probability ``EVALUATION_EPSILON``.
+    """
+    if sampler is None:
+        return q_values.argmax(dim=-1)
+    uniform = torch.rand((2, len(q_values)), generator=sampler, dtype=torch.float32)
+    explores = uniform[0] < EVALUATION_EPSILON
+    return epsilon_greedy_actions(q_values, (explores, uniform[1]), masked)

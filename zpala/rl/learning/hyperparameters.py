@@ -1,6 +1,7 @@
-"""What the settings of all algorithms have in common: their type, schedules, and the fields that every algorithm has.
+"""The settings that every algorithm has, and schedules that change a setting during a run.
 
-An algorithm declares its settings with their defaults in its own file, as a subclass of ``AlgorithmSettings``.
+An algorithm declares its settings with their defaults in its own file, as a subclass of
+``AlgorithmSettings``.
 """
 
 from __future__ import annotations
@@ -20,67 +21,83 @@ _log = logging.getLogger(__name__)
 
 
 def _check_schedule(
-    schedule: float | tuple[float, ...] | str, least: str = "exceed 0"
+    schedule: float | tuple[float, ...] | str, may_start_at_zero: bool = False
 ) -> float | tuple[float, ...] | str:
     forms = "a number, [start, end], [start, end, fraction of the run] or path/to/mine.py:function"
     if isinstance(schedule, str):
         if ":" not in schedule:
             raise ValueError(f"expected {forms}")
-        # ``check_functions`` calls it: who evaluates a run doesn't need it
+        # The function is not loaded here but in ``check_functions``, because evaluating a run
+        # doesn't need it.
         return absolute_file(schedule)
     if isinstance(schedule, tuple) and len(schedule) not in (2, 3):
         raise ValueError(f"expected {forms}")
     start, end, fraction = schedule_points(schedule)
-    if start < 0 or (start == 0 and least == "exceed 0") or end < 0 or not 0 < fraction <= 1:
+    start_too_small = start < 0 if may_start_at_zero else start <= 0
+    if start_too_small or end < 0 or not 0 < fraction <= 1:
+        start_rule = "be 0 or more" if may_start_at_zero else "exceed 0"
         raise ValueError(
-            f"the start must {least}, the end be 0 or more, and the fraction of the run be between 0 and 1"
+            f"the start must {start_rule}, the end be 0 or more, "
+            "and the fraction of the run be between 0 and 1"
         )
     return schedule
 
 
 def _check_weight(schedule: float | tuple[float, ...] | str) -> float | tuple[float, ...] | str:
-    return _check_schedule(schedule, "be 0 or more")
+    return _check_schedule(schedule, may_start_at_zero=True)
 
 
-# A number, or (start, end): it changes linearly over the run; or (start, end, fraction): over this fraction of the run, then it stays. Or
-# the name of a function of the run's progress, from 0 to 1: ``path/to/mine.py:function``. ``Weight`` may also start with 0.
 Schedule = Annotated[float | tuple[float, ...] | str, AfterValidator(_check_schedule)]
+"""The type of a setting that may change during a run, such as the learning rate.
+
+* A number is constant.
+* ``(start, end)`` changes linearly over the whole run.
+* ``(start, end, fraction)`` changes linearly over that fraction of the run, and then stays.
+* ``"path/to/mine.py:function"`` names a function of the run's progress, which goes from 0 to 1.
+"""
+
+# A ``Schedule`` that may also start at 0.
 Weight = Annotated[float | tuple[float, ...] | str, AfterValidator(_check_weight)]
 
 
 def value_at(schedule: Schedule, progress: float) -> float:
-    """The value of ``schedule`` when the cluster has made the fraction ``progress`` of its run.
+    """Returns the value of ``schedule`` after the fraction ``progress`` of the run.
 
-    Raises ValueError if a function raises, or returns anything but a finite number of 0 or more.
+    Raises:
+        ValueError: The schedule is a function that raised an exception, or that returned something
+            other than a finite number of 0 or more.
     """
     if isinstance(schedule, str):
-        function = _function(schedule)
+        function = _load_function(schedule)
         try:
-            found = function(min(max(progress, 0.0), 1.0))
-            value = float(found)
-        except (Exception, SystemExit) as error:  # of the user's code
+            result = function(min(max(progress, 0.0), 1.0))
+            value = float(result)
+        except (Exception, SystemExit) as error:  # the user's code may raise anything
             raise ValueError(
-                f"{file_label(schedule)} raised {type(error).__name__} for the progress {progress:g}: {error}"
+                f"{file_label(schedule)} raised {type(error).__name__} "
+                f"for the progress {progress:g}: {error}"
             ) from error
         if not 0 <= value < math.inf:
             raise ValueError(
-                f"{file_label(schedule)} returned {found!r} for the progress {progress:g}, not a finite number of 0 or more"
+                f"{file_label(schedule)} returned {result!r} for the progress {progress:g}, "
+                "not a finite number of 0 or more"
             )
         return value
     start, end, fraction = schedule_points(schedule)
-    return end + (start - end) * (1.0 - min(max(progress, 0.0) / fraction, 1.0))
+    completed = min(max(progress, 0.0) / fraction, 1.0)
+    return end + (start - end) * (1.0 - completed)
 
 
 @functools.cache
-def _function(name: str) -> Any:
-    """Loads a schedule once, because every update calls it."""
+def _load_function(name: str) -> Any:
+    """Loads the user's schedule function only once, because every update calls it."""
     from zpala.system.user_code.imports import load
 
     return load(name)
 
 
 def schedules(settings: AlgorithmSettings) -> dict[str, Schedule]:
-    """The settings that may change with the progress of the run, by name."""
+    """Returns the settings that may change with the progress of the run, by name."""
     fields = type(settings).model_fields
     return {
         name: getattr(settings, name)
@@ -90,8 +107,12 @@ def schedules(settings: AlgorithmSettings) -> dict[str, Schedule]:
 
 
 def check_functions(settings: AlgorithmSettings) -> None:
-    """Calls the functions in ``settings`` for 101 points of the run. Raises ConfigError, which names the setting, if one fails."""
-    _function.cache_clear()  # a notebook may have corrected the file
+    """Calls every schedule function in ``settings`` at 101 points of the run.
+
+    Raises:
+        ConfigError: A function has failed. The message names the setting.
+    """
+    _load_function.cache_clear()  # in a notebook, the user may have corrected the file
     for name, schedule in schedules(settings).items():
         if isinstance(schedule, str):
             for percent in range(101):
@@ -102,16 +123,20 @@ def check_functions(settings: AlgorithmSettings) -> None:
 
 
 def warn_of_rising_functions(settings: AlgorithmSettings) -> None:
-    """Logs a warning for a function that rises to the end of the run, as a falling schedule of stable-baselines3 does here."""
+    """Logs a warning for each schedule function that rises until the end of the run.
+
+    A falling schedule of stable-baselines3 does that here, because its argument runs from 1 to 0.
+    """
     for name in ("lr", "clip_range", "epsilon"):
         schedule = getattr(settings, name, None)
         if not isinstance(schedule, str):
             continue
         first, middle, last = (value_at(schedule, progress) for progress in (0.0, 0.5, 1.0))
-        if first <= middle < last:  # a warm-up ends earlier
+        if first <= middle < last:  # a warm-up stops rising earlier
             _log.warning(
-                "algorithm.%s rises from %g to %g during the run. Its function gets the progress, from 0 to 1. If it was written for "
-                "stable-baselines3, whose progress_remaining falls from 1 to 0, call it with 1 - progress.",
+                "algorithm.%s rises from %g to %g during the run. Its function gets the progress, "
+                "from 0 to 1. If it was written for stable-baselines3, whose progress_remaining "
+                "falls from 1 to 0, call it with 1 - progress.",
                 name,
                 first,
                 last,
@@ -119,7 +144,7 @@ def warn_of_rising_functions(settings: AlgorithmSettings) -> None:
 
 
 def schedule_points(schedule: float | tuple[float, ...]) -> tuple[float, float, float]:
-    """Start, end and fraction of the run."""
+    """Returns a schedule's start, its end, and the fraction of the run over which it changes."""
     if not isinstance(schedule, tuple):
         return schedule, schedule, 1.0
     start, end, *fraction = schedule
@@ -130,11 +155,23 @@ OptimizerName = Literal["adam", "rmsprop", "rmsprop_tf"]
 
 
 class AlgorithmSettings(Section):
-    """Settings of every algorithm, your own included. Subclasses add theirs and change defaults: ``lr: Schedule = 1e-3``."""
+    """The settings that every algorithm has, including your own.
+
+    A subclass adds settings and changes defaults. ``num_steps`` and ``lr`` have no default here.
+
+    Example:
+        ```python
+        class MySettings(zpala.AlgorithmSettings):
+            num_steps: int = 100
+            lr: zpala.Schedule = 1e-3
+            bonus: float = pydantic.Field(0.1, ge=0, description="Weight of the bonus.")
+        ```
+    """
 
     name: str = Field(
         "",
-        description="a2c, ppo, nstep_q, dqn, sac, or your own: path/to/mine.py:Class or module:Class. By default a2c.",
+        description="a2c, ppo, nstep_q, dqn, sac, or your own: "
+        "path/to/mine.py:Class or module:Class. By default a2c.",
     )
     num_steps: int = Field(
         ge=1, le=65_536, description="Rollout length: env_steps per environment and update."
@@ -145,11 +182,13 @@ class AlgorithmSettings(Section):
     )
     optimizer: OptimizerName = Field(
         "adam",
-        description="Optimiser; each node has its own state. rmsprop_tf: as in TensorFlow 1, with epsilon inside the root.",
+        description="Optimiser; each node has its own state. "
+        "rmsprop_tf: as in TensorFlow 1, with epsilon inside the root.",
     )
     lr: Schedule = Field(
-        description="Learning rate of a single node: a constant number, or [start, end] to change it linearly over the run, or "
-        "path/to/mine.py:function, which gets the progress of the run, 0 to 1."
+        description="Learning rate of a single node: a constant number, "
+        "or [start, end] to change it linearly over the run, or path/to/mine.py:function, "
+        "which gets the progress of the run, 0 to 1."
     )
     optimizer_epsilon: float = Field(
         1e-5, gt=0, description="Term that the optimiser adds to the denominator."
@@ -161,5 +200,5 @@ class AlgorithmSettings(Section):
 
     @property
     def label(self) -> str:
-        """The name without a file's folder, so that it is equal on every machine."""
+        """The algorithm's name without the folder of its file, which is equal on all machines."""
         return file_label(self.name)

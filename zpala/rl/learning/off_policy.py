@@ -1,4 +1,4 @@
-"""Base of the algorithms that learn from a replay buffer: timing of optimiser steps, and checkpoints."""
+"""The base class of DQN and SAC: it keeps the replay buffer and decides when to learn."""
 
 from __future__ import annotations
 
@@ -25,9 +25,12 @@ from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import Network
 from zpala.rl.rollout import Rollout
 
-SPARE_TIME_WINDOW = 200  # env_steps over which the optimiser steps in spare time are counted
-ENOUGH_STEPS = 0.75  # share of a number of optimiser steps that counts as having time for them
-BATCH_MIN = 8  # of a divided batch; prioritised replay normalises its weights within a batch
+SPARE_TIME_WINDOW = 200  # number of env_steps over which optimiser steps are counted
+# A node has enough time for a number of optimiser steps if it makes at least this share of them.
+ENOUGH_STEPS_SHARE = 0.75
+# Nodes that divide a batch keep at least this many transitions each, because prioritised replay
+# normalises its weights within a batch.
+BATCH_MIN = 8
 
 _log = logging.getLogger(__name__)
 
@@ -38,7 +41,8 @@ class ReplaySettings(AlgorithmSettings):
     capacity: int = Field(
         100_000,
         ge=1,
-        description="Size of each node's replay buffer in env_steps, steps that only reset included.",
+        description="Size of each node's replay buffer in env_steps, "
+        "steps that only reset included.",
     )
     batch_size: int = Field(
         32, ge=1, description="Transitions per optimiser step, of all nodes together."
@@ -47,15 +51,16 @@ class ReplaySettings(AlgorithmSettings):
     min_train_frequency: float = Field(
         1.0,
         gt=0,
-        description="While slow environments step, a node makes more optimiser steps, down to this many env_steps of all nodes per step. "
-        "With run.deterministic it makes none.",
+        description="While slow environments step, a node makes more optimiser steps, "
+        "down to this many env_steps of all nodes per step. With run.deterministic it makes none.",
     )
     learning_starts: int = Field(
         1_000, ge=0, description="env_steps of all nodes before the first optimiser step."
     )
     keep_replay: bool | Literal["auto"] = Field(
         "auto",
-        description="Save the replay buffer in checkpoints. auto: as often as that costs little time, if the disk has room.",
+        description="Save the replay buffer in checkpoints. "
+        "auto: as often as that costs little time, if the disk has room.",
     )
     scale_with_nodes: bool = Field(
         True, description="Divide the run among the live nodes, and increase lr with their number."
@@ -63,25 +68,32 @@ class ReplaySettings(AlgorithmSettings):
 
     @property
     def densest_frequency(self) -> float:
-        """The env_steps of all nodes per optimiser step if there is enough spare time."""
+        """The number of env_steps of all nodes per optimiser step, given enough spare time."""
         return min(self.train_frequency, self.min_train_frequency)
 
 
 class SpareTime:
-    """Measures for how many optimiser steps the environments leave time, divides the batch accordingly, and logs both."""
+    """Measures how many optimiser steps a node makes while it waits for its environments.
+
+    It divides the batch size among the nodes accordingly, and logs the result.
+    """
 
     def __init__(self, settings: ReplaySettings) -> None:
         self._settings = settings
         self._env_steps = 0
         self._steps = 0
-        # optimiser steps per env_step, as a multiple of the most that one node alone makes
+        # The node's optimiser steps per env_step, as a multiple of the most that it makes alone.
         self._speed_up = 1
         self._logged: set[tuple[int, bool]] = set()
 
     def batch_size(self, nodes: int) -> int:
-        """Returns the size of this node's batches. It is divided only as far as the node makes more optimiser steps in return."""
-        whole = self._settings.batch_size
-        return max(math.ceil(whole / min(self._speed_up, nodes)), min(BATCH_MIN, whole))
+        """Returns the size of this node's batches.
+
+        The batch is divided only as far as the node makes more optimiser steps in return.
+        """
+        full_size = self._settings.batch_size
+        divided_size = math.ceil(full_size / min(self._speed_up, nodes))
+        return max(divided_size, min(BATCH_MIN, full_size))
 
     def count(self, env_steps: int, steps: int, nodes: int) -> None:
         """Counts the env_steps and the optimiser steps of one update."""
@@ -92,9 +104,9 @@ class SpareTime:
         ratio = self._steps / self._env_steps
         self._env_steps = 0
         self._steps = 0
-        speed_up = ratio * self._settings.densest_frequency / ENOUGH_STEPS
+        speed_up = ratio * self._settings.densest_frequency / ENOUGH_STEPS_SHARE
         has_time = speed_up >= nodes
-        # Powers of two keep the number of sizes small, because each is compiled anew.
+        # Powers of two keep the number of batch sizes small, because each size is compiled anew.
         self._speed_up = nodes if has_time else 2 ** math.floor(math.log2(max(speed_up, 1.0)))
         if (nodes, has_time) not in self._logged:
             self._logged.add((nodes, has_time))
@@ -104,31 +116,42 @@ class SpareTime:
         allowed = nodes / self._settings.densest_frequency
         if not has_time:
             _log.info(
-                "the environments leave spare time for only %.3g of the %.3g optimiser steps per env_step that "
-                "algorithm.min_train_frequency allows%s. If env_steps are expensive, lower algorithm.train_frequency: the environments "
-                "then wait for more steps.",
+                "the environments leave spare time for only %.3g of the %.3g optimiser steps per "
+                "env_step that algorithm.min_train_frequency allows%s. If env_steps are expensive, "
+                "lower algorithm.train_frequency: the environments then wait for more steps.",
                 ratio,
                 allowed,
                 f" with {nodes} nodes, so further nodes gain less" if nodes > 1 else "",
             )
         elif nodes > 1:
-            text = "with %d nodes, each makes up to %.3g optimiser steps per env_step, with %d of the %d transitions of a batch"
-            _log.info(text, nodes, allowed, self.batch_size(nodes), self._settings.batch_size)
+            _log.info(
+                "with %d nodes, each makes up to %.3g optimiser steps per env_step, "
+                "with %d of the %d transitions of a batch",
+                nodes,
+                allowed,
+                self.batch_size(nodes),
+                self._settings.batch_size,
+            )
 
 
 class OffPolicy(Algorithm):
-    """Stores every rollout, and makes at least one optimiser step per ``train_frequency`` env_steps. Subclasses define ``_learn``.
+    """Stores every rollout in a replay buffer, and decides when to make optimiser steps.
 
-    Optimiser steps that are due run while the environments step, if they can. If there is time left, more follow, up to one per
-    ``min_train_frequency`` env_steps: with slow environments, SAC then needs fewer env_steps (Chen et al. 2021, arXiv 2101.05982).
+    A subclass defines ``_learn``, which makes one optimiser step. This class calls it at least once
+    per ``train_frequency`` env_steps, if possible while the environments step. If there is time
+    left, more steps follow, up to one per ``min_train_frequency`` env_steps. With slow
+    environments, SAC then needs fewer env_steps (Chen et al. 2021, arXiv 2101.05982).
 
-    With N nodes, each has 1/N of the run's env_steps. As far as there is time, it makes N times as many optimiser steps for each of them,
-    with 1/N of the batch. So the average of the nodes makes the steps of one node, N times sooner.
+    With N nodes, each has 1/N of the run's env_steps. As far as there is time, a node makes N times
+    as many optimiser steps per env_step, each with 1/N of the batch. So the average of the nodes
+    makes the same steps as a single node, N times sooner.
 
     A node that resumes without a saved replay buffer fills a new one first.
 
     Attributes:
-        NUMBERS: names of the statistics that ``_learn`` returns. A step may leave out the last ones.
+        NUMBERS: Names of the statistics that ``_learn`` returns. A step may leave out the last
+            ones.
+        replay: The replay buffer. It is None until the first update, because evaluation needs none.
     """
 
     LEARNS_MEANWHILE = True
@@ -144,145 +167,176 @@ class OffPolicy(Algorithm):
         seed: int,
     ) -> None:
         super().__init__(network, flat, optimizer, settings, seed=seed)
-        # created with the first rollout, because evaluation needs none
         self.replay: Replay | None = None
-        # For batches: independent of exploration, and always of the CPU.
-        self._draws = self._streams["draws"] = torch.Generator().manual_seed(seed ^ 0x5265706C6179)
-        self._env_steps = 0  # stored since the start
-        self._owed = 0.0  # optimiser steps that are due
-        self._steps = 0  # optimiser steps since the last ``update``
-        self._step_s = 0.0  # mean duration of an optimiser step
-        # each statistic's mean in the last update that computed it
-        self._means: dict[str, float] = {}
-        # optimiser steps since the last ``update`` that computed each statistic
-        self._counts: Counter[str] = Counter()
+        # Batches are sampled independently of exploration, and always with a CPU generator.
+        self._batch_generator = torch.Generator().manual_seed(seed ^ 0x5265706C6179)
+        self._streams["draws"] = self._batch_generator
+        self._last_batch: Transitions | None = None
+        # A replay buffer from a checkpoint waits here until the first rollout.
+        self._saved_replay: Mapping[str, Tensor] = {}
+
+        self._env_steps = 0  # env_steps stored since the start of the run
+        self._has_started = False  # ``learning_starts`` was reached; it stays true when nodes die
+        self._steps_due = 0.0  # optimiser steps that ``train_frequency`` asks for
+        self._steps_made = 0  # optimiser steps since the last ``update``
+        self._step_s = 0.0  # moving average of the duration of an optimiser step
         self._spare_time = SpareTime(settings)
-        self._started = False  # ``learning_starts`` has been reached; it stays so when nodes die
-        # ``learn_meanwhile`` could make steps since the last ``update``
+        # Whether ``learn_meanwhile`` was allowed to make steps since the last ``update``.
         self._offered_spare_time = False
-        self._batch: Transitions | None = None  # the newest one
-        # replay buffer from a checkpoint, loaded with the first rollout
-        self._saved: Mapping[str, Tensor] = {}
+
+        # The mean of each statistic in the last update that computed it.
+        self._means: dict[str, float] = {}
+        # How many optimiser steps have computed each statistic since the last ``update``.
+        self._counts: Counter[str] = Counter()
 
     @classmethod
     def check_memory(
         cls, settings: Any, spec: EnvironmentSpec, num_envs: int, available_bytes: int
     ) -> None:
-        """Checks the size of the full replay buffer, which is allocated at the start. See ``Algorithm``."""
-        # the settings alone don't tell the number of agents
-        if settings.capacity < settings.num_steps * num_envs:
+        """Checks that the full replay buffer fits into memory, because it is allocated at once.
+
+        Raises:
+            ConfigError: The capacity needs too much memory, or is less than one rollout.
+        """
+        # The settings can't check this themselves, because ``num_envs`` depends on the agents.
+        rollout_size = settings.num_steps * num_envs
+        if settings.capacity < rollout_size:
             raise ConfigError(
-                f"algorithm.capacity = {settings.capacity:,} is less than one rollout of {settings.num_steps} steps in {num_envs} columns, "
-                f"one for each agent of each environment. Use at least {settings.num_steps * num_envs:,}."
+                f"algorithm.capacity = {settings.capacity:,} is less than one rollout of "
+                f"{settings.num_steps} steps in {num_envs} columns, "
+                f"one for each agent of each environment. Use at least {rollout_size:,}."
             )
-        needed = bytes_needed(
-            spec, settings.capacity, num_envs, priority_alpha=cls._priority_alpha(settings)
-        )
-        if needed > available_bytes:
-            # memory is nearly proportional to the capacity
-            fits = int(0.95 * settings.capacity * available_bytes / needed)
+        alpha = cls._priority_alpha(settings)
+        needed_bytes = bytes_needed(spec, settings.capacity, num_envs, priority_alpha=alpha)
+        if needed_bytes > available_bytes:
+            # The memory is nearly proportional to the capacity.
+            fitting_capacity = int(0.95 * settings.capacity * available_bytes / needed_bytes)
             raise ConfigError(
-                f"algorithm.capacity = {settings.capacity:,} env_steps of {spec.id} need {needed / 1e9:.1f} GB of memory, but this "
-                f"node may use {available_bytes / 1e9:.1f} GB. Use at most about {fits:,}."
+                f"algorithm.capacity = {settings.capacity:,} env_steps of {spec.id} need "
+                f"{needed_bytes / 1e9:.1f} GB of memory, but this node may use "
+                f"{available_bytes / 1e9:.1f} GB. Use at most about {fitting_capacity:,}."
             )
 
     def learn_meanwhile(
         self, env_steps: int, learning_rate: float, progress: float, time_left: Callable[[], float]
     ) -> bool:
-        if self.replay is None or not self._learns(self.replay):
+        """Makes the optimiser steps that are due, and further ones as long as there is time."""
+        if self.replay is None or not self._can_learn(self.replay):
             return True
         settings = self.settings
         self._offered_spare_time = True
-        while self._owed + env_steps / settings.train_frequency >= self._steps + 1 or (
-            self.nodes * env_steps / settings.densest_frequency >= self._steps + 1
-            and time_left() >= self._step_s
-        ):
+        steps_required = self._steps_due + env_steps / settings.train_frequency
+        while True:
+            next_step = self._steps_made + 1
+            if next_step > steps_required:
+                steps_allowed = self.nodes * env_steps / settings.densest_frequency
+                if next_step > steps_allowed or time_left() < self._step_s:
+                    return True
             if not self._step_once(self.replay, learning_rate, progress):
                 return False
-        return True
 
     def update(self, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
-        """Stores the rollout, then makes the optimiser steps that are still due, none before ``learning_starts``.
+        """Stores the rollout, then makes the optimiser steps that are still due.
 
-        Statistics are means over the steps since the last update; without a step, those of the last update that had one. ``replay_fill``
-        is the fraction of the replay buffer that can be sampled, ``replay_ratio`` the number of optimiser steps per env_step.
+        No step is made before ``learning_starts``.
+
+        Returns:
+            The means of the statistics over the optimiser steps since the last update. Without a
+            step, the earlier means are repeated. ``replay_fill`` is the fraction of the replay
+            buffer that can be sampled, and ``replay_ratio`` is the number of optimiser steps per
+            env_step.
         """
-        replay = self._replay_for(rollout)
+        replay = self._get_or_create_replay(rollout)
         replay.add(rollout)
-        self._env_steps += (env_steps := rollout.valid_steps())
+        env_steps = rollout.valid_steps()
+        self._env_steps += env_steps
         if self.nodes * self._env_steps >= self.settings.learning_starts:
-            self._started = True
+            self._has_started = True
         finite = True
-        if self._learns(replay):
-            self._owed += env_steps / self.settings.train_frequency
-            while finite and self._owed >= self._steps + 1:
+        if self._can_learn(replay):
+            self._steps_due += env_steps / self.settings.train_frequency
+            while finite and self._steps_due >= self._steps_made + 1:
                 finite = self._step_once(replay, learning_rate, progress)
-            # steps beyond those that were due don't replace later ones
-            self._owed = max(0.0, self._owed - self._steps)
+            # Extra steps in spare time don't count towards the steps that are due later.
+            self._steps_due = max(0.0, self._steps_due - self._steps_made)
         if self._offered_spare_time:
-            self._spare_time.count(env_steps, self._steps, self.nodes)
+            self._spare_time.count(env_steps, self._steps_made, self.nodes)
         self._offered_spare_time = False
         self._counts.clear()
-        ratio, self._steps = self._steps / max(env_steps, 1), 0
-        shown = {"replay_fill": len(replay) / replay.capacity, "replay_ratio": ratio}
-        return Statistics(finite, {**self._means, **shown})
+        replay_statistics = {
+            "replay_fill": len(replay) / replay.capacity,
+            "replay_ratio": self._steps_made / max(env_steps, 1),
+        }
+        self._steps_made = 0
+        return Statistics(finite, {**self._means, **replay_statistics})
 
     def last_batch(self, rollout: Rollout) -> Mapping[str, NDArray[Any]]:
-        return (
-            {}
-            if self._batch is None
-            else {name: tensor.numpy() for name, tensor in self._batch._asdict().items()}
-        )
+        """Returns the batch that was last sampled from the replay buffer."""
+        if self._last_batch is None:
+            return {}
+        return {name: tensor.numpy() for name, tensor in self._last_batch._asdict().items()}
 
     def restarted(self) -> None:
-        """The newest transitions end their episodes."""
+        """Ends the episodes of the newest transitions, because the environments were reset."""
         if self.replay is not None:
             self.replay.interrupt()
 
     def replay_state(self) -> Mapping[str, Tensor]:
+        """Returns the replay buffer and the counters of learning, unless ``keep_replay`` is off."""
         if self.replay is None or not self.settings.keep_replay:
             return {}
         progress = torch.tensor(
-            [self._env_steps, self._owed, *self._means.values()], dtype=torch.float64
+            [self._env_steps, self._steps_due, *self._means.values()], dtype=torch.float64
         )
         return {**self.replay.state(), "progress": progress}
 
     def load_replay_state(self, state: Mapping[str, Tensor]) -> None:
-        self._saved = state
+        """Keeps a result of ``replay_state``, which the first update loads."""
+        self._saved_replay = state
 
-    # -- for subclasses ----------------------------------------------------------------------------------------------------------------
+    # Methods that subclasses define or call
 
     @abstractmethod
     def _learn(
         self, replay: Replay, learning_rate: float, progress: float
     ) -> tuple[bool, list[float]]:
-        """One optimiser step from one batch; returns whether loss and gradient were finite, and the values of ``NUMBERS``."""
+        """Makes one optimiser step from one batch.
 
-    def _drawn(self, replay: Replay, **options: Any) -> Transitions:
-        """A batch; for ``options`` see ``Replay.sample``."""
-        self._batch = replay.sample(
+        Returns:
+            Whether the loss and the gradient were finite, and the statistics that ``NUMBERS``
+            names.
+        """
+
+    def _sample_batch(self, replay: Replay, **options: Any) -> Transitions:
+        """Samples a batch of transitions. ``options`` are passed to ``Replay.sample``."""
+        self._last_batch = replay.sample(
             self._spare_time.batch_size(self.nodes),
-            self._draws,
+            self._batch_generator,
             gamma=self.settings.gamma,
             **options,
         )
-        return self._batch
+        return self._last_batch
 
     @staticmethod
     def _priority_alpha(settings: Any) -> float:
-        """See ``Replay``."""
+        """Returns the exponent of prioritised replay. 0 means uniform sampling."""
         return 0.0
 
-    def _learns(self, replay: Replay) -> bool:
-        return self._started and len(replay) > 0
+    def _can_learn(self, replay: Replay) -> bool:
+        return self._has_started and len(replay) > 0
 
     def _step_once(self, replay: Replay, learning_rate: float, progress: float) -> bool:
-        """One optimiser step, with its duration and statistics, then averages. False if loss or gradient was not finite."""
-        began = time.perf_counter()
+        """Calls ``_learn``, records its duration and statistics, and averages with peers.
+
+        Returns:
+            False if the loss or the gradient was not finite.
+        """
+        start_s = time.perf_counter()
         finite, numbers = self._learn(replay, learning_rate, progress)
-        took_s = time.perf_counter() - began
-        self._step_s += (took_s - self._step_s) * (0.1 if self._step_s else 1.0)
-        self._steps += 1
+        duration_s = time.perf_counter() - start_s
+        weight = 0.1 if self._step_s else 1.0
+        self._step_s += (duration_s - self._step_s) * weight
+        self._steps_made += 1
         for name, number in zip(self.NUMBERS, numbers, strict=False):
             self._counts[name] += 1
             mean = self._means.get(name, number)
@@ -291,20 +345,20 @@ class OffPolicy(Algorithm):
             self.average()
         return finite
 
-    def _replay_for(self, rollout: Rollout) -> Replay:
+    def _get_or_create_replay(self, rollout: Rollout) -> Replay:
         if self.replay is None:
-            alpha, pinned = self._priority_alpha(self.settings), self.device.type == "cuda"
             self.replay = Replay(
                 rollout.spec,
                 self.settings.capacity,
                 rollout.num_envs,
-                priority_alpha=alpha,
-                pinned=pinned,
+                priority_alpha=self._priority_alpha(self.settings),
+                pinned=self.device.type == "cuda",
             )
-            saved, self._saved = self._saved, {}
+            saved = self._saved_replay
+            self._saved_replay = {}
             if saved:
                 self.replay.load_state(saved)
-                self._env_steps, self._owed, *means = saved["progress"].tolist()
+                env_steps, self._steps_due, *means = saved["progress"].tolist()
                 self._means = dict(zip(self.NUMBERS, means, strict=False))
-                self._env_steps = int(self._env_steps)
+                self._env_steps = int(env_steps)
         return self.replay

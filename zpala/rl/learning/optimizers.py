@@ -1,7 +1,8 @@
-"""Optimisers for flat vectors, which need only a few in-place kernels for the whole network. Also the backward pass with clipping.
+"""Optimisers for flat parameter vectors, and the backward pass with gradient clipping.
 
-The state stays on the node; only a node that joins copies another's. ``state`` has every vector by name, f32[numel]; ``steps`` counts the
-steps taken. Padding has gradient 0 and stays 0 in the parameters. Frozen parameters and their state don't change.
+With one flat vector, an optimiser step needs only a few in-place kernels for the whole network.
+Padding in the vector has the gradient 0, and so stays 0. Frozen parameters and their optimiser
+state don't change.
 """
 
 from __future__ import annotations
@@ -20,30 +21,59 @@ from zpala.rl.models.flat_parameters import FlatParameters
 
 
 class Delay(NamedTuple):
-    """The parameters before the offset ``stop``, and their state, change only in every ``period``-th step, beginning with the first."""
+    """Lets the first part of the parameters learn less often than the rest (SAC's policy).
+
+    Attributes:
+        stop: The parameters before this offset in the flat vector are delayed.
+        period: They and their optimiser state change only in every Nth step, beginning with the
+            first.
+    """
 
     stop: int = 0
     period: int = 1
 
 
 class Optimizer(Protocol):
-    """Interface of an optimiser. Joining a run overwrites its vectors in place."""
+    """The interface of an optimiser for the flat vector of a network's parameters.
+
+    Nodes don't average the optimiser's state. A node that joins a run overwrites its ``state`` in
+    place with that of another node.
+
+    Attributes:
+        steps: Number of optimiser steps so far.
+        max_grad_norm: The L2 norm to which ``step`` clips the gradients. None means that the caller
+            clips them. For your own algorithm, zpala sets it from the settings.
+        delay: Which parameters change only in every Nth step. By default, none do.
+
+    Example:
+        ```python
+        self.flat.zero_gradients()
+        loss.backward()
+        self.optimizer.step(self.flat.parameters, self.flat.gradients, learning_rate)
+        ```
+    """
 
     steps: int
-    # ``step`` clips the gradients to this L2 norm; None: the caller has clipped them
     max_grad_norm: float | Tensor | None
     delay: Delay
 
     @property
-    def state(self) -> Mapping[str, Tensor]: ...
+    def state(self) -> Mapping[str, Tensor]:
+        """The optimiser's vectors f32[numel] by name, such as the moments of Adam."""
 
     def step(self, parameters: Tensor, gradients: Tensor, lr: float) -> None:
-        """One step in place; all f32[numel]."""
+        """Makes one optimiser step, which changes ``parameters`` in place.
+
+        Args:
+            parameters: The flat parameters, f32[numel].
+            gradients: Their gradients, f32[numel].
+            lr: The learning rate.
+        """
 
 
 @dataclass(frozen=True, slots=True)
 class OptimizerSettings:
-    """Name and settings of an optimiser; see ``RMSprop`` and ``Adam``."""
+    """The name and the constants of an optimiser. ``RMSprop`` and ``Adam`` use them."""
 
     name: Literal["rmsprop", "adam"] = "rmsprop"
     alpha: float = 0.99
@@ -60,16 +90,22 @@ class OptimizerSettings:
 
 
 _DEFAULTS = OptimizerSettings()
-# the parts of the vectors that a step changes, see ``FlatParameters.learning``
-Learning = Callable[[], Sequence[slice]]
+# A function that returns the slices of the flat vector that are not frozen.
+TrainableSlices = Callable[[], Sequence[slice]]
 
 
-def _everything() -> Sequence[slice]:
+def _whole_vector() -> Sequence[slice]:
     return [slice(0, sys.maxsize)]
 
 
-def _due(parts: Sequence[slice], delay: Delay, steps: int) -> Iterator[tuple[slice, int]]:
-    """Yields the pieces of ``parts`` that change after ``steps`` steps, each with the number of steps that have changed it before."""
+def _slices_to_update(
+    parts: Sequence[slice], delay: Delay, steps: int
+) -> Iterator[tuple[slice, int]]:
+    """Yields the pieces of ``parts`` that the next optimiser step changes.
+
+    ``steps`` is the number of optimiser steps so far. Each piece comes with the number of steps
+    that have changed it, which is smaller for delayed parameters.
+    """
     for part in parts:
         if delay.period == 1 or part.start >= delay.stop:
             yield part, steps
@@ -81,10 +117,14 @@ def _due(parts: Sequence[slice], delay: Delay, steps: int) -> Iterator[tuple[sli
 
 
 class RMSprop:
-    """v = alpha v + (1 - alpha) g^2;  x -= lr g / (sqrt(v) + epsilon), or x -= lr g / sqrt(v + epsilon) with ``epsilon_inside_root``.
+    """The RMSprop optimiser (Tieleman & Hinton 2012, lecture 6.5).
 
-    torch puts epsilon outside and starts v at 0; TensorFlow 1 puts it inside and starts v at 1, which makes the first steps small.
-    Source: Tieleman & Hinton 2012, lecture 6.5.
+        v = alpha v + (1 - alpha) g^2
+        x -= lr g / (sqrt(v) + epsilon)
+        x -= lr g / sqrt(v + epsilon)      instead, with ``epsilon_inside_root``
+
+    PyTorch puts epsilon outside the root and starts v at 0. TensorFlow 1 puts it inside and starts
+    v at 1, which makes the first steps small.
     """
 
     def __init__(
@@ -92,7 +132,7 @@ class RMSprop:
         numel: int,
         device: torch.device | str = "cpu",
         settings: OptimizerSettings = _DEFAULTS,
-        learning: Learning = _everything,
+        learning: TrainableSlices = _whole_vector,
     ) -> None:
         self.steps = 0
         self.max_grad_norm: float | Tensor | None = None
@@ -108,28 +148,32 @@ class RMSprop:
     def step(self, parameters: Tensor, gradients: Tensor, lr: float) -> None:
         if self.max_grad_norm is not None:
             clip_gradient_norm(gradients, self.max_grad_norm)
-        alpha, epsilon = self._settings.alpha, self._settings.epsilon
-        for part, _ in _due(self._learning(), self.delay, self.steps):
-            v, gradient = self._square_average[part], gradients[part]
-            v.mul_(alpha).addcmul_(gradient, gradient, value=1.0 - alpha)
-            root = (
-                (v + epsilon).sqrt_()
-                if self._settings.epsilon_inside_root
-                else v.sqrt().add_(epsilon)
-            )
+        alpha = self._settings.alpha
+        epsilon = self._settings.epsilon
+        for part, _ in _slices_to_update(self._learning(), self.delay, self.steps):
+            square_average = self._square_average[part]
+            gradient = gradients[part]
+            square_average.mul_(alpha).addcmul_(gradient, gradient, value=1.0 - alpha)
+            if self._settings.epsilon_inside_root:
+                root = (square_average + epsilon).sqrt_()
+            else:
+                root = square_average.sqrt().add_(epsilon)
             parameters[part].addcdiv_(gradient, root, value=-lr)
         self.steps += 1
 
 
 class Adam:
-    """Adam with bias correction, without weight decay: torch's own fused kernel. Source: Kingma & Ba 2015, arXiv 1412.6980."""
+    """The Adam optimiser (Kingma & Ba 2015, arXiv 1412.6980), using PyTorch's fused kernel.
+
+    It has bias correction and no weight decay.
+    """
 
     def __init__(
         self,
         numel: int,
         device: torch.device | str = "cpu",
         settings: OptimizerSettings = _DEFAULTS,
-        learning: Learning = _everything,
+        learning: TrainableSlices = _whole_vector,
     ) -> None:
         self.steps = 0
         self.max_grad_norm: float | Tensor | None = None
@@ -139,33 +183,39 @@ class Adam:
             "beta1": settings.beta1,
             "beta2": settings.beta2,
             "eps": settings.epsilon,
+            "weight_decay": 0.0,
+            "amsgrad": False,
+            "maximize": False,
         }
-        self._constants |= {"weight_decay": 0.0, "amsgrad": False, "maximize": False}
-        first, second = (torch.zeros(numel, dtype=torch.float32, device=device) for _ in range(2))
-        self.state = {"first_moment": first, "second_moment": second}
-        self._step = torch.zeros((), dtype=torch.float32, device=device)  # the kernel's own count
+        self.state = {
+            "first_moment": torch.zeros(numel, dtype=torch.float32, device=device),
+            "second_moment": torch.zeros(numel, dtype=torch.float32, device=device),
+        }
+        # The kernel reads the number of steps from a tensor.
+        self._kernel_steps = torch.zeros((), dtype=torch.float32, device=device)
 
     @torch.no_grad()
     def step(self, parameters: Tensor, gradients: Tensor, lr: float) -> None:
         if self.max_grad_norm is not None:
             clip_gradient_norm(gradients, self.max_grad_norm)
         first, second = self.state.values()
-        for part, steps in _due(self._learning(), self.delay, self.steps):
-            self._step.fill_(steps + 1)
+        for part, steps in _slices_to_update(self._learning(), self.delay, self.steps):
+            self._kernel_steps.fill_(steps + 1)
             vectors = [parameters[part]], [gradients[part]], [first[part]], [second[part]]
-            # ``torch.optim.adam.adam`` calls the same kernel, but for a small network its checks take longer than the step.
-            torch._fused_adam_(*vectors, [], [self._step], lr=lr, **self._constants)
+            # ``torch.optim.adam.adam`` calls the same kernel, but for a small network its checks
+            # take longer than the step.
+            torch._fused_adam_(*vectors, [], [self._kernel_steps], lr=lr, **self._constants)
         self.steps += 1
 
 
 def optimizer_settings(settings: AlgorithmSettings) -> OptimizerSettings:
-    """The optimiser that the run file describes."""
-    of_tensorflow = settings.optimizer == "rmsprop_tf"
+    """Returns the optimiser's name and constants for the settings of an algorithm."""
+    like_tensorflow = settings.optimizer == "rmsprop_tf"
     return OptimizerSettings(
         name="adam" if settings.optimizer == "adam" else "rmsprop",
         epsilon=settings.optimizer_epsilon,
-        epsilon_inside_root=of_tensorflow,
-        initial_square_average=settings.initial_square_average if of_tensorflow else 0.0,
+        epsilon_inside_root=like_tensorflow,
+        initial_square_average=settings.initial_square_average if like_tensorflow else 0.0,
     )
 
 
@@ -173,19 +223,34 @@ def build_optimizer(
     settings: OptimizerSettings,
     numel: int,
     device: torch.device | str = "cpu",
-    learning: Learning = _everything,
+    learning: TrainableSlices = _whole_vector,
 ) -> RMSprop | Adam:
-    """The optimiser that ``settings`` describe, for vectors f32[numel] on ``device``. It changes the parts ``learning()``."""
-    return (Adam if settings.name == "adam" else RMSprop)(numel, device, settings, learning)
+    """Creates the optimiser that ``settings`` describe, for vectors f32[numel] on ``device``.
+
+    The optimiser changes only the slices of the vectors that ``learning()`` returns.
+    """
+    optimizer_class = Adam if settings.name == "adam" else RMSprop
+    return optimizer_class(numel, device, settings, learning)
 
 
 def clip_gradient_norm(gradients: Tensor, max_norm: float | Tensor) -> Tensor:
-    """Scales the flat ``gradients`` f32[numel] in place to an L2 norm of at most ``max_norm``; returns the norm before, a f32 scalar.
+    """Scales a flat vector of gradients in place, so that its L2 norm is at most ``max_norm``.
 
-    Doesn't synchronise with the device. Equal to ``torch.nn.utils.clip_grad_norm_`` except for rounding.
+    It equals ``torch.nn.utils.clip_grad_norm_`` except for rounding, and doesn't wait for the
+    device.
 
     Args:
-        max_norm: a f32 scalar on the device if it changes between calls: a CUDA graph keeps the value of a float.
+        gradients: The gradients, f32[numel].
+        max_norm: The largest norm. If it changes between calls in a CUDA graph, pass a f32 scalar
+            on the device, because the graph would keep the first value of a float.
+
+    Returns:
+        The norm before clipping, a f32 scalar.
+
+    Example:
+        ```python
+        norm = zpala.clip_gradient_norm(self.flat.gradients, 0.5)
+        ```
     """
     norm: Tensor = torch.linalg.vector_norm(gradients)
     gradients.mul_(torch.clamp((norm + 1e-6).reciprocal() * max_norm, max=1.0))
@@ -193,30 +258,42 @@ def clip_gradient_norm(gradients: Tensor, max_norm: float | Tensor) -> Tensor:
 
 
 def backward_and_clip(
-    flat: FlatParameters, total: Tensor, max_grad_norm: float | Tensor, numbers: Sequence[Tensor]
+    flat: FlatParameters, total: Tensor, max_grad_norm: float | Tensor, statistics: Sequence[Tensor]
 ) -> Tensor:
-    """Leaves the gradient of ``total`` (a f32 scalar with a graph), scaled to ``max_grad_norm``, in ``flat.gradients``.
+    """Computes the gradient of a loss into ``flat.gradients``, and clips it.
 
-    A CUDA graph can record it. ``apply_step`` is separate, because the host first checks that loss and gradient are finite.
+    A CUDA graph can record this function. ``apply_step`` is separate, because Python must first
+    check that the loss and the gradient are finite.
 
     Args:
-        max_grad_norm: see ``clip_gradient_norm``.
-    Returns: f32[2 + K] for ``apply_step``: ``total``, the L2 norm before clipping, the K ``numbers`` (scalars of the device).
+        flat: The parameters and their gradients.
+        total: The loss, a f32 scalar.
+        max_grad_norm: The L2 norm to which the gradient is clipped; see ``clip_gradient_norm``.
+        statistics: K further scalars to return, so that one copy from the device gets them all.
+
+    Returns:
+        A vector f32[2 + K] with the loss, the gradient's norm before clipping, and ``statistics``.
     """
     flat.set_gradients(total)
     norm = clip_gradient_norm(flat.gradients, max_grad_norm)
-    return torch.stack([total.detach(), norm, *(number.detach() for number in numbers)])
+    return torch.stack([total.detach(), norm, *(number.detach() for number in statistics)])
 
 
 def apply_step(
-    found: Sequence[float], flat: FlatParameters, optimizer: Optimizer, learning_rate: float
+    results: Sequence[float], flat: FlatParameters, optimizer: Optimizer, learning_rate: float
 ) -> bool:
-    """One optimiser step with ``flat.gradients``; False, and no step, if loss or gradient in ``found`` are not finite.
+    """Makes one optimiser step with ``flat.gradients`` if the loss and the gradient are finite.
 
     Args:
-        found: the result of ``backward_and_clip`` as floats.
+        results: The result of ``backward_and_clip``, as floats.
+        flat: The parameters and their gradients.
+        optimizer: The optimiser that makes the step.
+        learning_rate: The learning rate of this step.
+
+    Returns:
+        Whether the step was made.
     """
-    total, norm, *_ = found
+    total, norm, *_ = results
     if not (math.isfinite(total) and math.isfinite(norm)):
         return False
     optimizer.step(flat.parameters, flat.gradients, learning_rate)

@@ -1,15 +1,22 @@
-"""Replay buffer: the last env_steps of a node, from which off-policy algorithms sample. Never averaged with peers.
+"""The replay buffer, which holds a node's last env_steps. Nodes don't share it.
 
-A transition is a valid cell of a rollout: observation, action, reward, the observation after it, and whether the episode terminated. The
-observation after it is the final one where the episode was truncated, else the next one of the rollout. After ``terminated`` that may be of
-the next episode, and its value must not be used. Reset steps are stored but never sampled.
+A transition is one valid step of a rollout: the observation, the action, the reward, the next
+observation, and whether the episode terminated. Where the episode was truncated, the next
+observation is its final one. Where it terminated, the next observation may belong to the next
+episode, and its value must not be used. Steps that only reset are stored but never sampled.
 
-A transition of n steps (Sutton 1988, doi 10.1007/BF00115009; Hessel et al. 2018, arXiv 1710.02298) is computed when it is sampled. It ends
-early at the end of the episode and at the environment's newest step. As in Rainbow, there is no correction for the later actions.
+A transition of n steps (Sutton 1988, doi 10.1007/BF00115009; Hessel et al. 2018, arXiv 1710.02298)
+is computed when it is sampled. It ends early at the end of the episode and at the environment's
+newest step. As in Rainbow, there is no correction for the later actions.
 
-Frames. An Atari observation is a stack of the last C frames; two consecutive ones share C - 1 of them. Each frame is stored once, in a ring
-buffer, and an observation is a list of frame numbers. An observation that doesn't share frames with the one before is stored whole. Other
-observations are stacks of one frame. The ring has some spare room; if very short episodes use it up, the oldest steps are removed early.
+An Atari observation is a stack of the last C frames, so two consecutive observations share C - 1
+frames. Each frame is stored once, in a ring buffer, and an observation is stored as a list of frame
+numbers. An observation that shares no frames with the one before is stored whole. Observations of
+other environments are stacks of one frame. The ring has some spare room. If very short episodes use
+it up, the oldest steps are removed early.
+
+In the shapes, N is the number of environments, and W is the number of words in a frame. A row has
+one step of every environment, and a cell is one step of one environment.
 """
 
 from __future__ import annotations
@@ -27,8 +34,8 @@ from zpala.rl.environments.stepping import EnvironmentSpec
 from zpala.rl.learning.sum_tree import Priorities, tree_bytes
 from zpala.rl.rollout import Rollout
 
-_ABSURD_BYTE = 173
-# arrays [rows, N, ...]
+_UNWRITTEN_BYTE = 173  # fills new frames, so that reading an unwritten frame shows
+# Names of the arrays [rows, N, ...] that have an entry for every step.
 _PER_STEP = (
     "stacks",
     "next_stacks",
@@ -39,37 +46,59 @@ _PER_STEP = (
     "valid",
     "following",
 )
-_COPIED_BYTES = 64 * 2**20  # frames are loaded in pieces of this size
-# least room for frames beyond one per step; otherwise a thirty-second of the capacity
+_COPIED_BYTES = 64 * 2**20  # saved frames are loaded in pieces of this size
+# The ring has room for one frame per step, plus this many bytes or 1/32 of the capacity, whichever
+# is more.
 _SPARE_BYTES = 16 * 2**20
-_SMALLEST_ERROR = 1e-6  # so that a transition with error 0 can be sampled again
+_SMALLEST_ERROR = 1e-6  # lets a transition with the error 0 be sampled again
 
 
 class Transitions(NamedTuple):
-    """A batch on the CPU, copied from the buffer; page-locked if the replay is pinned, so that a CUDA device copies asynchronously."""
+    """A batch of B transitions on the CPU, copied from the replay buffer.
 
-    observations: Tensor  # dtype[B, ...]
-    actions: Tensor  # dtype[B, ...] as in the rollout
-    rewards: Tensor  # f32[B] the discounted sum over the k steps of the transition, k >= 1
-    # dtype[B, ...] after the last step; where terminated: of the next episode
+    Each transition spans k >= 1 steps. If the buffer is ``pinned``, the batch is page-locked, so
+    that a CUDA device can copy it asynchronously.
+
+    Attributes:
+        observations: The observations [B, ...] before the first step.
+        actions: The actions [B, ...] of the first step, as the rollout stores them.
+        rewards: The discounted sums f32[B] of the k rewards.
+        next_observations: The observations [B, ...] after the last step. Where the episode has
+            terminated, they may belong to the next episode.
+        terminated: Whether the last step terminated the episode, bool[B].
+        discounts: The factors gamma^k for the values of the next observations, f32[B].
+        weights: The importance sampling weights f32[B], in (0, 1]. Uniform sampling gives 1.
+        indices: The unique numbers i64[B] of the transitions. A number is the count of rows added
+            before the transition, times the number of environments, plus its environment's index.
+    """
+
+    observations: Tensor
+    actions: Tensor
+    rewards: Tensor
     next_observations: Tensor
-    terminated: Tensor  # bool[B] whether the last step terminated the episode
-    discounts: Tensor  # f32[B] gamma ** k, for the value of the next observation
-    weights: Tensor  # f32[B] in (0, 1]: importance sampling weights; 1 when drawn uniformly
-    # i64[B] unique number of a transition: rows added before it * environments + environment
+    terminated: Tensor
+    discounts: Tensor
+    weights: Tensor
     indices: Tensor
 
 
 class Replay:
-    """The last ``capacity`` env_steps of ``num_envs`` environments. Only one thread may use it. All memory is allocated at the start.
+    """Stores the last ``capacity`` env_steps of a node, and samples transitions from them.
+
+    Only one thread may use it. All memory is allocated at the start.
 
     Args:
-        capacity: in env_steps, rounded down to whole rows of ``num_envs``, reset steps included.
-        priority_alpha: 0: uniform. More: proportional prioritisation, p = (|error| + 1e-6) ** alpha (Schaul et al. 2016, arXiv 1511.05952,
-            section 3.3). A new transition has the largest p so far.
-        pinned: page-lock batches. The buffer itself is too large for that.
+        spec: The description of the environment's observations and actions.
+        capacity: Number of env_steps to keep, including steps that only reset. It is rounded down
+            to a multiple of ``num_envs``.
+        num_envs: Number of environments in a rollout.
+        priority_alpha: 0 samples uniformly. A larger value samples in proportion to the priority
+            (|error| + 1e-6)^alpha (Schaul et al. 2016, arXiv 1511.05952, section 3.3). A new
+            transition gets the largest priority so far.
+        pinned: Whether batches are in page-locked memory. The buffer itself is too large for that.
+
     Attributes:
-        largest_weight: by which the weights of the last batch were divided.
+        largest_weight: The number by which the importance weights of the last batch were divided.
     """
 
     def __init__(
@@ -84,80 +113,82 @@ class Replay:
         layout = _layout(spec, capacity, num_envs)
         self.num_envs = num_envs
         self.capacity = layout.rows * num_envs
-        self._layout, self._alpha, self._pinned = layout, priority_alpha, pinned
-        self._shape, self._dtype = (
-            spec.observation_shape,
-            torch.from_numpy(np.zeros(1, dtype=spec.observation_dtype)).dtype,
-        )
-        self._frames = np.full(
-            (layout.frames, layout.frame_bytes), _ABSURD_BYTE, dtype=np.uint8
-        ).view(layout.word)
+        self._layout = layout
+        self._alpha = priority_alpha
+        self._pinned = pinned
+        self._shape = spec.observation_shape
+        self._dtype = torch.from_numpy(np.zeros(1, dtype=spec.observation_dtype)).dtype
+        ring = np.full((layout.frames, layout.frame_bytes), _UNWRITTEN_BYTE, dtype=np.uint8)
+        self._frames = ring.view(layout.word)
         cells = (layout.rows, num_envs)
-        # numbers of the frames of an observation, oldest first
+        # A stack lists the numbers of an observation's frames, oldest first.
         self._stacks = np.full((*cells, layout.stack), 0, dtype=np.int64)
         self._next_stacks = np.full((*cells, layout.stack), 0, dtype=np.int64)
         self._actions = np.full((*cells, *spec.actions.shape), 0, dtype=_action_dtype(spec))
         self._rewards = np.full(cells, 0.0, dtype=np.float32)
         self._terminated = np.full(cells, False)
-        # the environment's next step belongs to another episode
+        # Whether the environment's next step belongs to another episode.
         self._ended = np.full(cells, False)
         self._valid = np.full(cells, False)
-        # the number of the environment's next step, see ``indices``; -1: none yet
+        # The number of the environment's next step (see ``Transitions.indices``), or -1 if there is
+        # none yet.
         self._following = np.full(cells, -1, dtype=np.int64)
         self._priorities = Priorities(self.capacity) if priority_alpha else None
-        self._largest = 1.0  # p of new transitions
+        self._largest_priority = 1.0  # new transitions get this priority
         self.largest_weight = 1.0
-        # frames written so far; number n is at index n % frames until n + frames is written
+        # The number of frames written so far. Frame n is at the index n % frames, until frame n +
+        # frames overwrites it.
         self._frame_count = 0
-        # rows [oldest, newest) are stored; row r is at index r % rows
-        self._oldest = self._newest = 0
+        # The rows [oldest, newest) are stored. Row r is at the index r % rows.
+        self._oldest = 0
+        self._newest = 0
         self._size = 0
-        # [N, C] the stacks of the observations after the newest row
+        # The stacks i64[N, C] of the observations after the newest row.
         self._head: NDArray[np.int64] | None = None
 
     def __len__(self) -> int:
-        """Number of transitions that can be sampled."""
+        """Returns the number of transitions that can be sampled."""
         return self._size
 
     def add(self, rollout: Rollout) -> None:
-        """Stores a full rollout and removes the oldest transitions."""
+        """Stores a full rollout. When the buffer is full, the oldest transitions are removed."""
         arrays = rollout.arrays()
-        observations, finals = (
-            self._as_frames(arrays["observations"]),
-            self._as_frames(arrays["final_observations"]),
-        )
-        cut_off = arrays["truncated"] & ~arrays["terminated"]
-        was_oldest, was_newest = self._oldest, self._newest
-        head = self._begin(observations[0])
+        observations = self._as_frames(arrays["observations"])
+        final_observations = self._as_frames(arrays["final_observations"])
+        only_truncated = arrays["truncated"] & ~arrays["terminated"]
+        previous_oldest = self._oldest
+        previous_newest = self._newest
+        stacks = self._first_stacks(observations[0])
         for t in range(rollout.num_steps):
             if self._newest - self._oldest == self._layout.rows:
                 self._drop_oldest()
-            following = self._store_moved(head, observations[t], observations[t + 1])
-            place = self._newest % self._layout.rows
-            self._stacks[place], self._next_stacks[place] = head, following
-            for n in np.flatnonzero(cut_off[t]):
-                if not np.array_equal(finals[t, n], observations[t + 1, n]):
+            next_stacks = self._store_next(stacks, observations[t], observations[t + 1])
+            row = self._newest % self._layout.rows
+            self._stacks[row] = stacks
+            self._next_stacks[row] = next_stacks
+            for n in np.flatnonzero(only_truncated[t]):
+                if not np.array_equal(final_observations[t, n], observations[t + 1, n]):
                     cell = slice(n, n + 1)
-                    self._next_stacks[place, n] = self._store_moved(
-                        head[cell], observations[t, cell], finals[t, cell]
+                    self._next_stacks[row, n] = self._store_next(
+                        stacks[cell], observations[t, cell], final_observations[t, cell]
                     )[0]
-            self._actions[place] = arrays["actions"][t]
-            self._rewards[place] = arrays["rewards"][t]
-            self._terminated[place] = arrays["terminated"][t]
-            self._ended[place] = arrays["terminated"][t] | (
-                arrays["truncated"][t] & ~rollout.split[t]
-            )
-            self._following[place] = -1
-            self._valid[place] = arrays["valid"][t]
-            self._size += int(np.count_nonzero(self._valid[place]))
+            self._actions[row] = arrays["actions"][t]
+            self._rewards[row] = arrays["rewards"][t]
+            self._terminated[row] = arrays["terminated"][t]
+            cut_off = arrays["truncated"][t] & ~rollout.split[t]
+            self._ended[row] = arrays["terminated"][t] | cut_off
+            self._following[row] = -1
+            self._valid[row] = arrays["valid"][t]
+            self._size += int(np.count_nonzero(self._valid[row]))
             self._newest += 1
-            self._head = head = following
-        self._link(rollout.predecessors.reshape(-1), was_newest * self.num_envs)
+            stacks = next_stacks
+            self._head = stacks
+        self._link(rollout.predecessors.reshape(-1), previous_newest * self.num_envs)
         if self._priorities is not None:
-            self._priorities.set(self._cells(was_oldest, self._oldest), 0.0)
-            added = self._cells(max(was_newest, self._oldest), self._newest)
+            self._priorities.set(self._cells(previous_oldest, self._oldest), 0.0)
+            added = self._cells(max(previous_newest, self._oldest), self._newest)
             self._priorities.set(
-                added, np.where(self._valid.reshape(-1)[added], self._largest, 0.0)
+                added, np.where(self._valid.reshape(-1)[added], self._largest_priority, 0.0)
             )
 
     def sample(
@@ -169,58 +200,61 @@ class Replay:
         n_steps: int = 1,
         gamma: float = 1.0,
     ) -> Transitions:
-        """Samples transitions with replacement; there must be at least one.
+        """Samples transitions with replacement. The buffer must have at least one.
 
         Args:
-            generator: of the CPU.
-            beta: with priorities: weights are (size * P(i)) ** -beta, divided by the largest of the batch.
-            n_steps: steps of a transition; fewer at the end of an episode and at the newest step.
-            gamma: discount per step.
+            batch_size: Number of transitions to sample.
+            generator: A CPU generator.
+            beta: The exponent of the importance weights of prioritised replay. A weight is (size *
+                P(i))^-beta, divided by the largest weight in the batch.
+            n_steps: Number of steps in a transition. It has fewer at the end of an episode and at
+                the newest step.
+            gamma: The discount per step.
         """
-        cells = (
-            self._draw_uniformly(batch_size, generator)
-            if self._priorities is None
-            else self._priorities.draw(batch_size, generator)
-        )
+        if self._priorities is None:
+            cells = self._draw_uniformly(batch_size, generator)
+        else:
+            cells = self._priorities.draw(batch_size, generator)
         rows, environments = np.divmod(cells, self.num_envs)
         rows = self._oldest + (rows - self._oldest) % self._layout.rows
-        rewards, last, steps = self._summed(cells, n_steps, gamma)
+        rewards, last, steps = self._sum_rewards(cells, n_steps, gamma)
+        actions = self._actions.reshape(self.capacity, *self._actions.shape[2:])[cells]
         return Transitions(
             observations=self._observations(self._stacks, cells),
-            actions=self._ready(
-                self._actions.reshape(self.capacity, *self._actions.shape[2:])[cells]
-            ),
-            rewards=self._ready(rewards),
+            actions=self._as_tensor(actions),
+            rewards=self._as_tensor(rewards),
             next_observations=self._observations(self._next_stacks, last),
-            terminated=self._ready(self._terminated.reshape(-1)[last]),
-            discounts=self._ready((gamma**steps).astype(np.float32)),
-            weights=self._ready(self._weights(cells, beta)),
+            terminated=self._as_tensor(self._terminated.reshape(-1)[last]),
+            discounts=self._as_tensor((gamma**steps).astype(np.float32)),
+            weights=self._as_tensor(self._weights(cells, beta)),
             indices=torch.from_numpy(rows * self.num_envs + environments),
         )
 
     def update_priorities(self, indices: Tensor, errors: Tensor) -> None:
-        """Sets the priorities of transitions from their errors. Ignores removed transitions; without priorities it does nothing.
+        """Sets the priorities of transitions from their errors.
+
+        It ignores transitions that were removed, and does nothing with uniform sampling.
 
         Args:
-            indices: i64[B] from ``sample``.
-            errors: [B] temporal-difference errors of any sign, on any device; finite.
+            indices: The ``indices`` i64[B] of a sampled batch.
+            errors: The finite temporal-difference errors [B], of any sign and on any device.
         """
         if self._priorities is None:
             return
         magnitudes = errors.detach().abs().double().cpu().numpy()
         numbers = indices.numpy()
-        there = numbers >= self._oldest * self.num_envs
-        priorities = (magnitudes[there] + _SMALLEST_ERROR) ** self._alpha
-        self._priorities.set(numbers[there] % self.capacity, priorities)
-        self._largest = max(self._largest, float(priorities.max(initial=0.0)))
+        is_stored = numbers >= self._oldest * self.num_envs
+        priorities = (magnitudes[is_stored] + _SMALLEST_ERROR) ** self._alpha
+        self._priorities.set(numbers[is_stored] % self.capacity, priorities)
+        self._largest_priority = max(self._largest_priority, float(priorities.max(initial=0.0)))
 
     def interrupt(self) -> None:
-        """The environments have restarted: marks the newest steps as truncated."""
+        """Marks the newest steps as truncated, because the environments have restarted."""
         self._ended |= self._following < 0
         self._head = None
 
     def state(self) -> dict[str, Tensor]:
-        """The filled part of the buffer, by name: views, and counters."""
+        """Returns views of the filled part of the buffer, and its counters, for a checkpoint."""
         rows = min(self._newest, self._layout.rows)
         arrays = {name: getattr(self, f"_{name}")[:rows] for name in _PER_STEP}
         arrays["frames"] = self._frames[: self._frame_count].view(np.uint8)
@@ -228,17 +262,18 @@ class Replay:
             arrays["priorities"] = self._priorities.get(np.arange(rows * self.num_envs))
         arrays["counters"] = np.array([self._frame_count, self._oldest, self._newest, self._size])
         arrays["layout"] = np.array([self._layout.rows, self.num_envs, self._layout.frames])
-        arrays["largest"] = np.array(self._largest)
+        arrays["largest"] = np.array(self._largest_priority)
         return {name: torch.from_numpy(array) for name, array in arrays.items()}
 
     def load_state(self, state: Mapping[str, Tensor]) -> None:
-        """Loads a result of ``state`` into an empty buffer and calls ``interrupt``.
+        """Loads a result of ``state`` into an empty buffer, and calls ``interrupt``.
 
-        With another capacity or number of environments, it keeps the newest transitions that fill whole rows.
+        If the capacity or the number of environments has changed, it keeps the newest transitions
+        that fill whole rows.
         """
         saved = {name: tensor.numpy() for name, tensor in state.items()}
         self._frame_count, self._oldest, self._newest, self._size = saved["counters"].tolist()
-        self._largest = float(saved["largest"])
+        self._largest_priority = float(saved["largest"])
         self._load_frames(saved["frames"].view(self._layout.word))
         if saved["layout"].tolist() != [self._layout.rows, self.num_envs, self._layout.frames]:
             saved = self._rearranged(saved)
@@ -249,29 +284,33 @@ class Replay:
             getattr(self, f"_{name}")[: len(saved[name])] = saved[name]
         if self._priorities is not None:
             cells = self._cells(self._oldest, self._newest)
-            priorities = saved["priorities"][cells] if "priorities" in saved else self._largest
+            priorities = (
+                saved["priorities"][cells] if "priorities" in saved else self._largest_priority
+            )
             self._priorities.set(cells, np.where(self._valid.reshape(-1)[cells], priorities, 0.0))
         self.interrupt()
 
     def _load_frames(self, ring: NDArray[Any]) -> None:
-        """Copies the newest frames from a saved ``ring`` of any length. They keep their numbers."""
+        """Copies the newest frames from a saved ``ring`` of any length, keeping their numbers."""
         first = self._frame_count - min(len(ring), self._layout.frames)
-        piece = max(1, _COPIED_BYTES // self._layout.frame_bytes)
-        for start in range(first, self._frame_count, piece):
-            numbers = np.arange(start, min(start + piece, self._frame_count))
+        frames_per_piece = max(1, _COPIED_BYTES // self._layout.frame_bytes)
+        for start in range(first, self._frame_count, frames_per_piece):
+            numbers = np.arange(start, min(start + frames_per_piece, self._frame_count))
             self._frames[numbers % self._layout.frames] = ring[numbers % len(ring)]
 
     def _rearranged(self, saved: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
-        """The newest valid steps of a ``state`` with another layout, in rows of this buffer that begin with row 0."""
+        """Converts a saved state with another layout to the layout of this buffer.
+
+        The result has the newest valid steps, in rows that begin with row 0.
+        """
         _, oldest, newest, _ = saved["counters"]
         rows, num_envs, _ = saved["layout"]
         steps = {name: saved[name].reshape(-1, *saved[name].shape[2:]) for name in _PER_STEP}
         cells = np.arange(oldest * num_envs, newest * num_envs) % (rows * num_envs)
         first_frames = steps["stacks"].min(axis=1)
-        cells = cells[
-            steps["valid"][cells] & (first_frames[cells] >= self._frame_count - self._layout.frames)
-        ]
-        # ``_store`` expects the oldest frames in the oldest row
+        has_all_frames = first_frames[cells] >= self._frame_count - self._layout.frames
+        cells = cells[steps["valid"][cells] & has_all_frames]
+        # ``_store`` expects the oldest frames in the oldest row.
         cells = cells[np.argsort(first_frames[cells], kind="stable")]
         new_rows = min(len(cells) // self.num_envs, self._layout.rows)
         cells = cells[len(cells) - new_rows * self.num_envs :]
@@ -291,17 +330,20 @@ class Replay:
             rearranged["priorities"] = saved["priorities"][cells]
         return rearranged
 
-    # -- writing -----------------------------------------------------------------------------------------------------------------------
+    # Writing
 
     def _as_frames(self, observations: NDArray[Any]) -> NDArray[Any]:
-        """word[T, N, C, W], a view of [T, N, ...]."""
+        """Returns observations [T, N, ...] as a view [T, N, C, W] of frames."""
         words = observations.view(np.uint8).reshape(
             *observations.shape[:2], self._layout.stack, self._layout.frame_bytes
         )
         return words.view(self._layout.word)
 
-    def _begin(self, first: NDArray[Any]) -> NDArray[np.int64]:
-        """Returns the stacks i64[N, C] of the rollout's first observations. Stores those that the last rollout didn't end with."""
+    def _first_stacks(self, first: NDArray[Any]) -> NDArray[np.int64]:
+        """Returns the stacks i64[N, C] of the rollout's first observations.
+
+        It stores those observations with which the previous rollout didn't end.
+        """
         if self._head is None:
             return np.stack([self._store_whole(first[n]) for n in range(self.num_envs)])
         stacks = self._head.copy()
@@ -311,46 +353,66 @@ class Replay:
         return stacks
 
     def _link(self, predecessors: NDArray[np.int64], first: int) -> None:
-        """Makes the new transitions, numbered from ``first``, follow their ``predecessors`` i64[T * N]; see ``Rollout``."""
+        """Records each new step as the successor of its environment's previous step.
+
+        Args:
+            predecessors: ``Rollout.predecessors`` of the new steps, flattened to i64[T * N].
+            first: The number of the first new step.
+        """
         following = self._following.reshape(-1)
         numbers = first + np.arange(len(predecessors))
         earlier = first + predecessors
-        places = earlier % self.capacity
-        # After a restart, the cell above may be a step that has a successor already.
-        linked = (earlier >= self._oldest * self.num_envs) & (following[places] < 0)
-        following[places[linked]] = numbers[linked]
+        positions = earlier % self.capacity
+        # After a restart, the cell in the previous row may be a step that has a successor already.
+        linked = (earlier >= self._oldest * self.num_envs) & (following[positions] < 0)
+        following[positions[linked]] = numbers[linked]
 
-    def _store_moved(
+    def _store_next(
         self, stacks: NDArray[np.int64], before: NDArray[Any], after: NDArray[Any]
     ) -> NDArray[np.int64]:
-        """Stores the new frames of ``after`` [n, C, W] and returns its stacks i64[n, C]; ``stacks`` are those of ``before``."""
-        new = np.empty_like(stacks)
-        moved = (after[:, :-1] == before[:, 1:]).all(axis=(1, 2))
-        new[:, :-1] = stacks[:, 1:]
-        if moved.all():
-            new[:, -1] = self._store(after[:, -1])
-            return new
-        new[moved, -1] = self._store(after[moved, -1])
-        for n in np.flatnonzero(~moved):
-            new[n] = self._store_whole(after[n])
-        return new
+        """Stores the frames of the observations ``after`` that ``before`` doesn't have.
+
+        Args:
+            stacks: The frame numbers i64[n, C] of ``before``.
+            before: The observations [n, C, W] before a step.
+            after: The observations [n, C, W] after that step.
+
+        Returns:
+            The frame numbers i64[n, C] of ``after``.
+        """
+        new_stacks = np.empty_like(stacks)
+        is_shifted = (after[:, :-1] == before[:, 1:]).all(axis=(1, 2))
+        new_stacks[:, :-1] = stacks[:, 1:]
+        if is_shifted.all():
+            new_stacks[:, -1] = self._store(after[:, -1])
+            return new_stacks
+        new_stacks[is_shifted, -1] = self._store(after[is_shifted, -1])
+        for n in np.flatnonzero(~is_shifted):
+            new_stacks[n] = self._store_whole(after[n])
+        return new_stacks
 
     def _store_whole(self, frames: NDArray[Any]) -> NDArray[np.int64]:
-        """Stores ``frames`` [C, W], equal neighbours once; returns their numbers i64[C]."""
-        other = np.ones(len(frames), dtype=np.bool_)
-        other[1:] = (frames[1:] != frames[:-1]).any(axis=1)
-        numbers: NDArray[np.int64] = self._store(frames[other])[np.cumsum(other) - 1]
+        """Stores all frames [C, W] of an observation, and returns their numbers i64[C].
+
+        Consecutive frames that are equal are stored once.
+        """
+        is_new = np.ones(len(frames), dtype=np.bool_)
+        is_new[1:] = (frames[1:] != frames[:-1]).any(axis=1)
+        numbers: NDArray[np.int64] = self._store(frames[is_new])[np.cumsum(is_new) - 1]
         return numbers
 
     def _store(self, frames: NDArray[Any]) -> NDArray[np.int64]:
-        """Writes ``frames`` [k, W] and returns their numbers i64[k]. Removes steps whose frames are overwritten."""
+        """Writes ``frames`` [k, W] into the ring, and returns their numbers i64[k].
+
+        Steps whose frames are overwritten are removed from the buffer.
+        """
         numbers = np.arange(self._frame_count, self._frame_count + len(frames))
         self._frames[numbers % self._layout.frames] = frames
         self._frame_count += len(frames)
-        gone = self._frame_count - self._layout.frames
+        first_kept_frame = self._frame_count - self._layout.frames
         while (
             self._oldest < self._newest
-            and self._stacks[self._oldest % self._layout.rows].min() < gone
+            and self._stacks[self._oldest % self._layout.rows].min() < first_kept_frame
         ):
             self._drop_oldest()
         return numbers
@@ -359,50 +421,55 @@ class Replay:
         self._size -= int(np.count_nonzero(self._valid[self._oldest % self._layout.rows]))
         self._oldest += 1
 
-    # -- reading -----------------------------------------------------------------------------------------------------------------------
+    # Reading
 
     def _cells(self, first_row: int, last_row: int) -> NDArray[np.int64]:
-        """Indices of the transitions of the rows [first_row, last_row)."""
+        """Returns the flat indices of all steps in the rows [first_row, last_row)."""
         return np.arange(first_row * self.num_envs, last_row * self.num_envs) % self.capacity
 
     def _draw_uniformly(self, count: int, generator: torch.Generator) -> NDArray[np.int64]:
-        """Random cells with a valid step. Draws again for those that are invalid."""
-        first, cells = self._oldest * self.num_envs, (self._newest - self._oldest) * self.num_envs
+        """Returns the flat indices of ``count`` random valid steps."""
+        first = self._oldest * self.num_envs
+        num_cells = (self._newest - self._oldest) * self.num_envs
         drawn = np.empty(0, dtype=np.int64)
         while len(drawn) < count:
-            tried = (
-                first + torch.randint(cells, (count - len(drawn),), generator=generator).numpy()
-            ) % self.capacity
-            drawn = np.concatenate([drawn, tried[self._valid.reshape(-1)[tried]]])
+            offsets = torch.randint(num_cells, (count - len(drawn),), generator=generator).numpy()
+            candidates = (first + offsets) % self.capacity
+            drawn = np.concatenate([drawn, candidates[self._valid.reshape(-1)[candidates]]])
         return drawn
 
-    def _summed(
+    def _sum_rewards(
         self, cells: NDArray[np.int64], n_steps: int, gamma: float
     ) -> tuple[NDArray[np.float32], NDArray[np.int64], NDArray[np.float64]]:
-        """For transitions that begin at ``cells``: sums of rewards, cells of the last steps, numbers of steps."""
-        ended, valid, rewards = (
-            self._ended.reshape(-1),
-            self._valid.reshape(-1),
-            self._rewards.reshape(-1),
-        )
+        """Follows the transitions that begin at ``cells`` for up to ``n_steps`` steps.
+
+        Returns:
+            For each transition, the discounted sum of its rewards, the cell of its last step, and
+            its number of steps.
+        """
+        ended = self._ended.reshape(-1)
+        valid = self._valid.reshape(-1)
+        rewards = self._rewards.reshape(-1)
         sums = rewards[cells].astype(np.float64)
-        last, steps = cells.copy(), np.ones(len(cells))
-        longer = np.arange(len(cells))  # which of the batch may have one step more
+        last = cells.copy()
+        steps = np.ones(len(cells))
+        growing = np.arange(len(cells))  # the transitions that may get another step
         for k in range(1, n_steps):
-            numbers = self._following.reshape(-1)[last[longer]]
+            numbers = self._following.reshape(-1)[last[growing]]
             following = numbers % self.capacity
-            goes_on = (
-                ~ended[last[longer]] & (numbers >= self._oldest * self.num_envs) & valid[following]
-            )
-            longer, following = longer[goes_on], following[goes_on]
-            if len(longer) == 0:
+            is_stored = numbers >= self._oldest * self.num_envs
+            continues = ~ended[last[growing]] & is_stored & valid[following]
+            growing = growing[continues]
+            following = following[continues]
+            if len(growing) == 0:
                 break
-            sums[longer] += gamma**k * rewards[following]
-            last[longer] = following
-            steps[longer] += 1.0
+            sums[growing] += gamma**k * rewards[following]
+            last[growing] = following
+            steps[growing] += 1.0
         return sums.astype(np.float32), last, steps
 
     def _weights(self, cells: NDArray[np.int64], beta: float) -> NDArray[np.float32]:
+        """Returns the importance sampling weights of ``cells``."""
         if self._priorities is None:
             return np.ones(len(cells), dtype=np.float32)
         weights = (self._size * self._priorities.get(cells) / self._priorities.total) ** -beta
@@ -410,14 +477,15 @@ class Replay:
         return np.asarray(weights / self.largest_weight, dtype=np.float32)
 
     def _observations(self, stacks: NDArray[np.int64], cells: NDArray[np.int64]) -> Tensor:
-        places = stacks.reshape(self.capacity, -1)[cells] % self._layout.frames
+        """Assembles the observations of ``cells`` from their frames."""
+        positions = stacks.reshape(self.capacity, -1)[cells] % self._layout.frames
         batch = torch.empty((len(cells), *self._shape), dtype=self._dtype, pin_memory=self._pinned)
         out = self._as_frames(batch.numpy()[np.newaxis])[0]
-        # "raise" would go through a buffer
-        np.take(self._frames, places, axis=0, out=out, mode="clip")
+        # The default mode, "raise", would copy through a temporary buffer.
+        np.take(self._frames, positions, axis=0, out=out, mode="clip")
         return batch
 
-    def _ready(self, values: NDArray[Any]) -> Tensor:
+    def _as_tensor(self, values: NDArray[Any]) -> Tensor:
         tensor = torch.from_numpy(values)
         return tensor.pin_memory() if self._pinned else tensor
 
@@ -425,23 +493,15 @@ class Replay:
 def bytes_needed(
     spec: EnvironmentSpec, capacity: int, num_envs: int, *, priority_alpha: float = 0.0
 ) -> int:
-    """Bytes of memory that ``Replay`` needs with these arguments."""
+    """Returns the bytes of memory that ``Replay`` needs with these arguments."""
     layout = _layout(spec, capacity, num_envs)
     cells = layout.rows * num_envs
-    per_cell = (
-        2 * 8 * layout.stack
-        + math.prod(spec.actions.shape) * _action_dtype(spec).itemsize
-        + 4
-        + 1
-        + 1
-        + 1
-        + 8
-    )
-    return (
-        layout.frames * layout.frame_bytes
-        + cells * per_cell
-        + (tree_bytes(cells) if priority_alpha else 0)
-    )
+    stack_bytes = 2 * 8 * layout.stack  # ``stacks`` and ``next_stacks``
+    action_bytes = math.prod(spec.actions.shape) * _action_dtype(spec).itemsize
+    other_bytes = 4 + 1 + 1 + 1 + 8  # reward, terminated, ended, valid and following
+    cell_bytes = stack_bytes + action_bytes + other_bytes
+    priority_bytes = tree_bytes(cells) if priority_alpha else 0
+    return layout.frames * layout.frame_bytes + cells * cell_bytes + priority_bytes
 
 
 def _action_dtype(spec: EnvironmentSpec) -> np.dtype[Any]:
@@ -449,29 +509,26 @@ def _action_dtype(spec: EnvironmentSpec) -> np.dtype[Any]:
 
 
 class _Layout(NamedTuple):
-    rows: int  # of steps
-    frames: int  # places in the ring of frames
-    stack: int  # frames of an observation
+    """The sizes of a replay buffer's arrays."""
+
+    rows: int  # number of steps that are stored per environment
+    frames: int  # number of frames that the ring holds
+    stack: int  # number of frames in one observation
     frame_bytes: int
-    word: np.dtype[Any]  # type in which frames are copied and compared
+    word: np.dtype[Any]  # the integer type in which frames are copied and compared
 
 
 def _layout(spec: EnvironmentSpec, capacity: int, num_envs: int) -> _Layout:
     rows = capacity // num_envs
     stack = spec.observation_shape[0] if spec.atari else 1
-    frame_bytes = (
-        math.prod(spec.observation_shape) // stack * np.dtype(spec.observation_dtype).itemsize
-    )
-    # A step stores at most a whole observation and a whole final one. Even then, the stacks of a row must outlast the next row.
-    most = 2 * stack * num_envs
-    spare = max(
-        most * (stack + 2),
-        min(most * rows, max(rows * num_envs // 32, _SPARE_BYTES // frame_bytes)),
-    )
-    return _Layout(
-        rows,
-        rows * num_envs + spare,
-        stack,
-        frame_bytes,
-        np.dtype(np.uint64 if frame_bytes % 8 == 0 else np.uint8),
-    )
+    frame_size = math.prod(spec.observation_shape) // stack
+    frame_bytes = frame_size * np.dtype(spec.observation_dtype).itemsize
+    # A step stores at most a whole observation and a whole final observation. Even then, the frames
+    # of a row must stay in the ring until the next row is written.
+    row_frames_max = 2 * stack * num_envs
+    spare_min = row_frames_max * (stack + 2)
+    spare_max = row_frames_max * rows
+    spare_wanted = max(rows * num_envs // 32, _SPARE_BYTES // frame_bytes)
+    spare = max(spare_min, min(spare_max, spare_wanted))
+    word = np.dtype(np.uint64 if frame_bytes % 8 == 0 else np.uint8)
+    return _Layout(rows, rows * num_envs + spare, stack, frame_bytes, word)

@@ -19,30 +19,40 @@ from zpala.rl.rollout import Rollout
 
 
 class Batch(NamedTuple):
-    """A rollout without its observations, for learning. An ``Executor`` moves it to the device."""
+    """A rollout's steps without their observations. An ``Executor`` moves them to the device."""
 
-    actions: Tensor  # [T, N, ...]; of a squashed policy: before the tanh
+    actions: Tensor  # [T, N, ...]; a squashed policy stores them before the tanh
     rewards: Tensor  # f32[T, N]
     terminated: Tensor  # bool[T, N]
     truncated: Tensor  # bool[T, N]
     valid: Tensor  # bool[T, N]
-    final_values: Tensor | None  # f32[T, N], see ``n_step_returns``
-    bootstrap_values: Tensor  # f32[N], of observation T
+    final_values: Tensor | None  # f32[T, N], values of the last observations of truncated episodes
+    bootstrap_values: Tensor  # f32[N], values of the observations after the last step
 
 
 class Discounts(NamedTuple):
-    """Both f32[T, N] in [0, gamma]."""
+    """The two discount factors of every step, both f32[T, N] in [0, gamma]."""
 
-    through: Tensor  # of the next step in the rollout: 0 where the episode ended
-    final: Tensor  # of the value of the final observation: 0 unless the episode was truncated
+    through: Tensor  # multiplies the return of the next step; 0 where the episode ended
+    final: Tensor  # multiplies the final observation's value; 0 unless the episode was truncated
+
+
+def mean_weights(valid: Tensor) -> Tensor:
+    """Returns weights f32[B] with which ``torch.dot(x, weights)`` is the mean over valid steps.
+
+    All weights are 0 if no element of ``valid`` bool[B] is true.
+    """
+    weights = valid.to(torch.float32)
+    return weights / weights.sum().clamp_(min=1.0)
 
 
 def discounts(terminated: Tensor, truncated: Tensor, gamma: float) -> Discounts:
-    """Turns both kinds of an episode's end into discounts; termination wins where both are set.
+    """Turns the ends of episodes into discounts. A step with both flags counts as terminated.
 
     Args:
-        terminated, truncated: bool[T, N].
-        gamma: discount per step, in [0, 1].
+        terminated: Where an episode has terminated, bool[T, N].
+        truncated: Where an episode was truncated, bool[T, N].
+        gamma: The discount per step, in [0, 1].
     """
     ended = terminated | truncated
     return Discounts(
@@ -53,28 +63,33 @@ def discounts(terminated: Tensor, truncated: Tensor, gamma: float) -> Discounts:
 def n_step_returns(
     rewards: Tensor, discount: Discounts, final_values: Tensor | None, bootstrap_values: Tensor
 ) -> Tensor:
-    """R_t = r_t + through_t * R_{t+1} + final_t * V(final observation of t), with R_T = V(observation T).
+    """Computes the discounted return of every step, bootstrapping at the end of the rollout.
+
+        R_t = r_t + through_t R_{t+1} + final_t V(final observation of t)
+        R_T = V(observation T)
+
+    The source is Mnih et al. 2016 (arXiv 1602.01783, algorithm S3).
 
     Args:
-        rewards: f32[T, N].
-        discount: from ``discounts``.
-        final_values: f32[T, N], the value of the final observation where an episode was truncated, anything finite elsewhere; None
-            without truncated episodes.
-        bootstrap_values: f32[N], the value of the observation behind the last step.
+        rewards: The rewards r, f32[T, N].
+        discount: The result of ``discounts``.
+        final_values: The value of the final observation where an episode was truncated, and any
+            finite number elsewhere, f32[T, N]. It is None if no episode was truncated.
+        bootstrap_values: The values of the observations after the last step, f32[N].
+
     Returns:
-        f32[T, N] without a graph. See Mnih et al. 2016, arXiv 1602.01783, algorithm S3.
+        The returns R, f32[T, N], without gradients.
     """
     with torch.no_grad():
-        returns = (
-            rewards.clone()
-            if final_values is None
-            else torch.addcmul(rewards, discount.final, final_values)
-        )
-        following = bootstrap_values
+        if final_values is None:
+            returns = rewards.clone()
+        else:
+            returns = torch.addcmul(rewards, discount.final, final_values)
+        next_return = bootstrap_values
         for return_t, through_t in zip(
             reversed(returns.unbind(0)), reversed(discount.through.unbind(0)), strict=True
         ):
-            following = return_t.addcmul_(through_t, following)
+            next_return = return_t.addcmul_(through_t, next_return)
         return returns
 
 
@@ -86,25 +101,35 @@ def lambda_returns(
     bootstrap_values: Tensor,
     gae_lambda: float,
 ) -> Tensor:
-    """R_t = r_t + through_t * ((1 - lambda) V_{t+1} + lambda R_{t+1}) + final_t * V(final observation of t), with R_T = V_T.
+    """Computes the lambda returns, the value targets of generalised advantage estimation.
 
-    R_t - V_t is the generalised advantage: the sum of (through lambda)^k delta_{t+k}, delta_t = r_t + through_t V_{t+1} + final_t V(final)
-    - V_t (Schulman et al. 2016, arXiv 1506.02438, equation 16). lambda = 1 gives the n-step returns, lambda = 0 one-step targets.
+        R_t = r_t + through_t ((1 - lambda) V_{t+1} + lambda R_{t+1})
+              + final_t V(final observation of t)
+        R_T = V_T
+
+    R_t - V_t is the generalised advantage (Schulman et al. 2016, arXiv 1506.02438, equation 16). It
+    is the sum of (through lambda)^k delta_{t+k} over k, where
+
+        delta_t = r_t + through_t V_{t+1} + final_t V(final observation of t) - V_t
+
+    lambda = 1 gives the n-step returns, and lambda = 0 gives one-step targets.
 
     Args:
-        values: f32[T, N], V_t, used without a graph.
-        rewards, discount, final_values, bootstrap_values: as for ``n_step_returns``; V_T is ``bootstrap_values``.
-        gae_lambda: in [0, 1].
+        rewards: The rewards r, f32[T, N].
+        discount: The result of ``discounts``.
+        values: The values V_t, f32[T, N]. No gradient flows through them.
+        final_values: The values of final observations, as for ``n_step_returns``.
+        bootstrap_values: The values V_T of the observations after the last step, f32[N].
+        gae_lambda: The factor lambda, in [0, 1].
+
     Returns:
-        f32[T, N] without a graph.
+        The returns R, f32[T, N], without gradients.
     """
     if gae_lambda == 1.0:
         return n_step_returns(rewards, discount, final_values, bootstrap_values)
     with torch.no_grad():
-        following_values = torch.cat([values[1:], bootstrap_values.unsqueeze(0)])
-        one_step = torch.addcmul(
-            rewards, discount.through, following_values, value=1.0 - gae_lambda
-        )
+        next_values = torch.cat([values[1:], bootstrap_values.unsqueeze(0)])
+        one_step = torch.addcmul(rewards, discount.through, next_values, value=1.0 - gae_lambda)
         return n_step_returns(
             one_step,
             Discounts(gae_lambda * discount.through, discount.final),
@@ -117,15 +142,19 @@ def lambda_returns(
 def truncated_values(
     rollout: Rollout, device: torch.device, values: Callable[[Tensor, tuple[Tensor, ...]], Tensor]
 ) -> tuple[Tensor, Tensor]:
-    """Final and bootstrap values of a rollout with truncated episodes, for ``Batch``; one batch for all of them.
+    """Computes ``final_values`` and ``bootstrap_values`` of a ``Batch`` in one forward pass.
 
     Args:
-        values: V f32[N + K] of observation T of N environments and of K final observations. It also gets the (t, n) of the latter.
+        rollout: A rollout in which K episodes were truncated.
+        device: The device of the network.
+        values: Returns the values f32[N + K] of a batch of observations: those after the last step,
+            then the K final ones. Its second argument is the indices (t, n) of the final ones.
     """
-    places = rollout.truncated.nonzero(as_tuple=True)  # on the host: their number decides a shape
-    there = tuple(index.to(device, non_blocking=True) for index in places)
-    observations = torch.cat([rollout.observations[-1], rollout.final_observations[places]])
-    found = values(observations.to(device, non_blocking=True), there)
-    final = torch.zeros(rollout.rewards.shape, dtype=torch.float32, device=device)
-    final[there] = found[rollout.num_envs :]
-    return final, found[: rollout.num_envs]
+    # The cells are found on the CPU, because their number determines a shape.
+    cells = rollout.truncated.nonzero(as_tuple=True)
+    device_cells = tuple(index.to(device, non_blocking=True) for index in cells)
+    observations = torch.cat([rollout.observations[-1], rollout.final_observations[cells]])
+    all_values = values(observations.to(device, non_blocking=True), device_cells)
+    final_values = torch.zeros(rollout.rewards.shape, dtype=torch.float32, device=device)
+    final_values[device_cells] = all_values[rollout.num_envs :]
+    return final_values, all_values[: rollout.num_envs]

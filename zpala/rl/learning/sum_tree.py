@@ -1,4 +1,4 @@
-"""Sum tree: draws slots with probabilities proportional to their priorities, many in one call."""
+"""A sum tree, which draws many slots at once in proportion to their priorities."""
 
 from __future__ import annotations
 
@@ -10,16 +10,19 @@ from numpy.typing import NDArray
 
 
 def tree_bytes(size: int) -> int:
-    """Memory of ``Priorities(size)``."""
-    return 2 * _leaves(size) * np.dtype(np.float64).itemsize
+    """Returns the bytes of memory that ``Priorities(size)`` needs."""
+    return 2 * _leaf_count(size) * np.dtype(np.float64).itemsize
 
 
 class Priorities:
-    """One priority f64 >= 0 for each of ``size`` slots, all 0 at first. A slot with priority 0 is never drawn."""
+    """Stores a priority of 0 or more for each of ``size`` slots, and samples slots by priority.
+
+    All priorities are 0 at first. A slot with the priority 0 is never drawn.
+    """
 
     def __init__(self, size: int) -> None:
-        self._leaves = _leaves(size)
-        # node i is the sum of 2i and 2i + 1; slot s is node leaves + s
+        self._leaves = _leaf_count(size)
+        # Tree node i is the sum of the nodes 2i and 2i + 1. Slot s is the node ``leaves + s``.
         self._sums = np.full(2 * self._leaves, 0.0)
 
     @property
@@ -27,9 +30,9 @@ class Priorities:
         return float(self._sums[1])
 
     def get(self, slots: NDArray[np.int64]) -> NDArray[np.float64]:
-        """The priorities of ``slots``."""
-        found: NDArray[np.float64] = self._sums[self._leaves + slots]
-        return found
+        """Returns the priorities of ``slots``."""
+        priorities: NDArray[np.float64] = self._sums[self._leaves + slots]
+        return priorities
 
     def set(self, slots: NDArray[np.int64], priorities: NDArray[Any] | float) -> None:
         """Sets the priorities of ``slots``. If a slot occurs twice, its last priority counts."""
@@ -40,25 +43,30 @@ class Priorities:
             self._sums[nodes] = self._sums[2 * nodes] + self._sums[2 * nodes + 1]
 
     def draw(self, count: int, generator: torch.Generator) -> NDArray[np.int64]:
-        """``count`` slots, one from each of ``count`` equal parts of the total (Schaul et al. 2016, arXiv 1511.05952, appendix B.2.1)."""
+        """Draws ``count`` slots, one from each of ``count`` equal parts of the total priority.
+
+        The source is Schaul et al. 2016 (arXiv 1511.05952, appendix B.2.1).
+        """
         uniform = torch.rand(count, generator=generator, dtype=torch.float64).numpy()
         return self.find((np.arange(count) + uniform) * (self.total / count))
 
     def find(self, points: NDArray[np.float64]) -> NDArray[np.int64]:
-        """The slots whose intervals contain ``points`` in [0, total), where the intervals are as long as the priorities and in order.
+        """Returns the slot for each of the ``points`` in [0, total).
 
-        Points above the total, by rounding, get the last slot with a priority.
+        The slots divide [0, total) into consecutive intervals that are as long as their priorities.
+        A point that exceeds the total by rounding gets the last slot with a priority above 0.
         """
-        rest = points.copy()
+        remaining = points.copy()
         nodes = np.ones(len(points), dtype=np.int64)
         for _ in range(self._leaves.bit_length() - 1):
             nodes *= 2
-            left = self._sums[nodes]
-            right = (rest >= left) & (self._sums[nodes + 1] > 0.0)
-            rest -= np.where(right, left, 0.0)
-            nodes += right
+            left_sums = self._sums[nodes]
+            goes_right = (remaining >= left_sums) & (self._sums[nodes + 1] > 0.0)
+            remaining -= np.where(goes_right, left_sums, 0.0)
+            nodes += goes_right  # the right child follows the left one
         return nodes - self._leaves
 
 
-def _leaves(size: int) -> int:
+def _leaf_count(size: int) -> int:
+    """Returns the smallest power of two that is at least ``size``."""
     return 1 << (size - 1).bit_length()

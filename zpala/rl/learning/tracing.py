@@ -1,8 +1,11 @@
-"""Turns a function of an ``Executor`` into a shared library, with PyTorch's ahead-of-time compiler (AOTInductor).
+"""Compiles a function of an ``Executor`` into a shared library, with PyTorch's AOTInductor.
 
-``Trace`` records the operations of one call, the backward pass included. ``build_library`` compiles them, usually in another process.
-The library has no tensors of its own: parameters and all other tensors that the function reads are its arguments, so it fits every node
-and run with the same shapes. A call of the library runs no Python between the operations, which is most of the time of a small network.
+``Trace`` records the operations of one call, including the backward pass. ``build_library``
+compiles them ahead of time, usually in another process.
+
+The library has no tensors of its own. The parameters and all other tensors that the function reads
+are its arguments, so it fits every node and run with the same shapes. A call of the library runs no
+Python between the operations. With a small network, that Python takes most of the time.
 """
 
 from __future__ import annotations
@@ -19,17 +22,18 @@ from torch import Tensor
 from torch.utils import _pytree as pytree
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from zpala.rl.learning.algorithm import Fixed, rebuilt
+from zpala.rl.learning.algorithm import Fixed, same_tuple_type
 from zpala.rl.models.flat_parameters import FlatParameters
 
-# a loop over a long rollout has more, and would take many minutes to compile
+# A loop over a long rollout has more operations than this, and would take many minutes to compile.
 OPERATIONS_MAX = 1_500
 _UNTRACEABLE = {torch.Tag.data_dependent_output, torch.Tag.nondeterministic_seeded}
 _OPTIONS = {
     "cpp.threads": 1,
-    "compile_threads": 1,  # no pool of processes
-    "aot_inductor.compile_wrapper_opt_level": "O0",  # of the code that only calls the kernels
-    # they would leave 280 MB in the folder for temporary files
+    "compile_threads": 1,  # starts no pool of processes
+    # The wrapper code only calls the kernels, so it needs no optimisation.
+    "aot_inductor.compile_wrapper_opt_level": "O0",
+    # Precompiled headers would leave 280 MB in the folder for temporary files.
     "aot_inductor.precompile_headers": False,
 }
 
@@ -38,7 +42,7 @@ Function = Callable[[Any, Fixed], Any]
 
 
 class Layout(NamedTuple):
-    """What a library assumes of one of its arguments."""
+    """The shape, strides and type that a compiled library expects of one argument."""
 
     shape: tuple[int, ...]
     strides: tuple[int, ...]
@@ -53,34 +57,47 @@ class Program(NamedTuple):
 
 
 class Trace:
-    """Calls ``function(inputs, fixed)`` once on the CPU, and records its operations. It must return a tensor or a tuple of them.
+    """Calls ``function(inputs, fixed)`` once on the CPU, and records its operations.
 
     Args:
+        function: The function to record. It must return a tensor or a tuple of tensors.
+        inputs: An example of the function's first argument.
+        fixed: An example of the function's second argument.
         flat: The parameters whose gradient the function may set. It must write no other tensor.
+
     Attributes:
-        program: The operations. Their arguments are the inputs, the fixed tensors, and all other tensors that the function has used.
+        program: The recorded operations. Their arguments are the inputs, the fixed tensors, and all
+            other tensors that the function has used.
+
     Raises:
-        ValueError: The function reads the value of a tensor, draws random numbers, or has more than ``OPERATIONS_MAX`` operations.
+        ValueError: The function reads the value of a tensor, draws random numbers, or has more than
+            ``OPERATIONS_MAX`` operations.
     """
 
     def __init__(
         self, function: Function, inputs: Arguments, fixed: Fixed, flat: FlatParameters
     ) -> None:
-        # A tensor that is passed twice would be taken for one argument.
-        inputs = rebuilt(inputs, [None if tensor is None else _copy(tensor) for tensor in inputs])
+        # Without copies, a tensor that is passed twice would be taken for one argument.
+        copies = [None if tensor is None else _copy(tensor) for tensor in inputs]
+        inputs = same_tuple_type(inputs, copies)
         fixed = {name: _copy(tensor) for name, tensor in fixed.items()}
-        given = _arguments(inputs, fixed)
-        recorder = _Recorder(given)
+        explicit_arguments = _arguments(inputs, fixed)
+        recorder = _Recorder(explicit_arguments)
         with torch.inference_mode(False), flat.traced(), recorder:
             outputs = function(inputs, fixed)
         self._returns_tuple = isinstance(outputs, tuple)
         self.program = recorder.program(outputs if self._returns_tuple else [outputs])
-        self._captured = [tensor.detach() for tensor in recorder.arguments[len(given) :]]
+        self._captured = [
+            tensor.detach() for tensor in recorder.arguments[len(explicit_arguments) :]
+        ]
 
     def digest(self, processor: str) -> str:
-        """Returns a name that differs between all libraries that may differ. ``processor`` is the model of the CPU."""
+        """Returns a hash of everything that the compiled library depends on, for the cache.
+
+        ``processor`` is the model name of the CPU.
+        """
         instructions = torch.backends.cpu.get_cpu_capability()
-        described = repr(
+        description = repr(
             (
                 self.program.graph.code,
                 self.program.layouts,
@@ -90,15 +107,23 @@ class Trace:
                 instructions,
             )
         )
-        return hashlib.sha256(described.encode()).hexdigest()[:32]
+        return hashlib.sha256(description.encode()).hexdigest()[:32]
 
     def load(self, library: Path) -> Function:
-        """Returns the function in compiled form, for inputs and fixed tensors of the traced shapes. Raises RuntimeError."""
-        runner = torch._C._aoti.AOTIModelContainerRunnerCpu(str(library), 1)  # noqa: SLF001 - the public loader imports the compiler
+        """Returns the function in compiled form, for arguments of the traced shapes.
+
+        Raises:
+            RuntimeError: The library can't be loaded.
+        """
+        # PyTorch's public loader would import the compiler.
+        runner = torch._C._aoti.AOTIModelContainerRunnerCpu(str(library), 1)  # noqa: SLF001
         return self.bind(runner.run)
 
     def bind(self, run: Callable[[list[Tensor]], Sequence[Tensor]]) -> Function:
-        """Gives ``run``, which takes and returns the tensors of ``program``, the signature of the traced function."""
+        """Wraps ``run`` so that it has the signature of the traced function.
+
+        ``run`` takes the arguments of ``program`` as one list, and returns a sequence of tensors.
+        """
 
         def function(inputs: Arguments, fixed: Fixed) -> Any:
             outputs = run(_arguments(inputs, fixed) + self._captured)
@@ -108,7 +133,9 @@ class Trace:
 
 
 def build_library(program: Program, path: Path) -> None:
-    """Compiles ``program`` for this machine's CPU into the file ``path``, which appears only when it is complete.
+    """Compiles ``program`` for this machine's CPU into the file ``path``.
+
+    The file appears only when it is complete.
 
     Raises:
         Exception: There is no C++ compiler, or PyTorch can't compile an operation.
@@ -119,8 +146,8 @@ def build_library(program: Program, path: Path) -> None:
         torch.empty_strided(shape, strides, dtype=dtype).zero_()
         for shape, strides, dtype in program.layouts
     )
-    built = aot_compile(program.graph, examples, options=dict(_OPTIONS))
-    Path(shutil.move(built, path.with_suffix(".part"))).replace(path)
+    built_path = aot_compile(program.graph, examples, options=dict(_OPTIONS))
+    Path(shutil.move(built_path, path.with_suffix(".part"))).replace(path)
 
 
 def _arguments(inputs: Arguments, fixed: Fixed) -> list[Tensor]:
@@ -133,9 +160,12 @@ def _copy(tensor: Tensor) -> Tensor:
 
 
 class _Recorder(TorchDispatchMode):
-    """Writes the operations of this thread into a graph. Every tensor that no operation has returned is an argument of the graph.
+    """Writes the tensor operations of this thread into a graph.
 
-    PyTorch's ``make_fx`` would import the compiler, which stops the learner for seconds, and would patch ``nn.Module`` for all threads.
+    Every tensor that no operation has returned becomes an argument of the graph.
+
+    PyTorch's ``make_fx`` is not used. It would import the compiler, which stops the learner for
+    seconds, and would patch ``nn.Module`` for all threads.
     """
 
     def __init__(self, arguments: Sequence[Tensor]) -> None:
@@ -149,7 +179,7 @@ class _Recorder(TorchDispatchMode):
 
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
-        return False  # otherwise PyTorch imports it
+        return False  # otherwise PyTorch imports Dynamo
 
     def __torch_dispatch__(
         self, operation: Any, types: Any, args: Any = (), kwargs: Any = None
@@ -170,7 +200,7 @@ class _Recorder(TorchDispatchMode):
         return result
 
     def program(self, outputs: Sequence[Tensor]) -> Program:
-        """Ends the graph with ``outputs``."""
+        """Ends the graph with ``outputs``, and returns it with the layouts of its arguments."""
         self._graph.output([self._node_of(tensor) for tensor in outputs])
         layouts = tuple(
             Layout(tuple(tensor.shape), tensor.stride(), tensor.dtype) for tensor in self.arguments
@@ -180,8 +210,7 @@ class _Recorder(TorchDispatchMode):
     def _node_of(self, tensor: Tensor) -> torch.fx.Node:
         if tensor not in self._nodes:
             with self._graph.inserting_after(self._last_argument):
-                self._last_argument = self._nodes[tensor] = self._graph.placeholder(
-                    f"argument_{len(self.arguments)}"
-                )
+                self._last_argument = self._graph.placeholder(f"argument_{len(self.arguments)}")
+            self._nodes[tensor] = self._last_argument
             self.arguments.append(tensor)
         return self._nodes[tensor]

@@ -1,0 +1,263 @@
+"""The base class of A2C and PPO: it samples actions from the policy, and prepares a rollout.
+
+The state of a recurrent network continues from rollout to rollout, and is reset where an episode
+begins. The rollout stores the state before and after every step. Learning runs the network again
+over every sequence in the rollout, from its first state, so that gradients reach back to the first
+step of the sequence.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple, cast
+
+import torch
+from pydantic import Field
+from torch import Tensor
+
+from zpala.rl.learning.algorithm import Algorithm, Fixed
+from zpala.rl.learning.hyperparameters import AlgorithmSettings, Weight, value_at
+from zpala.rl.learning.optimizers import Optimizer
+from zpala.rl.learning.returns import Batch, truncated_values
+from zpala.rl.models.flat_parameters import FlatParameters
+from zpala.rl.models.networks import ActorCritic, Network, Output
+from zpala.rl.rollout import PerStep, Rollout
+
+# Names of the tensors that ``act`` stores in ``rollout.extra`` if ``per_step`` lists them.
+STATES = "states"  # the LSTM's state after the step
+STATES_BEFORE = "states_before"  # the LSTM's state before the step
+DRAWS = "draws"  # the policy's sample before it is turned into an action
+LOG_PROBABILITIES = "log_probabilities"
+VALUES = "values"
+
+# Names of further tensors in the result of ``_fixed``.
+OBSERVATIONS = "observations"
+BEGINS = "begins"  # bool[T, N], true where a sequence of a recurrent network begins
+
+
+class PolicyGradientSettings(AlgorithmSettings):
+    """Settings that A2C and PPO share."""
+
+    gae_lambda: float = Field(
+        1.0,
+        ge=0,
+        le=1,
+        description="Lambda of generalised advantage estimation; 1: n-step returns, "
+        "0: one-step targets.",
+    )
+    entropy_coefficient: Weight = Field(
+        0.01, description="Weight of the mean entropy in the loss; can change as lr."
+    )
+    value_coefficient: float = Field(
+        0.5, ge=0, description="Weight of the mean squared error of the values in the loss."
+    )
+    normalize_advantage: bool = Field(
+        False, description="Normalise advantages: a2c per rollout, ppo per minibatch."
+    )
+    scale_with_nodes: bool = Field(
+        True, description="Divide the run among the live nodes, and increase lr with their number."
+    )
+
+
+class ActInputs(NamedTuple):
+    """Inputs of the policy for N environments. The last two are None without an LSTM."""
+
+    observation: Tensor  # [N, ...]
+    noise: Tensor  # f32[N, ...], the random numbers with which actions are sampled
+    begins: Tensor | None  # bool[N], true where an episode begins
+    state: Tensor | None  # f32[N, S], the LSTM's state
+
+
+class PolicyGradient(Algorithm):
+    """Samples actions from the policy of an actor-critic network. Subclasses define ``update``.
+
+    Attributes:
+        policy: The distribution over actions, whose parameters are the network's outputs.
+    """
+
+    SUPPORTS_LSTM = True
+    SUPPORTS_SQUASHING = True
+    SUPPORTS_UNEVEN_STEPS = True
+    Settings = PolicyGradientSettings
+    network: ActorCritic
+
+    def __init__(
+        self,
+        network: Network,
+        flat: FlatParameters,
+        optimizer: Optimizer,
+        settings: Any,
+        *,
+        seed: int,
+    ) -> None:
+        super().__init__(network, flat, optimizer, settings, seed=seed)
+        self.policy = self.network.distribution
+        self._entropy_coefficient = torch.zeros((), dtype=torch.float32, device=self.device)
+        self._generator = torch.Generator(self.device).manual_seed(seed)
+        self._streams["generator"] = self._generator
+        self._stored_names: tuple[str, ...] = ()  # the results of ``_act`` that the rollout stores
+        self._noise = torch.empty(0)
+        self._evaluation_state: Tensor | None = None  # f32[B, S], the LSTM's state in ``choose``
+
+    def per_step(self) -> dict[str, PerStep]:
+        """Asks the rollout to store the LSTM's states and the policy's samples, if needed."""
+        tensors = {}
+        if self.network.state_size:
+            tensors[STATES] = PerStep(shape=(self.network.state_size,))
+            tensors[STATES_BEFORE] = tensors[STATES]
+        if self.policy.latent:
+            tensors[DRAWS] = PerStep(shape=self.policy.noise_shape)
+        return tensors
+
+    def begin(self, rollout: Rollout, progress: float) -> None:
+        """Draws the random numbers for the whole rollout, and sets the entropy coefficient.
+
+        Drawing them at once makes the actions independent of how the environments are grouped.
+        """
+        shape = (rollout.num_steps, rollout.num_envs, *self.policy.noise_shape)
+        if self._noise.shape != shape:
+            available = (STATES, DRAWS, LOG_PROBABILITIES, VALUES)
+            self._stored_names = tuple(name for name in self.per_step() if name in available)
+            self._noise = torch.empty(shape, dtype=torch.float32, device=self.device)
+        self.policy.fill(self._noise, self._generator)
+        self._entropy_coefficient.fill_(value_at(self.settings.entropy_coefficient, progress))
+
+    def act(self, rollout: Rollout, t: int, start: int, stop: int) -> Tensor:
+        """Samples actions from the policy, and stores the tensors of ``per_step``."""
+        cells = t, slice(start, stop)
+        with self._acting(rollout, t, start, stop):
+            begins = state = None
+            if self.network.state_size:
+                # Row t - 1 tells whether an episode has ended. For t = 0 that is the last row,
+                # which still holds the previous rollout. In a new buffer, every episode has just
+                # ended.
+                begins = self._to_device(_ends_sequence(rollout, t - 1)[start:stop])
+                previous_state = rollout.extra[STATES][t - 1, start:stop]
+                state = torch.where(begins.unsqueeze(-1), 0.0, previous_state)
+                rollout.extra[STATES_BEFORE][cells] = state
+            observation = self._observation(rollout, t, start, stop)
+            inputs = ActInputs(observation, self._noise[cells], begins, state)
+            actions, *stored = self.executor.act(self._act, inputs, {})
+            for name, tensor in zip(self._stored_names, stored, strict=True):
+                rollout.extra[name][cells] = tensor
+        return actions
+
+    @torch.inference_mode()
+    def choose(
+        self, observations: Tensor, begins: Tensor, sampler: torch.Generator | None
+    ) -> Tensor:
+        """Returns the most probable actions for evaluation, or samples them with ``sampler``."""
+        observations = self._to_device(observations)
+        if not self.network.state_size:
+            return self.policy.choose(self.network.policies(observations).cpu(), sampler)
+        if self._evaluation_state is None or len(self._evaluation_state) != len(begins):
+            shape = (len(begins), self.network.state_size)
+            self._evaluation_state = torch.zeros(shape, dtype=torch.float32, device=self.device)
+        step = self.network.step(observations, self._to_device(begins), self._evaluation_state)
+        self._evaluation_state = step.state
+        return self.policy.choose(step.policy.cpu(), sampler)
+
+    def scale_max_grad_norm(self, factor: float) -> None:
+        """Sets ``max_grad_norm`` to ``factor`` times the value in the settings."""
+        self.max_grad_norm.fill_(factor * self.settings.max_grad_norm)
+
+    def _act(self, inputs: ActInputs, fixed: Fixed) -> tuple[Tensor, ...]:
+        """Samples an action for each row. Returns the actions, then the tensors to store."""
+        results: dict[str, Tensor] = {}
+        if inputs.begins is not None and inputs.state is not None:
+            outputs, results[VALUES], results[STATES] = self.network.step(
+                inputs.observation, inputs.begins, inputs.state
+            )
+        elif VALUES in self._stored_names:
+            outputs, results[VALUES] = self.network(inputs.observation)
+        else:
+            outputs = self.network.policies(inputs.observation)
+        draws = self.policy.draw(outputs, inputs.noise)
+        results[DRAWS] = draws
+        if LOG_PROBABILITIES in self._stored_names:
+            results[LOG_PROBABILITIES] = self.policy.evaluate(outputs, draws).log_probabilities
+        return self.policy.actions(draws), *(results[name] for name in self._stored_names)
+
+    def _batch(self, rollout: Rollout) -> Batch:
+        """Returns the rollout's steps with the values from which their returns bootstrap.
+
+        These are the critic's current values of the rollout's last observations, and of the final
+        observations of truncated episodes.
+        """
+        actions = rollout.extra[DRAWS] if self.policy.latent else rollout.actions
+        steps = actions, rollout.rewards, rollout.terminated, rollout.truncated, rollout.valid
+        states = None
+        if self.network.state_size:
+            # Where an episode has ended, the bootstrap value is not used.
+            ended = self._to_device(_ends_sequence(rollout, -1))
+            states = torch.where(ended.unsqueeze(-1), 0.0, rollout.extra[STATES][-1])
+        if not rollout.truncated.any():
+            inputs = (rollout.observations[-1], states)
+            return Batch(*steps, None, self.executor.run(self._values, inputs, {}))
+
+        def values(observations: Tensor, truncated_cells: tuple[Tensor, ...]) -> Tensor:
+            all_states = None
+            if states is not None:
+                all_states = torch.cat([states, rollout.extra[STATES][truncated_cells]])
+            return self._values((observations, all_states), {})
+
+        return Batch(*steps, *truncated_values(rollout, self.device, values))
+
+    @torch.no_grad()
+    def _values(self, inputs: tuple[Tensor, Tensor | None], fixed: Fixed) -> Tensor:
+        """Returns the critic's values f32[B] for observations [B, ...] and LSTM states [B, S]."""
+        observations, states = inputs
+        if states is None:
+            return self.network.values(observations)
+        begins = torch.zeros(len(observations), dtype=torch.bool, device=self.device)
+        return self.network.step(observations, begins, states).values
+
+    def _fixed(self, rollout: Rollout) -> Fixed:
+        """Returns the rollout's observations and extra tensors, at fixed device addresses."""
+        fixed = {OBSERVATIONS: self._rollout_observations(rollout), **rollout.extra}
+        if self.network.state_size:
+            begins = _ends_sequence(rollout, slice(None)).roll(1, dims=0)
+            fixed[BEGINS] = self.executor.hold(BEGINS, begins)
+        return fixed
+
+    def _forward(self, fixed: Fixed) -> Output:
+        """Returns the policy outputs f32[T * N, P] and values f32[T * N] of the whole rollout."""
+        observations = fixed[OBSERVATIONS]
+        with self._learning():
+            if not self.network.state_size:
+                return cast(Output, self.network(observations.flatten(0, 1)))
+            return self.network.unroll(observations, fixed[BEGINS], fixed[STATES_BEFORE])
+
+
+def _ends_sequence(rollout: Rollout, t: int | slice) -> Tensor:
+    """Returns for each environment whether the LSTM's state is reset after step ``t``."""
+    return rollout.terminated[t] | rollout.truncated[t] | ~rollout.valid[t]
+
+
+def normalize_advantages(advantages: Tensor, weights: Tensor) -> Tensor:
+    """Returns (A - mean(A)) / (std(A) + 1e-8), with the population standard deviation.
+
+    Args:
+        advantages: The advantages A, f32[B]. A single advantage is returned unchanged, because it
+            would become 0.
+        weights: The result f32[B] of ``mean_weights``, so that only valid steps count.
+    """
+    if len(advantages) == 1:
+        return advantages
+    centred = advantages - torch.dot(advantages, weights)
+    return centred / (torch.dot(centred.square(), weights).sqrt() + 1e-8)
+
+
+def explained_variance(values: Tensor, returns: Tensor, valid: Tensor) -> Tensor:
+    """Returns 1 - Var(returns - values) / Var(returns) over the valid steps, as a f32 scalar.
+
+    The result is nan if all returns are equal. All arguments have the same shape.
+    """
+    count = valid.sum().clamp(min=1)
+
+    def variance(x: Tensor) -> Tensor:
+        mean = torch.where(valid, x, 0.0).sum() / count
+        return torch.where(valid, (x - mean).square(), 0.0).sum() / count
+
+    return_variance = variance(returns)
+    explained = 1.0 - variance(returns - values) / return_variance
+    return torch.where(return_variance > 0.0, explained, torch.nan)
