@@ -73,7 +73,7 @@ class A2C(PolicyGradient):
 
         Returns:
             The numbers that ``STATISTICS`` names. ``value_loss`` is the mean squared error, and
-            ``grad_norm`` is the gradient's L2 norm before clipping.
+                ``grad_norm`` is the gradient's L2 norm before clipping.
         """
         if not rollout.valid.any():
             return Statistics(True, {})

@@ -139,8 +139,8 @@ class DQN(OffPolicy):
 
         Returns:
             The statistics of ``OffPolicy.update``, and the rollout's ``epsilon``. ``td_loss``
-            includes the importance weights, ``grad_norm`` is measured before clipping, and
-            ``mean_q`` is the mean value of the actions taken.
+                includes the importance weights, ``grad_norm`` is measured before clipping, and
+                ``mean_q`` is the mean value of the actions taken.
         """
         statistics = super().update(rollout, learning_rate, progress)  # calls ``_learn``
         epsilon = self.exploration.mean_epsilon

@@ -149,8 +149,8 @@ class NStepQ(Algorithm):
 
         Returns:
             ``td_loss`` and ``mean_q``, the mean loss and the mean value of the actions taken in the
-            valid steps. ``epsilon`` is the mean over the environments, and ``grad_norm`` is the
-            gradient's L2 norm before clipping.
+                valid steps. ``epsilon`` is the mean over the environments, and ``grad_norm`` is the
+                gradient's L2 norm before clipping.
         """
         epsilon = self.exploration.mean_epsilon
         if not rollout.valid.any():

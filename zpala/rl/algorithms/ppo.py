@@ -150,7 +150,7 @@ class PPO(PolicyGradient):
 
         Returns:
             The means of the losses and other statistics over the minibatches that were used.
-            ``minibatches`` is their number.
+                ``minibatches`` is their number.
         """
         settings = self.settings
         if not rollout.valid.any():
@@ -339,8 +339,8 @@ class PPO(PolicyGradient):
 
         Returns:
             About twice the horizon of the advantages, which is 1 / (1 - gamma lambda). A subclass
-            with its own ``update``, or without ``SUPPORTS_UNEVEN_STEPS``, gets None: its rollouts
-            are not divided.
+                with its own ``update``, or without ``SUPPORTS_UNEVEN_STEPS``, gets None: its
+                rollouts are not divided.
         """
         if not self.SUPPORTS_UNEVEN_STEPS or type(self).update is not PPO.update:
             return None

@@ -283,7 +283,7 @@ class Algorithm(ABC):
 
         Returns:
             The type and shape of each tensor, by name. ``act`` writes them into ``rollout.extra``,
-            and ``update`` reads them there.
+                and ``update`` reads them there.
         """
         return {}
 
@@ -415,7 +415,7 @@ class Algorithm(ABC):
 
         Returns:
             Tensors by name, which may be views. By default, they hold the state of the random
-            generators and the statistics that normalise observations.
+                generators and the statistics that normalise observations.
         """
         normalizer = self.network.inputs.normalizer
         streams = {name: stream.get_state() for name, stream in self._streams.items()}
@@ -443,7 +443,7 @@ class Algorithm(ABC):
 
         Returns:
             Views of CPU memory, by name. The result is empty if there is no replay buffer, or if
-            the settings exclude it from checkpoints.
+                the settings exclude it from checkpoints.
         """
         return {}
 

@@ -242,9 +242,9 @@ class OffPolicy(Algorithm):
 
         Returns:
             The means of the statistics over the optimiser steps since the last update. Without a
-            step, the earlier means are repeated. ``replay_fill`` is the fraction of the replay
-            buffer that can be sampled, and ``replay_ratio`` is the number of optimiser steps per
-            env_step.
+                step, the earlier means are repeated. ``replay_fill`` is the fraction of the replay
+                buffer that can be sampled, and ``replay_ratio`` is the number of optimiser steps
+                per env_step.
         """
         replay = self._get_or_create_replay(rollout)
         replay.add(rollout)
@@ -304,7 +304,7 @@ class OffPolicy(Algorithm):
 
         Returns:
             Whether the loss and the gradient were finite, and the statistics that ``NUMBERS``
-            names.
+                names.
         """
 
     def _sample_batch(self, replay: Replay, **options: Any) -> Transitions:

@@ -445,7 +445,7 @@ class Replay:
 
         Returns:
             For each transition, the discounted sum of its rewards, the cell of its last step, and
-            its number of steps.
+                its number of steps.
         """
         ended = self._ended.reshape(-1)
         valid = self._valid.reshape(-1)
