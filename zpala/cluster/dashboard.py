@@ -1,7 +1,8 @@
-"""``zpala dashboard``: a read-only web page about runs, for this machine only.
+"""``zpala dashboard``: a read-only web page about runs, reachable from this machine only.
 
-Two threads per run collect its state: one asks the nodes, as ``zpala status`` does, the other reads the metrics in the run directory.
-Requests are answered from this state. The page itself is in ``dashboard_page/``.
+Two threads per run collect its state. One asks the nodes, as ``zpala status`` does, and the other
+reads the metrics in the run directory. Requests are answered from this state. The page itself is in
+``dashboard_page/``.
 """
 
 from __future__ import annotations
@@ -43,14 +44,15 @@ from zpala.runs.node_state import State
 from zpala.system.stdio import print_result
 
 HOST = "127.0.0.1"
-# pause between questions, and limit of an answer: the page shows a stopped node within 6 s
-ASK_S, ANSWER_S = 1.0, 2.0
-# pause between readings of the metrics; reading takes at most this share of the time
-READ_S, READ_SHARE = 2.0, 0.05
-ALONE_S = 30.0  # a node that has trained for so long has averaged, if it can
-POINTS = 200  # of a line in a chart
-ROWS_MAX = 1_000  # of a node whose metrics are on another machine
-# of nodes, of a run
+# With this pause between queries and this timeout, the page shows a stopped node within 6 s.
+ASK_S = 1.0
+ANSWER_S = 2.0
+READ_S = 2.0  # minimum pause between two readings of the metrics
+READ_SHARE = 0.05  # Reading the metrics takes at most this share of the time.
+ALONE_S = 30.0  # A node that has trained for this long has averaged, if it can.
+POINTS = 200  # number of points per line in a chart
+ROWS_MAX = 1_000  # number of rows to keep for a node whose metrics are on another machine
+# For each chart: the field of ``Curve`` for a node's line, and the field for the run's line.
 MEASURES = {
     "return": ("returns", "cluster_returns"),
     "sps": ("sps", "sps"),
@@ -58,7 +60,8 @@ MEASURES = {
 }
 STOPPED_ADVICE = "its process is stopped or hangs"
 HEADERS = {
-    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; "
+    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; "
+    "connect-src 'self'; img-src data:; "
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "no-referrer",
@@ -70,12 +73,16 @@ def serve(runs: Sequence[Path], *, peers: Path | None, key: Path | None, port: i
     """Serves the page until Ctrl-C.
 
     Args:
-        runs: run directories, of finished runs or of running ones.
-        peers: a further run that may have no files on this machine; as for ``zpala node``.
-        port: 0: any free one.
+        runs: The directories of finished or running runs.
+        peers: The nodes of a further run, as for ``zpala node --peers``. That run needs no files on
+            this machine.
+        key: The value of ``--key``, for nodes that require a key.
+        port: The port to listen on. With 0, any free port is used.
+
     Raises:
-        ConfigError, RunDirectoryError: a run can't be read, or the extra is missing.
-        NetworkError: the port is in use.
+        ConfigError: The extra ``dashboard`` is not installed, or a list of nodes is invalid.
+        RunDirectoryError: A run can't be read.
+        NetworkError: The port is in use.
     """
     try:
         import uvicorn
@@ -89,27 +96,29 @@ def serve(runs: Sequence[Path], *, peers: Path | None, key: Path | None, port: i
         from starlette.staticfiles import StaticFiles
     except ImportError as error:
         raise ConfigError(
-            f"zpala dashboard needs starlette and uvicorn ({error}). Install it: pip install 'zpala[dashboard]'."
+            f"zpala dashboard needs starlette and uvicorn ({error}). "
+            "Install it: pip install 'zpala[dashboard]'."
         ) from None
-    watched = [
-        WatchedRun(run / "hosts.txt", key, run) for run in dict.fromkeys(map(Path.resolve, runs))
-    ] + ([] if peers is None else [WatchedRun(peers, key)])
+    directories = dict.fromkeys(map(Path.resolve, runs))
+    watched = [WatchedRun(run / "hosts.txt", key, run) for run in directories]
+    if peers is not None:
+        watched.append(WatchedRun(peers, key))
 
     def state(request: Request) -> JSONResponse:
         return JSONResponse([run.state for run in watched])
 
     def lines(request: Request) -> JSONResponse:
-        asked = request.query_params
+        query = request.query_params
         return JSONResponse(
             chart_lines(
                 [run.curves for run in watched],
-                over_time=asked.get("x") == "minutes",
-                metric=asked.get("metric"),
+                over_time=query.get("x") == "minutes",
+                metric=query.get("metric"),
             )
         )
 
     page = StaticFiles(directory=Path(__file__).parent / "dashboard_page", html=True)
-    # against DNS rebinding
+    # Checking the Host header protects against DNS rebinding.
     hosts = Middleware(TrustedHostMiddleware, allowed_hosts=[HOST, "localhost"], www_redirect=False)
     routes = [Route("/state.json", state), Route("/lines.json", lines), Mount("/", page)]
     app = Starlette(routes=routes, middleware=[hosts, Middleware(GZipMiddleware)])
@@ -135,20 +144,28 @@ def serve(runs: Sequence[Path], *, peers: Path | None, key: Path | None, port: i
 
 
 class WatchedRun:
-    """The newest state of one run.
+    """Keeps the newest state of one run.
 
     Args:
-        peers: its nodes, as for ``zpala node``.
-        directory: its files; None: its curves are made of what the nodes answer.
+        peers: The run's nodes, as for ``zpala node --peers``.
+        key: The value of ``--key``, for nodes that require a key.
+        directory: The run directory. With None, the curves are built from the nodes' answers.
+
+    Attributes:
+        curves: The learning curves of the run's nodes.
+        state: The run's entry in the page's state.json.
     """
 
     def __init__(self, peers: Path, key: Path | None, directory: Path | None = None) -> None:
         if directory is not None and not (directory / "config.toml").is_file():
             raise RunDirectoryError(
-                f"{directory}: this is no run directory: it has no config.toml. Name the directory that the run printed."
+                f"{directory}: this is no run directory: it has no config.toml. "
+                "Name the directory that the run printed."
             )
-        read_hosts(peers)  # raises now what is wrong with it
-        self._peers, self._key, self._directory = peers, key, directory
+        read_hosts(peers)  # This raises now if the list of nodes is invalid.
+        self._peers = peers
+        self._key = key
+        self._directory = directory
         name = str(peers) if directory is None else directory.name
         self.curves = RunCurves(name, name, ())
         self.state: dict[str, object] = {
@@ -158,10 +175,12 @@ class WatchedRun:
             "nodes": [],
             "edges": [],
         }
-        # of the metrics that were read last; files from several machines have times of several clocks
+        # The sizes of the metrics files at the last reading. Modification times can't be used,
+        # because files from several machines have the times of several clocks.
         self._sizes: list[int] = []
         self._states: dict[str, State | Phase | NoAnswer] = {}  # by the name of the node
-        self._rows: dict[str, list[dict[str, Any]]] = {}  # without a directory
+        # Without a run directory, each node's answers are kept as rows of metrics.
+        self._rows: dict[str, list[dict[str, Any]]] = {}
         self._started = time.monotonic()
         self._control = Control()  # its connections end with the process
 
@@ -174,15 +193,18 @@ class WatchedRun:
             ).start()
 
     def _repeat(self, work: Callable[[], None], pause_s: float, share: float) -> None:
+        """Calls ``work`` forever, and pauses so that it takes at most ``share`` of the time."""
         while True:
             began = time.monotonic()
             try:
                 work()
-            except Exception as error:  # such as an invalid hosts.txt; shown until it is corrected
+            except Exception as error:
+                # The page shows a problem, such as an invalid hosts.txt, until it is corrected.
                 self.state = {**self.state, "problem": str(error) or type(error).__name__}
             time.sleep(max(pause_s, (time.monotonic() - began) * (1 / share - 1)))
 
     def _read(self) -> None:
+        """Reads the curves again if a metrics file has changed its size."""
         if self._directory is None:
             return
         sizes = [
@@ -194,65 +216,63 @@ class WatchedRun:
             self._sizes = sizes
 
     def _ask(self) -> None:
-        config = (
-            {}
-            if self._directory is None
-            else tomllib.loads((self._directory / "config.toml").read_text(encoding="utf-8"))
-        )
+        """Asks the nodes for their status, and replaces ``state``."""
+        config: dict[str, Any] = {}
+        if self._directory is not None:
+            config = tomllib.loads((self._directory / "config.toml").read_text(encoding="utf-8"))
         reports = look(self._directory or self._peers, self._key, ANSWER_S, control=self._control)
         answers = [report.answer for report in reports]
         if self._directory is None:
             self._remember(answers)
         edges = dict.fromkeys(_topology(config, len(reports)), False)
-        # line -> its liveness according to its peers
+        # For each rank: the node's liveness according to its peers.
         seen: defaultdict[int, set[str]] = defaultdict(set)
         for answer in answers:
             for peer in _peers(answer):
                 seen[peer.rank].add(peer.liveness)
                 pair = min(answer.host.rank, peer.rank), max(answer.host.rank, peer.rank)
                 edges[pair] = edges.get(pair, False) or _averages(peer)
-        curves = {one.node: one for one in self.curves.curves}
-        newest = max(curves.values(), key=lambda one: one.cluster_env_steps[-1], default=None)
+        curves = {node_curve.node: node_curve for node_curve in self.curves.curves}
+        newest = max(
+            curves.values(), key=lambda node_curve: node_curve.cluster_env_steps[-1], default=None
+        )
         answering = {answer.host.rank for answer in answers if answer.status is not None}
         nodes: list[dict[str, Any]] = []
         for report in reports:
             answer = report.answer
-            name, peers, one = (
-                answer.host.name,
-                _peers(answer),
-                curves.get(directory_name(answer.host.name)),
-            )
+            name = answer.host.name
+            peers = _peers(answer)
+            node_curve = curves.get(directory_name(name))
             state, advice = watched_state(
                 report,
                 before=self._states.get(name, State.NOT_STARTED),
-                trained_s=0.0 if one is None else float(one.time_s[-1]),
+                trained_s=0.0 if node_curve is None else float(node_curve.time_s[-1]),
                 seen=seen[answer.host.rank],
                 hears={peer.liveness for peer in peers if peer.rank in answering},
             )
             self._states[name] = state
             env_steps = 0
-            return_ = _last(one, "returns")
-            crashed_share = _last(one, "crashed_shares")
+            return_ = _last(node_curve, "returns")
+            crashed_share = _last(node_curve, "crashed_shares")
             if (status := answer.status) is not None:
                 env_steps = status.condition.env_steps
                 if status.condition.return_count:  # as ``zpala status`` shows it
                     return_ = status.condition.return_mean
                     crashed_share = status.condition.crashed_share
+            shows_speed = bool(peers) or state in (Phase.RUNNING, State.FINISHED)
+            averaging = sum(map(_averages, peers))
+            remaining = sum(peer.liveness != Liveness.LEFT for peer in peers)
             nodes.append(
                 {
                     "name": name,
                     "state": replace(report, state=state).label,
                     "advice": advice,
-                    "env_steps": max(env_steps, int(_last(one, "env_steps") or 0)),
+                    "env_steps": max(env_steps, int(_last(node_curve, "env_steps") or 0)),
                     "return": return_,
                     "crashed_share": crashed_share,
-                    "sps": _last(one, "sps")
-                    if peers or state in (Phase.RUNNING, State.FINISHED)
-                    else None,
-                    "distance": _last(one, "distances"),
-                    "peers": f"{sum(map(_averages, peers))}/{sum(peer.liveness != Liveness.LEFT for peer in peers)}"
-                    if peers
-                    else "",
+                    "sps": _last(node_curve, "sps") if shows_speed else None,
+                    "distance": _last(node_curve, "distances"),
+                    "peers": f"{averaging}/{remaining}" if peers else "",
                 }
             )
         self.state = {
@@ -271,7 +291,7 @@ class WatchedRun:
         }
 
     def _remember(self, answers: Iterable[Answer]) -> None:
-        """Adds the answers of the nodes to curves, which start with this process."""
+        """Adds the nodes' answers to the curves, which begin when the dashboard started."""
         conditions = {
             answer.host.name: answer.status.condition
             for answer in answers
@@ -289,12 +309,12 @@ class WatchedRun:
                 if condition.return_count:
                     row["charts/episodic_return"] = condition.return_mean
                     row["charts/cluster_return"] = (
-                        sum(one.return_mean * one.return_count for one in conditions.values())
+                        sum(other.return_mean * other.return_count for other in conditions.values())
                         / episodes
                     )
                     row["charts/crashed_share"] = condition.crashed_share
                     row["charts/cluster_crashed_share"] = (
-                        sum(one.crashes for one in conditions.values()) / episodes
+                        sum(other.crashes for other in conditions.values()) / episodes
                     )
                 rows.append(row)
             if len(rows) > ROWS_MAX:
@@ -319,12 +339,13 @@ def watched_state(
     seen: Collection[str],
     hears: Collection[str],
 ) -> tuple[State | Phase | NoAnswer, str]:
-    """Refines the state and the advice of ``report`` with the node's past and with the answers of its peers.
+    """Returns a node's state and advice, refined with its past and with its peers' answers.
 
     Args:
-        before: The node's state a moment ago.
-        trained_s: Seconds that it has trained.
-        seen: Its ``Liveness`` according to the peers that answer.
+        report: The node's current report.
+        before: The node's state at the previous query.
+        trained_s: Seconds that the node has trained.
+        seen: The node's ``Liveness`` according to the peers that answer.
         hears: The ``Liveness`` of those peers according to the node.
     """
     if report.process is not None and report.process.exit_code is not None:
@@ -348,7 +369,8 @@ def watched_state(
             return State.STARTING, ""
         case NoAnswer.SILENT:
             return State.STOPPED, STOPPED_ADVICE
-        case NoAnswer.UNREACHABLE if before is State.STOPPED:  # its queue of connections is full
+        case NoAnswer.UNREACHABLE if before is State.STOPPED:
+            # A stopped process becomes unreachable once its queue of connections is full.
             return State.STOPPED, STOPPED_ADVICE
         case NoAnswer.PORT_CLOSED | State.KILLED if Liveness.LEFT in seen:
             return State.ENDED, ""
@@ -363,15 +385,22 @@ def watched_state(
 def chart_lines(
     runs: Sequence[RunCurves], *, over_time: bool, metric: str | None = None
 ) -> dict[str, object]:
-    """The curves of all nodes at the same x; the last one of each run is its mean (``node``: ""). Missing values are None.
+    """Returns the data of the page's charts: the curves of all nodes at the same x values.
 
-    ``metric``: of the environment or of evaluations, or a share of crashed episodes; by default the first of ``metrics`` in the result.
+    The last line of each run is the mean of its nodes, and its "node" is "". Missing values are
+    None.
+
+    Args:
+        runs: The curves of the runs.
+        over_time: Whether x is in minutes instead of the cluster's env_steps.
+        metric: The additional metric to show: one of the environment or of evaluations, or a share
+            of crashed episodes. The default is the first of "metrics" in the result.
     """
 
-    def x(one: Curve, name: str | None = None) -> Vector:
-        return one.time_s / 60 if over_time else one.cluster_env_steps_of(name)
+    def x(node_curve: Curve, name: str | None = None) -> Vector:
+        return node_curve.time_s / 60 if over_time else node_curve.cluster_env_steps_of(name)
 
-    spans = [(x(one)[0], x(one)[-1]) for run in runs for one in run.curves]
+    spans = [(x(node_curve)[0], x(node_curve)[-1]) for run in runs for node_curve in run.curves]
     if not spans:
         return {"x": [], "lines": [], "metrics": []}
     metrics = [
@@ -384,30 +413,39 @@ def chart_lines(
     grid = np.linspace(min(first for first, _ in spans), max(last for _, last in spans), POINTS)
     if shown.startswith(EVAL):
         evaluated_at = [
-            x(one, shown)[~np.isnan(one.metric(shown))] for run in runs for one in run.curves
+            x(node_curve, shown)[~np.isnan(node_curve.metric(shown))]
+            for run in runs
+            for node_curve in run.curves
         ]
         grid = np.union1d(grid, np.concatenate(evaluated_at))
     lines: list[dict[str, object]] = []
     for index, run in enumerate(runs):
-        for one in run.curves:
-            lines.append({"run": index, "node": one.node})
+        for node_curve in run.curves:
+            lines.append({"run": index, "node": node_curve.node})
             lines[-1] |= {
-                name: _values(grid, x(one), getattr(one, own))
-                for name, (own, _) in MEASURES.items()
+                name: _values(grid, x(node_curve), getattr(node_curve, node_field))
+                for name, (node_field, _) in MEASURES.items()
             }
-            lines[-1]["metric"] = _values(grid, x(one, shown), one.metric(shown))
+            lines[-1]["metric"] = _values(grid, x(node_curve, shown), node_curve.metric(shown))
         lines.append({"run": index, "node": ""})
-        for name, (_, shared) in MEASURES.items():
+        for name, (_, run_field) in MEASURES.items():
             lines[-1][name] = _values(
-                grid, *mean_curve([(x(one), getattr(one, shared)) for one in run.curves])
+                grid,
+                *mean_curve(
+                    [(x(node_curve), getattr(node_curve, run_field)) for node_curve in run.curves]
+                ),
             )
         lines[-1]["metric"] = _values(
-            grid, *mean_curve([(x(one, shown), one.metric(shown)) for one in run.curves])
+            grid,
+            *mean_curve(
+                [(x(node_curve, shown), node_curve.metric(shown)) for node_curve in run.curves]
+            ),
         )
     return {"x": [float(f"{value:.6g}") for value in grid], "lines": lines, "metrics": metrics}
 
 
 def _values(grid: Vector, x: Vector, y: Vector) -> list[float | None]:
+    """Interpolates the curve (x, y) at the positions ``grid``, with None outside its range."""
     known = ~np.isnan(y)
     if not known.any():
         return [None] * len(grid)
@@ -415,9 +453,9 @@ def _values(grid: Vector, x: Vector, y: Vector) -> list[float | None]:
     return [None if np.isnan(value) else float(f"{value:.5g}") for value in values]
 
 
-def _last(one: Curve | None, field: str) -> float | None:
-    """The newest known value of a curve."""
-    vector = np.empty(0) if one is None else getattr(one, field)
+def _last(node_curve: Curve | None, field: str) -> float | None:
+    """Returns the newest value that is not NaN in the vector ``field`` of a curve, or None."""
+    vector = np.empty(0) if node_curve is None else getattr(node_curve, field)
     known = vector[~np.isnan(vector)]
     return float(known[-1]) if len(known) else None
 
@@ -431,13 +469,17 @@ def _averages(peer: PeerStatus) -> bool:
 
 
 def _topology(config: Mapping[str, Any], size: int) -> list[tuple[int, int]]:
-    """The pairs that may average. Empty for the user's own topology, which only nodes execute: their answers have the pairs."""
+    """Returns the pairs of ranks that may average with each other.
+
+    The list is empty for a user's own topology, because only nodes execute the user's code. Their
+    answers contain the pairs.
+    """
     gossip = config.get("gossip", {})
     if gossip.get("enabled") is False or gossip.get("topology") not in shipped_topologies():
         return []
     return [
-        (i, j)
-        for i, row in enumerate(load_topology(gossip["topology"], size).adjacency)
-        for j in sorted(row)
-        if i < j
+        (rank, peer)
+        for rank, neighbours in enumerate(load_topology(gossip["topology"], size).adjacency)
+        for peer in sorted(neighbours)
+        if rank < peer
     ]

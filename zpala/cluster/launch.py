@@ -1,7 +1,8 @@
-"""``zpala launch``: starts several ``zpala node`` processes, shows their progress and stops them together.
+"""``zpala launch``: starts several ``zpala node`` processes, watches them and stops them together.
 
-Nodes of ``-n`` are children of this process. If it is killed, they end with a checkpoint (see ``ChildProcess``). Nodes of ``--peers`` run
-on the machines of a hosts.txt and outlive it (see ``zpala.cluster.remote``). ``Watch`` treats both alike.
+The nodes of ``-n`` are children of this process. If it is killed, they end with a checkpoint (see
+``ChildProcess``). The nodes of ``--peers`` run on the machines of a hosts.txt and outlive this
+process (see ``zpala.cluster.remote``). ``Watch`` treats both alike.
 """
 
 from __future__ import annotations
@@ -46,18 +47,23 @@ from zpala.system.tables_and_progress import progress
 if TYPE_CHECKING:
     from zpala.node.probe import Probe
 
-# time for the children to save a checkpoint after a signal, before they are killed
+# After a signal, the nodes have this much time to save a checkpoint before they are killed.
 STOP_LIMIT_S = 25.0
-REPLAY_LIMIT_S = 600.0  # the same with a replay buffer
-# in addition, because a signal to another machine may wait for the copy of a checkpoint
+REPLAY_LIMIT_S = 600.0  # The limit is longer if the checkpoint includes a replay buffer.
+# Remote nodes get this in addition, because their signal may wait for the copy of a checkpoint.
 REMOTE_MARGIN_S = 60.0
 _RESUME = {None: Resume.UNFINISHED, True: Resume.AUTO, False: Resume.NEVER}
-# runs in a node's process, with the arguments of the command zpala
+# A function that runs in a node's process, and gets the arguments of the command ``zpala``.
 NodeMain = Callable[[Connection, Sequence[str]], object]
 
 
 class Outcome(NamedTuple):
-    """The end of ``launch``. ``status`` is the exit status of the first child that failed, 130 or 75 after a signal, else 0."""
+    """The result of ``launch``.
+
+    Attributes:
+        run: The run directory.
+        status: The exit status of the first node that failed, 130 or 75 after a signal, else 0.
+    """
 
     run: Path
     status: int
@@ -66,10 +72,15 @@ class Outcome(NamedTuple):
 def choose_nodes(
     nodes: int | None, machines: Machines, resumed: Path | None
 ) -> int | Machines | None:
-    """The argument ``nodes`` of ``launch`` for the options of a command; None if they leave the number of local nodes open.
+    """Converts the options of a command to the argument ``nodes`` of ``launch``.
 
     Args:
+        nodes: The number of local nodes (``-n``), if it was given.
+        machines: The options for nodes on other machines.
         resumed: The directory of the run that the command resumes.
+
+    Returns:
+        ``machines`` for a run on other machines, else ``nodes``, which may be None.
 
     Raises:
         ConfigError: The options contradict each other.
@@ -77,12 +88,14 @@ def choose_nodes(
     if machines.peers is not None or (resumed is not None and is_on_machines(resumed)):
         if nodes is not None:
             raise ConfigError(
-                "-n (in Python, nodes): this run has one node for each line of its hosts.txt. Leave out the number."
+                "-n (in Python, nodes): this run has one node for each line of its hosts.txt. "
+                "Leave out the number."
             )
         return machines
     if machines != Machines():
         raise ConfigError(
-            "--python, --data and --detach are for nodes on other machines. Name those with --peers hosts.txt."
+            "--python, --data and --detach are for nodes on other machines. "
+            "Name those with --peers hosts.txt."
         )
     return nodes
 
@@ -96,17 +109,25 @@ def launch(
     node_main: NodeMain = run_command,
     output: IO[str] | None = None,
 ) -> Outcome:
-    """Starts the nodes and stays until all of them have ended.
+    """Starts the nodes and waits until all of them have ended.
+
+    It raises its errors before any node trains.
 
     Args:
-        nodes: 1 to 256 nodes on this machine, or the machines that run one each.
-        resume: True resumes the run in ``config.run.directory``, and additional nodes join it. False starts a new run. None follows
-            the rule of ``zpala.node.resume``.
-        verbose: show every column and the nodes' INFO lines, which are always in their log.txt.
-        node_main: runs in the process of each local node; tests replace it.
-        output: where the display goes; stdout by default.
+        config: The run's settings.
+        nodes: The number of nodes on this machine (1 to 256), or the machines that run one each.
+        resume: True resumes the run in ``config.run.directory``, and additional nodes join it.
+            False starts a new run. None follows the rule of ``zpala.node.resume``.
+        verbose: Whether to show every column, and the nodes' INFO lines. Their log.txt always has
+            these lines.
+        node_main: The function that runs in the process of each local node. Tests replace it.
+        output: The stream for the display. The default is stdout.
 
-    Raises: ConfigError, RunDirectoryError, and for other machines NetworkError, SecurityError, before any node trains.
+    Raises:
+        ConfigError: A setting is wrong.
+        RunDirectoryError: The run directory can't be used.
+        NetworkError: Another machine can't be reached.
+        SecurityError: ssh doesn't accept a machine, or a machine doesn't accept the user.
     """
     if isinstance(nodes, Machines):
         hosts = _hosts_of(nodes, config)
@@ -123,17 +144,19 @@ def launch(
     with progress("loading PyTorch"):
         probe, record = _check_parts(config, size, bool(resume), local=isinstance(nodes, int))
     spec = probe.spec
-    spaces = f"observations {'images ' if spec.images else ''}{spec.observation()}, actions {spec.actions.describe()}"
+    images = "images " if spec.images else ""
+    spaces = f"observations {images}{spec.observation()}, actions {spec.actions.describe()}"
     command = Command(config, record, hosts_text, node=None)
     names = [host.name for host in command.hosts]
     limit_s = REPLAY_LIMIT_S if getattr(config.algorithm, "keep_replay", False) else STOP_LIMIT_S
     with _taken_run(command, _RESUME[resume]) as run:
-        taken = command.own_directories(run)
-        if taken and resume is False:
+        used_directories = command.own_directories(run)
+        if used_directories and resume is False:
             raise RunDirectoryError(
-                f"{taken[0]}: this run directory is in use. Give another --run-dir. {command.advice(run)}."
+                f"{used_directories[0]}: this run directory is in use. Give another --run-dir. "
+                f"{command.advice(run)}."
             )
-        repeated = resume is None and bool(taken)
+        repeated = resume is None and bool(used_directories)
         resume = resume or repeated
         display = Display(
             config,
@@ -163,7 +186,7 @@ def launch(
 
 
 def _hosts_of(machines: Machines, config: Config) -> HostList:
-    """The nodes of ``--peers``, or else those of the resumed run."""
+    """Returns the nodes of ``--peers``, or else those of the resumed run."""
     if machines.peers is not None:
         return read_hosts(machines.peers)[1]
     assert config.run.directory is not None  # noqa: S101  # see ``choose_nodes``
@@ -173,7 +196,10 @@ def _hosts_of(machines: Machines, config: Config) -> HostList:
 def _watch_machines(
     command: Command, run: Path, machines: Machines, display: Display, limit_s: float
 ) -> int:
-    """Starts the nodes on their machines or finds them there, and watches them. Returns the exit status."""
+    """Watches the nodes on other machines, and returns the exit status.
+
+    It starts the nodes, or attaches to them if they are running already.
+    """
     with closing(RemoteRun(command, run, machines)) as remote:
         with progress("checking the machines"):
             remote.prepare()
@@ -202,7 +228,7 @@ def _watch_machines(
 
 
 def _watched_node(remote: RemoteRun, node: RemoteNode, run: Path, display: Display) -> WatchedNode:
-    """Begins to follow ``node``. If the run goes on without it, repeating the command starts it again."""
+    """Begins to follow ``node``, and starts it again if the run is going on without it."""
 
     def start_again() -> RemoteProcess:
         remote.note_start(node)
@@ -241,22 +267,26 @@ def _start_child(
 
 
 def _counts_before(run: Path, node: str) -> dict[str, object]:
-    """What the display shows of a resumed node until its first row comes."""
+    """Returns a resumed node's last logged counts, to display until its first new row arrives."""
     file = node_path(run, node) / "metrics.jsonl"
     last = deque(read_rows(file), maxlen=1) if file.exists() else ()
-    shown: tuple[str, ...] = (
+    shown = (
         "env_steps",
         "cluster_env_steps",
         "charts/episodic_return",
         "charts/cluster_return",
+        "charts/crashed_share",
+        "charts/cluster_crashed_share",
     )
-    shown += ("charts/crashed_share", "charts/cluster_crashed_share")
     return {key: row[key] for row in last for key in shown if row.get(key) is not None}
 
 
 @contextmanager
 def _taken_run(command: Command, resume: Resume) -> Iterator[Path]:
-    """The run directory of ``command``. It is locked against other launches, because the nodes take seconds to lock their own."""
+    """Chooses the run directory of ``command``, and locks it against other launches.
+
+    The nodes' own locks are not enough, because the nodes need seconds to take them.
+    """
     run = choose_run(command, resume)
     reserve_run(run, command.hosts_text)
     try:
@@ -264,11 +294,12 @@ def _taken_run(command: Command, resume: Resume) -> Iterator[Path]:
     except RunDirectoryError:
         if command.is_remote:
             raise RunDirectoryError(
-                f"{run}: another zpala launch is watching this run. End it first, or use zpala status {shlex.quote(str(run))}."
+                f"{run}: another zpala launch is watching this run. "
+                f"End it first, or use zpala status {shlex.quote(str(run))}."
             ) from None
         if command.config.run.directory is not None:
             raise
-        # an equal command has just begun to continue that run
+        # An identical command has just begun to resume that run, so this one starts a new run.
         run = choose_run(command, Resume.NEVER)
         descriptor = lock(run)
     try:
@@ -278,11 +309,11 @@ def _taken_run(command: Command, resume: Resume) -> Iterator[Path]:
 
 
 def _write_run(command: Command, run: Path, resume: bool) -> None:
-    """Writes the run directory's own files."""
+    """Writes hosts.txt and config.toml, and checks that they belong to this command."""
     config_toml = command.config.to_toml()
     try:
         for directory in command.own_directories(run):
-            os.close(lock(directory))  # a running node would read the new hosts.txt
+            os.close(lock(directory))  # This fails if a node runs, which would read the new files.
         write_run_files(run, config_toml=config_toml, hosts_text=command.hosts_text, resume=resume)
     except OSError as error:
         raise unwritable(run, error) from None
@@ -294,7 +325,11 @@ def _write_run(command: Command, run: Path, resume: bool) -> None:
 
 
 def _check_parts(config: Config, nodes: int, resume: bool, *, local: bool) -> tuple[Probe, Record]:
-    """Reports wrong settings once, where every node would report them. Returns the probe of the environment, and the record."""
+    """Checks the settings before the nodes start, so that an error is reported only once.
+
+    Returns:
+        The probe of the environment, and the run's record.
+    """
     from zpala.node.build import check_environment, check_memory, check_parts
     from zpala.node.callbacks import find_callback
     from zpala.node.init_from import weights
@@ -303,7 +338,8 @@ def _check_parts(config: Config, nodes: int, resume: bool, *, local: bool) -> tu
 
     probe = check_environment(config, 0)
     spec = probe.spec
-    # a forked worker of a pool waits forever for the OpenMP threads of its parent
+    # With more threads, a worker that is forked later would wait forever for its parent's OpenMP
+    # threads.
     with torch_threads(1):
         network = check_parts(config, spec)
     if config.run.init_from is not None and not resume:
@@ -311,7 +347,7 @@ def _check_parts(config: Config, nodes: int, resume: bool, *, local: bool) -> tu
     for callback in config.run.callbacks:
         find_callback(callback)
     record = make_record(config, spec)
-    # before config.toml gets settings that the nodes would refuse
+    # Check this now, before config.toml gets settings that the nodes would refuse.
     if resume and config.run.directory is not None:
         saved = [
             folder.parent
@@ -329,7 +365,7 @@ def _check_parts(config: Config, nodes: int, resume: bool, *, local: bool) -> tu
 def _run_node(
     connection: Connection, node_main: NodeMain, probe: Probe, arguments: Sequence[str]
 ) -> None:
-    """Runs in the process of a node."""
+    """Calls ``node_main`` in a node's process, which reuses the launcher's ``probe``."""
     from zpala.node.probe import inherit_probe
 
     inherit_probe(probe)

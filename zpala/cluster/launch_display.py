@@ -1,6 +1,7 @@
-"""Display of ``zpala launch``: a live view on a terminal, one line per interval elsewhere, the result at the end.
+"""The display of ``zpala launch``.
 
-Only this module writes to stdout of ``zpala launch``.
+A terminal gets a live view, and any other output gets one line per log interval. Both get a summary
+at the end. Only this module writes to the stdout of ``zpala launch``.
 """
 
 from __future__ import annotations
@@ -49,51 +50,68 @@ ALL_COLUMNS = (
     "distance to peers",
     "phase",
 )
-PLAIN_WIDTH = 120  # characters of the summary without a terminal
-# characters of the progress bar and of the curve; less on a terminal of less than 80 columns
-PICTURE_WIDTH = 24
-TEXT_WIDTH = 56  # characters beside them
-OTHER_LINES = 6  # lines of the live view without the rows of nodes
-MERGE_S = 1.0  # the same message of several nodes within this time becomes one
-MERGE_START_S = 10.0  # as MERGE_S, while the nodes start one after the other
+PLAIN_WIDTH = 120  # width of the summary in characters, without a terminal
+# The progress bar and the sparkline have this width, or less on a terminal below 80 columns.
+BAR_WIDTH = 24
+TEXT_WIDTH = 56  # width of the text beside the progress bar and the sparkline
+OTHER_LINES = 6  # number of lines in the live view that are not rows of nodes
+MERGE_S = 1.0  # Equal messages of several nodes are merged if they arrive within this time.
+MERGE_START_S = 10.0  # The time is longer while the nodes start one after the other.
 BLOCKS = "▁▂▃▄▅▆▇█"
 
 
 @dataclass(slots=True)
 class ShownNode:
-    """Newest state of one node. ``row`` holds the newest value of every key of its metrics."""
+    """The newest state of one node, as the display knows it.
+
+    Attributes:
+        name: The node's name.
+        row: The newest value of each of its metrics.
+        rows: Number of metric rows that have counted towards log intervals.
+        ready: Whether the node has built everything, and is connecting to its peers.
+        reason: The reason why its training has ended.
+        exit_code: Its exit status, or None while it runs.
+        absence: The text to show instead of its phase if its machine can't be reached, or if it was
+            never started.
+    """
 
     name: str
     row: dict[str, Any] = field(default_factory=dict)
     rows: int = 0
-    ready: bool = False  # everything is built, it connects to its peers
-    reason: EndReason | None = None  # why its training has ended
+    ready: bool = False
+    reason: EndReason | None = None
     exit_code: int | None = None
-    # shown in place of its phase if its machine can't be reached, or it was never started
     absence: str = ""
 
     @property
     def failed(self) -> bool:
-        """Whether it ended with an error. Its last row is out of date while the others continue."""
+        """Whether the node ended with an error, so that its last row is out of date."""
         return self.exit_code is not None and State.after_exit(self.exit_code) is State.FAILED
 
     def take_facts(self, facts: ProcessFacts) -> None:
-        """Takes the facts of the node's process, which has ended."""
+        """Updates the state with the ``facts`` of the node's process, which has ended."""
         self.reason = facts.reason
         time_s = _value(self.row, "time_s")
-        if facts.reason is not None and time_s > 0:  # the last interval says little about its speed
+        # Show the speed of the whole run, because the last interval says little about it.
+        if facts.reason is not None and time_s > 0:
             self.row["charts/SPS"] = _value(self.row, "env_steps") / time_s
 
 
 class Display:
-    """Use as a context manager around the run.
+    """Shows the progress of a run. Use it as a context manager around the run.
 
     Args:
-        names: the nodes, in the order of the table.
-        spaces: how observations and actions are read.
-        output: a terminal gets the live view (unless it is dumb, or another thread may use it, too), anything else plain lines. NO_COLOR is
-            honoured.
-        verbose: show every column.
+        config: The run's settings.
+        run: The run directory.
+        names: The names of the nodes, in the order of the table.
+        output: The stream to write to. A terminal gets the live view, unless it is dumb or this is
+            not the main thread. Anything else gets plain lines. NO_COLOR is honoured.
+        spaces: A line that describes the observations and actions.
+        verbose: Whether to show every column, and the nodes' INFO lines.
+        repeated: Whether the run is resumed because the command that started it was repeated.
+
+    Attributes:
+        states: The state of every node, by name.
     """
 
     def __init__(
@@ -115,7 +133,7 @@ class Display:
         self._gossips = config.gossip.enabled and len(names) > 1
         width = None if output.isatty() and not in_notebook() else PLAIN_WIDTH
         self._console = console_for(cast(IO[str], _Output(output)), highlight=False, width=width)
-        self._repeated = repeated  # the same command has started this run before
+        self._repeated = repeated
         self._started = time.monotonic()
         self._live: Live | None = None
         in_main = threading.current_thread() is threading.main_thread()
@@ -124,11 +142,11 @@ class Display:
                 console=self._console, auto_refresh=False, transient=True, get_renderable=self._view
             )
         self._shown_rows = dict.fromkeys(names, 0)
-        self._evaluated = 0  # env_steps of the newest evaluation
-        self._returns: list[float] = []  # the cluster's, one per interval
+        self._evaluated_env_steps = 0  # env_steps of the newest evaluation
+        self._returns: list[float] = []  # the cluster's return after each interval
         self._messages = _Messages(names)
-        self._connected = self._started
-        self._connecting = ""  # the last plain line about it
+        self._last_connecting_at = self._started  # the last time when nodes were still connecting
+        self._connecting = ""  # the last plain line about connecting nodes
         self._connecting_due = self._started + config.run.log_interval_s
 
     def __enter__(self) -> Display:
@@ -139,12 +157,14 @@ class Display:
             else "no gossip"
         )
         nodes = "1 node learns" if len(self.states) == 1 else f"{len(self.states)} nodes learn"
-        self._line(f"{nodes} {settings.environment.label} ({settings.algorithm.label}, {gossip})")
+        self._print_line(
+            f"{nodes} {settings.environment.label} ({settings.algorithm.label}, {gossip})"
+        )
         if self._spaces:
-            self._line(self._spaces)
-        self._line(f"run directory {self._run}")
+            self._print_line(self._spaces)
+        self._print_line(f"run directory {self._run}")
         if self._repeated:
-            self._line(
+            self._print_line(
                 "continuing this run; --no-resume (in Python, resume=False) starts a new one"
             )
         if self._live is not None:
@@ -157,53 +177,55 @@ class Display:
             self._live.stop()
 
     def log(self, name: str, line: LogLine) -> None:
-        """Takes one log line of a node. Its log file has all of them; INFO lines are shown on request."""
+        """Shows a node's log line if its level is above INFO, or if the display is verbose."""
         if self._verbose or line.level > logging.INFO:
             self.note(name, line.text)
 
     def note(self, name: str, text: str) -> None:
-        """Prints lines about one node, soon; the same lines of several nodes are printed once."""
+        """Queues lines about one node for printing. Equal lines of several nodes are merged."""
         for line in text.splitlines():
-            # it may be another machine's
+            # The text may come from another machine, so control characters are removed.
             shown = "".join(character for character in line.expandtabs() if character.isprintable())
             self._messages.add(name, shown, time.monotonic())
 
     def take_row(self, name: str, row: dict[str, Any], *, outdated: bool = False) -> None:
-        """Takes a row of a node's metrics, and prints the result of every evaluation.
+        """Records a row of a node's metrics, and prints the result of every evaluation.
 
-        An interval ends once every running node has a new row. Without a terminal, a line about all nodes is printed then.
-        An ``outdated`` row, whose successor has arrived with it, ends no interval.
+        A log interval ends once every running node has a new row. Without a terminal, a line about
+        all nodes is printed then. A row is ``outdated`` if a newer one has arrived together with
+        it. Such a row ends no interval.
         """
         state = self.states[name]
-        # an evaluation that ended after training
+        # An evaluation that ends after training repeats the time of the last row.
         repeated = "eval/return" in row and row.get("time_s") == state.row.get("time_s")
         state.row.update(row)
         evaluated = int(_value(state.row, "eval/cluster_env_steps"))
-        if evaluated > self._evaluated:
-            self._evaluated = evaluated
-            self._line(
-                f"evaluation at {evaluated:,} env_steps: {format_evaluation(row, self._config.run.measure.name)}"
+        if evaluated > self._evaluated_env_steps:
+            self._evaluated_env_steps = evaluated
+            self._print_line(
+                f"evaluation at {evaluated:,} env_steps: "
+                f"{format_evaluation(row, self._config.run.measure.name)}"
             )
         if repeated or outdated:
             return
         state.rows += 1
         alive = [state for state in self.states.values() if state.exit_code is None]
-        # one node sends nothing: the others' rows do not wait for it
+        # If one node sends nothing, the second new row of another node ends the interval.
         overtaken = state.rows > self._shown_rows[state.name] + 1
         if overtaken or all(other.rows > self._shown_rows[other.name] for other in alive):
             self._shown_rows = {name: other.rows for name, other in self.states.items()}
             if (value := self._mean_of_nodes("charts/cluster_return")) is not None:
                 self._returns.append(value)
             if self._live is None:
-                self._line(self.line())
+                self._print_line(self.line())
 
     def refresh(self) -> None:
         """Prints the messages that are due, and redraws the live view."""
         now = time.monotonic()
-        connecting = self._connection()
+        connecting = self._connecting_text()
         if connecting:
-            self._connected = now
-        if not connecting and now - self._connected >= MERGE_S:
+            self._last_connecting_at = now
+        if not connecting and now - self._last_connecting_at >= MERGE_S:
             self._print_messages(now - MERGE_S)
         else:
             self._print_messages(now - MERGE_START_S)
@@ -213,10 +235,10 @@ class Display:
             self._connecting_due = now + self._config.run.log_interval_s
             if connecting != self._connecting:
                 self._connecting = connecting
-                self._line(connecting)
+                self._print_line(connecting)
 
     def line(self) -> str:
-        """All nodes in one line: sums where they make sense, else the worst value."""
+        """Returns one line about all nodes: sums where they make sense, else the worst value."""
         rows = [row for row in self._newest_rows() if row]
         parts = [
             self._elapsed(),
@@ -225,87 +247,107 @@ class Display:
             f"return {self.cluster_return()}",
         ]
         if self._gossips:
-            # a resumed node has only its counts at first
+            # At first, the row of a resumed node has only its counts.
             reported = [row for row in rows if "gossip/live" in row] or rows
-            least = min(
+            worst_connected = min(
                 reported,
                 key=lambda row: (
                     _value(row, "gossip/averaged") / max(_value(row, "gossip/live"), 1),
                     _value(row, "gossip/live"),
                 ),
             )
-            parts.append(f"peers {_peers(least)}")
+            parts.append(f"peers {_peers(worst_connected)}")
         if left := self._time_left():
             parts.append(left)
         if self._verbose and self._gossips:
             farthest = max(rows, key=lambda row: _value(row, "gossip/consensus_distance"))
+            exchanges = sum(int(_value(row, "gossip/exchanges")) for row in rows)
+            waiting = max(_value(row, "gossip/gate_wait_fraction") for row in rows)
+            distance = format_number(farthest, "gossip/consensus_distance", ".1e")
             parts += [
-                f"exchanges {sum(int(_value(row, 'gossip/exchanges')) for row in rows):,}",
-                f"time waiting {100 * max(_value(row, 'gossip/gate_wait_fraction') for row in rows):.1f} %",
-                f"distance to peers {format_number(farthest, 'gossip/consensus_distance', '.1e')}",
+                f"exchanges {exchanges:,}",
+                f"time waiting {100 * waiting:.1f} %",
+                f"distance to peers {distance}",
             ]
         return "  ".join(parts)
 
     def cluster_env_steps(self) -> int:
-        """Environment steps of the cluster: the largest count of any node, at least the sum of the nodes' own."""
+        """Returns the number of env_steps of all nodes.
+
+        It is the largest total that any node reports, and at least the sum of the nodes' own
+        counts.
+        """
         rows = [state.row for state in self.states.values()]
-        own = sum(int(_value(row, "env_steps")) for row in rows)
-        return max([own, *(int(_value(row, "cluster_env_steps")) for row in rows)])
+        sum_of_nodes = sum(int(_value(row, "env_steps")) for row in rows)
+        return max([sum_of_nodes, *(int(_value(row, "cluster_env_steps")) for row in rows)])
 
     def cluster_return(self) -> str:
-        """Mean raw return of the cluster's last 100 episodes as the nodes know it, "-" before the first."""
+        """Formats the mean raw return of the cluster's last 100 episodes, as the nodes know it.
+
+        The result is "-" before the first episode has ended.
+        """
         return format_return(
             self._mean_of_nodes("charts/cluster_return"),
             self._mean_of_nodes("charts/cluster_crashed_share"),
         )
 
     def summarise(self, status: int, *, stopped_by: str | None = None) -> None:
-        """Prints the final table, the result and the next command. ``stopped_by``: the signal that ended the run."""
+        """Prints the final table, the result and the next command.
+
+        Args:
+            status: The exit status of the launch.
+            stopped_by: Name of the signal that ended the run, if any.
+        """
         self._end_live_view()
         self._console.print()
         self._console.print(self._table(len(self.states)))
         self._console.print()
-        self._line(
-            f"{self._result(status, stopped_by)} after {self._elapsed()} and {self.cluster_env_steps():,} env_steps"
+        result = self._result(status, stopped_by)
+        self._print_line(
+            f"{result} after {self._elapsed()} and {self.cluster_env_steps():,} env_steps"
         )
         if self._returns:
-            self._line(
-                f"return {self.cluster_return()} (last 100 episodes of all nodes)  {self._curve()}".rstrip()
-            )
-        self._line(f"run directory {self._run}")
-        zpala, run = _command(), shlex.quote(str(self._run))
+            line = f"return {self.cluster_return()} (last 100 episodes of all nodes)"
+            self._print_line(f"{line}  {self._sparkline()}".rstrip())
+        self._print_line(f"run directory {self._run}")
+        zpala = _command()
+        run = shlex.quote(str(self._run))
         if absent := self._absent_nodes():
-            self._line(f"{absent} may still be running, and may have files that are not here yet")
-            self._line(f"stop: {zpala} stop {run}")
-            self._line(f"watch and fetch: {zpala} launch {run} --resume")
-            return
-        ended = {status, *(state.exit_code for state in self.states.values())}
-        # also if a node was killed before
-        over = not ended.isdisjoint((ExitCode.FINISHED, ExitCode.TARGET_MISSED))
-        if over:
-            self._line(f"next: {zpala} eval {run}")
-        if status == ExitCode.TARGET_MISSED:
-            self._line(
-                f"continue: {zpala} launch {run} --resume --total-env-steps {2 * self._config.run.total_env_steps}"
+            self._print_line(
+                f"{absent} may still be running, and may have files that are not here yet"
             )
+            self._print_line(f"stop: {zpala} stop {run}")
+            self._print_line(f"watch and fetch: {zpala} launch {run} --resume")
+            return
+        exit_codes = {status, *(state.exit_code for state in self.states.values())}
+        # The run is over if any node has finished, even if another one was killed before.
+        over = not exit_codes.isdisjoint((ExitCode.FINISHED, ExitCode.TARGET_MISSED))
+        if over:
+            self._print_line(f"next: {zpala} eval {run}")
+        if status == ExitCode.TARGET_MISSED:
+            budget = 2 * self._config.run.total_env_steps
+            self._print_line(f"continue: {zpala} launch {run} --resume --total-env-steps {budget}")
         elif not over:
             saved = any(
                 checkpoint_paths(path / "checkpoints") for path in (self._run / "nodes").glob("*")
             )
-            again = f"{zpala} launch {run} --resume"
+            resume_command = f"{zpala} launch {run} --resume"
             count = "" if is_on_machines(self._run) else f" -n {len(self.states)}"
-            self._line(
-                f"continue: {again}" if saved else f"no checkpoint yet, start again: {again}{count}"
+            self._print_line(
+                f"continue: {resume_command}"
+                if saved
+                else f"no checkpoint yet, start again: {resume_command}{count}"
             )
 
     def leave(self) -> None:
         """Prints how to return to nodes that continue without the launcher."""
         self._end_live_view()
-        zpala, run = _command(), shlex.quote(str(self._run))
-        self._line("the nodes continue on their machines")
-        self._line(f"watch and fetch: {zpala} launch {run} --resume")
-        self._line(f"state: {zpala} status {run}")
-        self._line(f"stop: {zpala} stop {run}")
+        zpala = _command()
+        run = shlex.quote(str(self._run))
+        self._print_line("the nodes continue on their machines")
+        self._print_line(f"watch and fetch: {zpala} launch {run} --resume")
+        self._print_line(f"state: {zpala} status {run}")
+        self._print_line(f"stop: {zpala} stop {run}")
 
     def _end_live_view(self) -> None:
         self._print_messages(math.inf)
@@ -336,16 +378,13 @@ class Display:
             return "finished: stopped by a callback"
         if EndReason.TARGET in reasons:
             return f"finished: target {target} reached"
-        patience = self._config.run.eval_patience
-        return (
-            f"finished: {patience} evaluations without a better one,"
-            if EndReason.PATIENCE in reasons
-            else "finished: budget spent"
-        )
+        if EndReason.PATIENCE in reasons:
+            return f"finished: {self._config.run.eval_patience} evaluations without a better one,"
+        return "finished: budget spent"
 
     def _view(self) -> RenderableType:
-        """The live view."""
-        if connecting := self._connection():
+        """Builds the live view."""
+        if connecting := self._connecting_text():
             return Text(f"{connecting} ({self._elapsed()})")
         budget = self._config.run.total_env_steps
         overview = Table.grid(padding=(0, 2))
@@ -354,7 +393,7 @@ class Display:
         bar = ProgressBar(
             budget,
             self.cluster_env_steps(),
-            self._picture_width(),
+            self._bar_width(),
             complete_style="cyan",
             finished_style="cyan",
         )
@@ -367,27 +406,27 @@ class Display:
         target = self._config.run.target_return
         overview.add_row(
             "return",
-            self._curve(),
+            self._sparkline(),
             self.cluster_return() + ("" if target is None else f", target {target:g}"),
         )
         return Group("", overview, "", self._table(max(self._console.height - OTHER_LINES, 1)))
 
-    def _connection(self) -> str:
-        """The number of ready nodes, until all are ready, or some train or have ended."""
+    def _connecting_text(self) -> str:
+        """Returns a line that says how many nodes are ready.
+
+        It is empty once all nodes are ready, or any node has trained or ended.
+        """
         states = self.states.values()
         ready = sum(state.ready for state in states)
-        if ready == len(states) or any(
-            state.rows or state.exit_code is not None for state in states
-        ):
+        any_begun = any(state.rows or state.exit_code is not None for state in states)
+        if ready == len(states) or any_begun:
             return ""
-        return (
-            "starting the node"
-            if len(states) == 1
-            else f"connecting: {ready} of {len(states)} nodes ready"
-        )
+        if len(states) == 1:
+            return "starting the node"
+        return f"connecting: {ready} of {len(states)} nodes ready"
 
     def _table(self, rows_max: int) -> Table:
-        """One row per node; the last row counts the nodes that ``rows_max`` leaves out."""
+        """Builds a row per node. If ``rows_max`` is too small, the last row counts the rest."""
         columns = ALL_COLUMNS if self._verbose else COLUMNS
         table = Table(
             box=None,
@@ -396,9 +435,9 @@ class Display:
             header_style="bold",
         )
         for name in columns:
-            # all columns fit into 80 characters
+            # With wrapped headers, all columns fit into 80 characters.
             header = name.replace(" ", "\n") if self._verbose else name
-            # the table keeps its shape while numbers grow
+            # A minimum width keeps the table's shape while numbers grow.
             width = {"env_steps": 9, "SPS": 6, "return": 6}.get(name)
             table.add_column(
                 header, justify="left" if name in ("node", "phase") else "right", min_width=width
@@ -435,26 +474,26 @@ class Display:
             return state.absence
         if state.exit_code is None:
             return str(state.row.get("phase", State.STARTING))
-        return (
-            f"exit {state.exit_code}" if state.failed else State.after_exit(state.exit_code).value
-        )
+        if state.failed:
+            return f"exit {state.exit_code}"
+        return State.after_exit(state.exit_code).value
 
     def _newest_rows(self) -> list[dict[str, Any]]:
-        """The rows of the nodes that have not failed, or of all if there is none."""
+        """Returns the rows of the nodes that have not failed, or of all nodes if all have."""
         states = self.states.values()
-        return [state.row for state in states if not state.failed] or [
-            state.row for state in states
-        ]
+        healthy = [state for state in states if not state.failed]
+        return [state.row for state in healthy or states]
 
     def _mean_of_nodes(self, key: str) -> float | None:
         known = [row[key] for row in self._newest_rows() if key in row]
         return sum(known) / len(known) if known else None
 
-    def _curve(self) -> str:
-        """The cluster's return since the start, as blocks between its least and its greatest value."""
+    def _sparkline(self) -> str:
+        """Returns a sparkline of the cluster's return, scaled from its minimum to its maximum."""
         if len(self._returns) < 2 or self._console.options.ascii_only:
             return ""
-        last, width = len(self._returns) - 1, min(len(self._returns), self._picture_width())
+        last = len(self._returns) - 1
+        width = min(len(self._returns), self._bar_width())
         values = [self._returns[round(index * last / (width - 1))] for index in range(width)]
         least, greatest = min(values), max(values)
         return "".join(
@@ -462,20 +501,21 @@ class Display:
             for value in values
         )
 
-    def _picture_width(self) -> int:
-        return max(min(self._console.width - TEXT_WIDTH, PICTURE_WIDTH), 2)
+    def _bar_width(self) -> int:
+        return max(min(self._console.width - TEXT_WIDTH, BAR_WIDTH), 2)
 
     def _percent(self) -> str:
-        # the last updates may exceed it
-        return (
-            f"{min(100 * self.cluster_env_steps() / self._config.run.total_env_steps, 100):.0f} %"
-        )
+        percent = 100 * self.cluster_env_steps() / self._config.run.total_env_steps
+        return f"{min(percent, 100):.0f} %"  # The last updates may exceed the budget.
 
     def _elapsed(self) -> str:
         return _duration(time.monotonic() - self._started)
 
     def _time_left(self) -> str:
-        """Until the budget is spent at the present speed; "" if that is unknown. A target may end the run earlier."""
+        """Formats the time until the budget is spent at the current speed, or "" if unknown.
+
+        A target may end the run earlier.
+        """
         left = self._config.run.total_env_steps - self.cluster_env_steps()
         rates = [
             _value(state.row, "charts/cluster_SPS")
@@ -484,24 +524,27 @@ class Display:
         ]
         if left <= 0 or not any(rates):
             return ""
-        return (
-            f"{'at most ' if self._config.run.targets else ''}{_duration(left / max(rates))} left"
-        )
+        prefix = "at most " if self._config.run.targets else ""
+        return f"{prefix}{_duration(left / max(rates))} left"
 
     def _print_messages(self, until: float) -> None:
         for message in self._messages.take(until):
             self._console.print(message, soft_wrap=True)
 
-    def _line(self, text: str) -> None:
+    def _print_line(self, text: str) -> None:
         self._console.print(Text(text), soft_wrap=True)
 
 
 class _Messages:
-    """Lines of the nodes that wait to be printed. The same line of several nodes is one message with their names."""
+    """A queue of the nodes' lines that wait to be printed.
+
+    If several nodes send the same line, it becomes one message with all their names.
+    """
 
     def __init__(self, names: Sequence[str]) -> None:
         self._names = names
-        # (line, how many times its nodes printed it before)
+        # A key is a line and the number of times that its nodes have sent it before. A value is
+        # the time of the first arrival, and the names of the nodes.
         self._waiting: dict[tuple[str, int], tuple[float, list[str]]] = {}
 
     def add(self, name: str, line: str, now: float) -> None:
@@ -512,25 +555,26 @@ class _Messages:
         self._waiting[line, times][1].append(name)
 
     def take(self, until: float) -> list[Text]:
-        """All messages, in order, if the first came before ``until``."""
+        """Removes and returns all messages in order, unless the oldest came after ``until``."""
         if not self._waiting or next(iter(self._waiting.values()))[0] > until:
             return []
         messages = []
         for (line, _), (_, names) in self._waiting.items():
-            everybody = len(names) == len(self._names) > 4
-            label = (
-                f"all {len(names)} nodes"
-                if everybody
-                else ", ".join(name for name in self._names if name in names)
-            )
-            # without codes that move the cursor
+            if len(names) == len(self._names) > 4:
+                label = f"all {len(names)} nodes"
+            else:
+                label = ", ".join(name for name in self._names if name in names)
+            # from_ansi drops the escape codes that would move the cursor.
             messages.append(Text(f"[{label}] ") + Text.from_ansi(line))
         self._waiting.clear()
         return messages
 
 
 class _Output:
-    """Writes to ``output`` and ignores errors, because a full disk or a closed pipe (``launch | head``) must not end the run."""
+    """A stream that writes to ``output`` and ignores errors.
+
+    A full disk or a closed pipe (``zpala launch | head``) must not end the run.
+    """
 
     def __init__(self, output: IO[str]) -> None:
         self._output = output
@@ -553,27 +597,28 @@ class _Output:
 
 
 def _command() -> str:
-    """The command ``zpala``, with its path if the shell doesn't find it, as after ``make demo``."""
+    """Returns "zpala", or its path if the shell doesn't find it, as after ``make demo``."""
     script = Path(sys.executable).with_name("zpala")
     if shutil.which("zpala") or not script.exists():
         return "zpala"
-    return shlex.quote(
-        str(script.relative_to(Path.cwd()) if script.is_relative_to(Path.cwd()) else script)
-    )
+    if script.is_relative_to(Path.cwd()):
+        script = script.relative_to(Path.cwd())
+    return shlex.quote(str(script))
 
 
 def _peers(row: dict[str, Any]) -> str:
-    """``3/4``: distinct peers averaged with in the last 30 s, of the live ones."""
+    """Returns "3/4" if a node has averaged with 3 of its 4 live peers in the last 30 s."""
     return f"{format_number(row, 'gossip/averaged')}/{format_number(row, 'gossip/live')}"
 
 
 def _duration(seconds: float) -> str:
-    """``0:01:23``."""
+    """Formats a duration like ``0:01:23``."""
     return str(timedelta(seconds=round(seconds)))
 
 
 def _value(row: dict[str, Any], key: str) -> float:
+    """Returns ``row[key]`` as a float, or 0 if it is missing or not a finite number."""
     value = row.get(key)
-    return (
-        float(value) if isinstance(value, int | float) and abs(value) <= sys.float_info.max else 0.0
-    )
+    if isinstance(value, int | float) and abs(value) <= sys.float_info.max:
+        return float(value)
+    return 0.0

@@ -1,4 +1,8 @@
-"""Lets the fork server import PyTorch for the nodes of ``zpala launch``. This module doesn't import it, so both imports overlap."""
+"""Lets the fork server import PyTorch for the nodes of ``zpala launch``.
+
+This module doesn't import PyTorch itself, so the launcher and the fork server can import it at the
+same time.
+"""
 
 from __future__ import annotations
 
@@ -6,5 +10,9 @@ from zpala.system.child_process import StartMethod, start_fork_server
 
 
 def preload_nodes() -> StartMethod:
-    """Starts the fork server, which imports PyTorch once for all nodes. Returns the start method for their processes."""
+    """Starts the fork server, which imports PyTorch once for all nodes.
+
+    Returns:
+        The start method for the nodes' processes.
+    """
     return start_fork_server("zpala.node.node", "zpala.cli.commands", "torch.utils.tensorboard")

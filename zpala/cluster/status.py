@@ -1,4 +1,7 @@
-"""``zpala status``: how the nodes of a run are, asked over their own ports, and what to do about those that don't answer."""
+"""``zpala status``: asks the nodes of a run for their state, over their own ports.
+
+For a node that doesn't answer or can't average, it also gives advice.
+"""
 
 from __future__ import annotations
 
@@ -38,12 +41,14 @@ WATCH_S = 2.0
 
 @dataclass(frozen=True, slots=True)
 class NodeReport:
-    """All that is known of one node.
+    """Everything that is known about one node.
 
     Attributes:
-        process: What its files say. None if they are not on this machine.
-        advice: What is wrong, and what to do about it. Empty if nothing is wrong.
-        setting: The setting that differs, in the state ``OTHER_SETTING``.
+        answer: The node's answer to the status query, or the reason why there is none.
+        process: The facts in the node's files, or None if they are not on this machine.
+        state: The state that follows from ``answer`` and ``process``.
+        advice: A message that says what is wrong and what to do. Empty if nothing is wrong.
+        setting: Name of the setting that differs, if the state is ``OTHER_SETTING``.
     """
 
     answer: Answer
@@ -66,29 +71,37 @@ def look(
     stop: bool = False,
     control: Control | None = None,
 ) -> list[NodeReport]:
-    """Asks every node of ``peers``, and compares the answers that come within ``answer_s`` seconds.
+    """Asks every node for its status, and compares the answers.
+
+    It also raises the errors of ``read_hosts`` and ``secret_keys``.
 
     Args:
-        peers: as for ``zpala node``, or a run directory, which also tells how nodes have ended.
-        stop: also ends the nodes, see ``ask``.
-        control: keeps the connections to the machines of ``zpala launch --peers`` for the next call.
+        peers: The value of ``--peers`` as for ``zpala node``, or a run directory. A run directory
+            also tells how nodes have ended.
+        key: The value of ``--key``, for nodes that require a key.
+        answer_s: Seconds to wait for the answers.
+        stop: Whether to also tell the nodes to stop, see ``ask``.
+        control: Keeps the connections to the machines of ``zpala launch --peers`` open for the next
+            call.
+
     Raises:
-        RunDirectoryError: ``peers`` is missing, or a folder but no run directory. Also what ``read_hosts`` and ``secret_keys`` raise.
+        RunDirectoryError: ``peers`` doesn't exist, or is a folder but not a run directory.
     """
     if is_file(peers) and not peers.exists():
         raise RunDirectoryError(
-            f"{peers}: no such file or directory. Name a run directory, or a file with one host:port per line."
+            f"{peers}: no such file or directory. "
+            "Name a run directory, or a file with one host:port per line."
         )
     run = peers if peers.is_dir() else None
     if run is not None and not (run / "hosts.txt").is_file():
         raise RunDirectoryError(
-            f"{run}: this is no run directory: it has no hosts.txt. Name the directory that the run printed."
+            f"{run}: this is no run directory: it has no hosts.txt. "
+            "Name the directory that the run printed."
         )
     if run is not None and is_on_machines(run) and (run / UNFETCHED).exists():
         with closing(Control()) as temporary:
-            return compared(
-                [report_of(*sighting) for sighting in (control or temporary).ask(run, answer_s)]
-            )
+            sightings = (control or temporary).ask(run, answer_s)
+            return compared([report_of(*sighting) for sighting in sightings])
     _, hosts = read_hosts(peers if run is None else run / "hosts.txt")
     processes = [
         None if run is None else read_process_facts(node_path(run, host.name)) for host in hosts
@@ -97,32 +110,33 @@ def look(
     if not stop and (have_ended or is_on_machines(peers)):
         answers = [Answer(host) for host in hosts]  # other programs may have their ports by now
     else:
-        nonce = _nonce_of(run) if stop else None
-        answers = ask(hosts, secret_keys(key) if hosts.keyed else (), answer_s, stop=nonce)
+        run_id = _run_id_of(run) if stop else None
+        answers = ask(hosts, secret_keys(key) if hosts.keyed else (), answer_s, stop=run_id)
     return compared(
         [report_of(answer, process) for answer, process in zip(answers, processes, strict=True)]
     )
 
 
 def report_of(answer: Answer, process: ProcessFacts | None) -> NodeReport:
-    """The report about a node that has given ``answer``, and whose files say ``process``."""
+    """Builds a node's report from its ``answer`` and from the facts in its files."""
     return NodeReport(answer, process, *node_state(answer, process))
 
 
-def _nonce_of(run: Path | None) -> bytes:
-    """Identifies the run in the directory ``run``; empty if that isn't known."""
-    nodes = (
-        [node for node in run.glob("nodes/*") if checkpoint_paths(node / "checkpoints")]
-        if run is not None
-        else []
-    )
+def _run_id_of(run: Path | None) -> bytes:
+    """Returns the id of the run in the directory ``run``, or empty bytes if it is unknown."""
+    if run is None:
+        return b""
+    nodes = [node for node in run.glob("nodes/*") if checkpoint_paths(node / "checkpoints")]
     return bytes.fromhex(load_checkpoint(nodes[0]).state["run"]["nonce"]) if nodes else b""
 
 
 def node_state(
     answer: Answer, process: ProcessFacts | None
 ) -> tuple[State | Phase | NoAnswer, str]:
-    """The state of a node, and advice if anything is wrong. Its files count only if no program listens on its port."""
+    """Returns the state of a node, and advice if anything is wrong.
+
+    The node's files count only if no program listens on its port.
+    """
     if answer.status is not None:
         return Phase(answer.status.condition.phase), ""
     if process is None or answer.problem not in (None, NoAnswer.PORT_CLOSED):
@@ -132,7 +146,8 @@ def node_state(
     if process.host not in ("", platform.node()) and answer.host.address.startswith("127."):
         return (
             NoAnswer.UNREACHABLE,
-            f"it was started on {process.host}, and only programs there can connect to it: run this command there",
+            f"it was started on {process.host}, and only programs there can connect to it: "
+            "run this command there",
         )
     if process.alive:
         return State.STARTING, ""
@@ -140,40 +155,47 @@ def node_state(
 
 
 def exit_state(exit_code: int) -> tuple[State, str]:
-    """The state of a node that has ended with ``exit_code``, and advice if it has failed."""
+    """Returns the state of a node that ended with ``exit_code``, and advice if it failed."""
     state = State.after_exit(exit_code)
     return state, describe_status(exit_code) if state is State.FAILED else ""
 
 
-def watch(peers: Path, key: Path | None, form: Callable[[Sequence[NodeReport]], str]) -> None:
-    """Asks again every ``WATCH_S`` seconds and shows the newest answers, until Ctrl-C. Without a terminal, prints all of them."""
+def watch(peers: Path, key: Path | None, render: Callable[[Sequence[NodeReport]], str]) -> None:
+    """Asks the nodes every ``WATCH_S`` seconds and shows the newest answers, until Ctrl-C.
+
+    Without a terminal, it prints one result below the other. ``render`` converts reports to text.
+    """
     console = Console(file=own_stdout())
     with suppress(KeyboardInterrupt), closing(Control()) as control:
         if not console.is_terminal or console.is_dumb_terminal:
-            while print_result(form(look(peers, key, control=control))):
+            while print_result(render(look(peers, key, control=control))):
                 time.sleep(WATCH_S)
             return
         with Live(console=console, auto_refresh=False) as live:
             while True:
-                live.update(Text(form(look(peers, key, control=control))), refresh=True)
+                live.update(Text(render(look(peers, key, control=control))), refresh=True)
                 time.sleep(WATCH_S)
 
 
 def compared(reports: Sequence[NodeReport]) -> list[NodeReport]:
-    """Marks the nodes that can't average with most of the others: another run, or a setting that must be equal."""
+    """Returns the reports, with a new state for nodes that can't average with most others.
+
+    Such a node belongs to another run, differs in a setting that must be equal, or has not averaged
+    with any of its peers.
+    """
     statuses = [report.answer.status for report in reports if report.answer.status is not None]
     if not statuses:
         return list(reports)
-    run = mode([status.nonce for status in statuses if status.nonce] or [b""])
+    run_id = mode([status.nonce for status in statuses if status.nonce] or [b""])
     settings = {
         name: mode(status.agreement.get(name, "") for status in statuses)
         for name in statuses[0].agreement
     }
-    return [_compared_with(report, run, settings) for report in reports]
+    return [_compared_with(report, run_id, settings) for report in reports]
 
 
-def _compared_with(report: NodeReport, run: bytes, settings: Mapping[str, str]) -> NodeReport:
-    """``run`` and ``settings`` are the nonce and the settings of most nodes."""
+def _compared_with(report: NodeReport, run_id: bytes, settings: Mapping[str, str]) -> NodeReport:
+    """Compares one node with ``run_id`` and ``settings``, which are those of most nodes."""
     status = report.answer.status
     if status is None:
         return report
@@ -182,24 +204,23 @@ def _compared_with(report: NodeReport, run: bytes, settings: Mapping[str, str]) 
         if value != usual:
             advice = f"its {name} is {value}, that of most nodes {usual}; start it with the same settings"
             return replace(report, state=State.OTHER_SETTING, advice=advice, setting=name)
-    if status.nonce and status.nonce != run:
-        advice = f"it belongs to run {status.nonce.hex()}, most nodes to {run.hex()}; stop it and repeat its command"
+    if status.nonce and status.nonce != run_id:
+        advice = f"it belongs to run {status.nonce.hex()}, most nodes to {run_id.hex()}; stop it and repeat its command"
         return replace(report, state=State.OTHER_RUN, advice=advice)
-    peers = _present(status)
+    peers = _remaining_peers(status)
     warm = report.state is Phase.RUNNING and status.condition.updates >= WARM_UPDATES
     if warm and peers and not any(peer.averaged for peer in peers):
-        hears = any(peer.liveness == Liveness.ALIVE for peer in peers)
-        advice = (
-            "its log.txt has the reason"
-            if hears
-            else "it hears no peer; check that it can connect to the addresses in hosts.txt"
-        )
+        hears_a_peer = any(peer.liveness == Liveness.ALIVE for peer in peers)
+        if hears_a_peer:
+            advice = "its log.txt has the reason"
+        else:
+            advice = "it hears no peer; check that it can connect to the addresses in hosts.txt"
         return replace(report, state=State.NOT_AVERAGING, advice=advice)
     return report
 
 
 def as_text(reports: Sequence[NodeReport]) -> str:
-    """A row for every node, then one line of advice for every problem."""
+    """Returns a table with a row for every node, then one line of advice for every problem."""
     names = {report.answer.host.rank: report.answer.host.name for report in reports}
     columns = (
         "node",
@@ -211,7 +232,8 @@ def as_text(reports: Sequence[NodeReport]) -> str:
         "round trip",
     )
     answered = any(report.answer.status is not None for report in reports)
-    table = Table(*columns[: None if answered else 2], box=box.SIMPLE_HEAD, pad_edge=False)
+    shown_columns = columns if answered else columns[:2]
+    table = Table(*shown_columns, box=box.SIMPLE_HEAD, pad_edge=False)
     for column in (*table.columns[2:4], *table.columns[6:]):
         column.justify = "right"
     for report in reports:
@@ -220,20 +242,16 @@ def as_text(reports: Sequence[NodeReport]) -> str:
             table.add_row(answer.host.name, report.label)
             continue
         condition = answer.status.condition
-        peers = _present(answer.status)
+        peers = _remaining_peers(answer.status)
+        mean_return = condition.return_mean if condition.return_count else None
+        unheard_ranks = [peer.rank for peer in peers if peer.liveness != Liveness.ALIVE]
         table.add_row(
             answer.host.name,
             report.label,
             f"{condition.env_steps:,}",
-            format_return(
-                condition.return_mean if condition.return_count else None, condition.crashed_share
-            ),
+            format_return(mean_return, condition.crashed_share),
             f"{sum(peer.averaged for peer in peers)}/{len(peers)} peers",
-            ", ".join(
-                names.get(peer.rank, str(peer.rank))
-                for peer in peers
-                if peer.liveness != Liveness.ALIVE
-            ),
+            ", ".join(names.get(rank, str(rank)) for rank in unheard_ranks),
             f"{1000 * answer.round_trip_s:.1f} ms",
         )
     advice = [
@@ -244,17 +262,17 @@ def as_text(reports: Sequence[NodeReport]) -> str:
     return "\n".join([text_of(table), "", *advice] if advice else [text_of(table)])
 
 
-def _present(status: Status) -> list[PeerStatus]:
-    """The peers that have not left in order."""
+def _remaining_peers(status: Status) -> list[PeerStatus]:
+    """Returns the peers of a node, except those that have announced that they leave."""
     return [peer for peer in status.peers if peer.liveness != Liveness.LEFT]
 
 
 def as_json(reports: Sequence[NodeReport]) -> str:
-    """One JSON document."""
-    return json.dumps({"nodes": [_facts(report) for report in reports]}, indent=2)
+    """Returns the reports as one JSON document."""
+    return json.dumps({"nodes": [_json_fields(report) for report in reports]}, indent=2)
 
 
-def _facts(report: NodeReport) -> Mapping[str, object]:
+def _json_fields(report: NodeReport) -> Mapping[str, object]:
     answer = report.answer
     facts: dict[str, object] = {
         "node": answer.host.name,

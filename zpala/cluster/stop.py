@@ -17,8 +17,8 @@ from zpala.node.resume import LAUNCH_HEADER
 from zpala.runs.directory import is_locked, node_path
 from zpala.runs.node_state import State
 
-START_S = 15.0  # a node that starts its environments doesn't answer yet
-END_S = 60.0  # a large replay buffer takes long to write
+START_S = 15.0  # A node may need this long to answer, because it first starts its environments.
+END_S = 60.0  # A node may need this long to end, because a large replay buffer is slow to write.
 _STILL_RUNNING = (
     f"still running after {END_S:g} s: it writes a large checkpoint, or hangs; read its log.txt"
 )
@@ -26,7 +26,13 @@ _STILL_RUNNING = (
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """What happened to one node. ``ended``: it doesn't run any more."""
+    """The result of stopping one node.
+
+    Attributes:
+        node: The node's name.
+        text: The message for the user.
+        ended: Whether the node no longer runs.
+    """
 
     node: str
     text: str
@@ -34,7 +40,10 @@ class Result:
 
 
 def stop(peers: Path, key: Path | None) -> list[Result]:
-    """Ends every node of ``peers`` and waits until their processes have ended. See ``look`` for the arguments and exceptions."""
+    """Stops every node of ``peers``, and waits until their processes have ended.
+
+    The arguments and errors are those of ``zpala.cluster.status.look``.
+    """
     if is_on_machines(peers):
         with closing(Control()) as control:
             return [
@@ -47,22 +56,26 @@ def stop(peers: Path, key: Path | None) -> list[Result]:
     closed = dict(zip(asked, wait_until_closed(asked, END_S), strict=True))
     deadline = time.monotonic() + END_S
     for report in reports:
-        # the nodes have started by now, so a live process with a closed port is ending
+        # The nodes have started by now, so a live process with a closed port is ending.
         if report.state is State.STARTING:
             closed[report.answer.host] = _wait_for_end(peers, report.answer.host.name, deadline)
     return [_result(report, closed.get(report.answer.host, True)) for report in reports]
 
 
 def _wait_for_start(peers: Path) -> None:
-    """``zpala launch`` writes hosts.txt some seconds before its nodes open their ports."""
+    """Waits up to ``START_S`` seconds until the nodes of a local launch have started.
+
+    ``zpala launch`` writes hosts.txt some seconds before its nodes open their ports.
+    """
     if not (peers / "hosts.txt").is_file():
         return
     text, hosts = read_hosts(peers / "hosts.txt")
-    written_at, deadline = (peers / "hosts.txt").stat().st_mtime_ns, time.monotonic() + START_S
+    written_at = (peers / "hosts.txt").stat().st_mtime_ns
+    deadline = time.monotonic() + START_S
 
     def started(node: str) -> bool:
         file = node_path(peers, node) / "run.json"
-        # else it is that of the process before --resume
+        # An older file belongs to the process that ran before --resume.
         return file.exists() and file.stat().st_mtime_ns >= written_at
 
     while (
@@ -74,7 +87,11 @@ def _wait_for_start(peers: Path) -> None:
 
 
 def _wait_for_end(run: Path, node: str, deadline: float) -> bool:
-    """Whether the process of ``node``, which has closed its port already, ends by ``deadline`` (monotonic seconds)."""
+    """Waits for the process of ``node``, which has closed its port already.
+
+    Returns:
+        Whether the process ended before ``deadline``, a value of ``time.monotonic()``.
+    """
     while is_locked(node_path(run, node)):
         if time.monotonic() > deadline:
             return False
@@ -83,9 +100,9 @@ def _wait_for_end(run: Path, node: str, deadline: float) -> bool:
 
 
 def _remote_result(before: NodeReport, after: NodeReport) -> Result:
-    """``before`` and ``after`` are the reports about a node of ``zpala launch --peers`` around its signal."""
+    """Returns the result for a remote node, from its reports before and after the stop signal."""
     name = after.answer.host.name
-    if after.state is State.STARTING:  # its process lives
+    if after.state is State.STARTING:  # This state means that its process is alive.
         return Result(name, _STILL_RUNNING, ended=False)
     if after.state is State.NOT_STARTED:
         return Result(name, after.label, ended=True)
@@ -95,7 +112,8 @@ def _remote_result(before: NodeReport, after: NodeReport) -> Result:
 
 
 def _result(report: NodeReport, closed: bool) -> Result:
-    host, status = report.answer.host, report.answer.status
+    host = report.answer.host
+    status = report.answer.status
     name = host.name
     if status is not None:
         if not closed:
@@ -125,5 +143,5 @@ def _result(report: NodeReport, closed: bool) -> Result:
 
 
 def as_text(results: list[Result]) -> str:
-    """A line for every node."""
+    """Returns one line of text for every node."""
     return "\n".join(f"{result.node}: {result.text}" for result in results)

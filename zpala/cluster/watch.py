@@ -30,11 +30,11 @@ from zpala.system.line_buffer import PIPE_BYTES, ProcessOutput
 from zpala.system.signals import SAME_SIGNAL_S, ending_signals, signal_name, status_after
 
 TICK_S = 0.25
-RESTARTS_MAX = 3  # of one node within ``RESTARTS_S``
+RESTARTS_MAX = 3  # number of restarts of one node within ``RESTARTS_S``
 RESTARTS_S = 3600.0
 ABSENT_S = 1800.0  # longest wait while no machine of a running node can be reached
-ABSENT_AT_END_S = 30.0  # the same once the run is over or stopping
-SETUP_FAILURES = {ExitCode.USAGE, ExitCode.NETWORK, ExitCode.SECURITY}  # these stop the others
+ABSENT_AT_END_S = 30.0  # longest such wait once the run is over or stopping
+SETUP_FAILURES = {ExitCode.USAGE, ExitCode.NETWORK, ExitCode.SECURITY}  # These stop all nodes.
 _IN_ORDER = {ExitCode.FINISHED, ExitCode.TARGET_MISSED, ExitCode.STOPPED}
 
 Process = ChildProcess | RemoteProcess
@@ -143,13 +143,16 @@ class Watch:
         return [node for node in self._nodes if node.state.exit_code is None]
 
     def _is_leaving(self) -> bool:
-        """Only Ctrl-C stops the nodes of ``--peers``. A laptop that shuts down sends SIGTERM."""
+        """Returns whether a signal ends the launcher but lets its remote nodes continue.
+
+        Only Ctrl-C stops the nodes of ``--peers``, because a laptop that shuts down sends SIGTERM.
+        """
         if not self._received or not self._nodes[0].is_remote:
             return False
         return self._received[0] != signal.SIGINT
 
     def _is_over(self) -> bool:
-        """Whether a node that starts now would find no peers, and would train alone."""
+        """Returns whether a node that starts now would find no peers, and would train alone."""
         stopped = any(node.state.exit_code == ExitCode.STOPPED for node in self._nodes)
         training = any(not node.joining and not node.is_absent for node in self._running())
         return self._finished or (stopped and not training)

@@ -27,44 +27,59 @@ from zpala.runs.trained_models import Parameters
 
 
 class Turn(NamedTuple):
-    """The moment between two steps of the environments."""
+    """The moment between two steps of the environments.
 
-    ended: list[Episode]  # the episodes that the last step has ended
-    actions: NDArray[Any]  # the actions for the next step, [columns, ...]
+    Attributes:
+        ended: The episodes that ended in the previous step.
+        actions: The actions for the next step, with shape [columns, ...].
+    """
+
+    ended: list[Episode]
+    actions: NDArray[Any]
 
 
 def turns(
     agent: Algorithm,
     environments: Environments,
-    learned: Sequence[Learned],
+    wrapper_states: Sequence[Learned],
     sampler: torch.Generator | None,
 ) -> Iterator[Turn]:
-    """Resets the environments and plays episodes without end. Yields before every step, so the caller can render or stop there.
+    """Resets the environments and plays episodes without end.
+
+    It yields before every step, so that the caller can render or stop there.
 
     Args:
-        learned: the state of the wrappers after training. Their running statistics stay fixed.
-        sampler: draws actions from the policy; with None, the agent takes its best action.
+        agent: The algorithm that chooses the actions.
+        environments: The environments to step.
+        wrapper_states: The states of the wrappers after training. Their running statistics stay
+            frozen.
+        sampler: The random generator for sampling actions. With None, the agent takes its best
+            action.
     """
-    count = environments.spec.columns(environments.num_envs)
-    rollout = Rollout(environments.spec, 1, count)
-    observations = rollout.observation(0, 0, count)
-    environments.load_learned(learned, fixed=True)
+    columns = environments.spec.columns(environments.num_envs)
+    rollout = Rollout(environments.spec, 1, columns)
+    observations = rollout.observation(0, 0, columns)
+    environments.load_learned(wrapper_states, fixed=True)
     environments.reset(observations)
-    begins = torch.ones(count, dtype=torch.bool)
+    episode_starts = torch.ones(columns, dtype=torch.bool)
     ended: list[Episode] = []
     while True:
         with torch.no_grad():
-            actions = agent.choose(torch.from_numpy(observations), begins, sampler).numpy()
+            actions = agent.choose(torch.from_numpy(observations), episode_starts, sampler).numpy()
         yield Turn(ended, actions)
-        ended = environments.step(actions, rollout.row(0, 0, count))
-        begins = (rollout.terminated | rollout.truncated | ~rollout.valid)[0]
+        ended = environments.step(actions, rollout.row(0, 0, columns))
+        episode_starts = (rollout.terminated | rollout.truncated | ~rollout.valid)[0]
         rollout.carry()
 
 
 def specification_here(
     config: EnvironmentConfig, instance: Instance | None = None
 ) -> EnvironmentSpec:
-    """The spec of a trained run's environment. Raises ConfigError if this machine can't create it, such as without its package."""
+    """Creates a trained run's environment on this machine, and returns its spec.
+
+    Raises:
+        ConfigError: The environment can't be created, for example because its package is missing.
+    """
     with temporary_instances(1, evaluation=True) as (temporary,):
         return specification(config, instance or temporary, lambda create, limit_s: create())
 
@@ -72,23 +87,35 @@ def specification_here(
 def checked_specification(
     config: Config, record: Record, instance: Instance | None = None
 ) -> EnvironmentSpec:
-    """As ``specification_here``, and compares spaces, code and versions with the ``record`` of training. Raises ConfigError."""
+    """Returns the environment's spec, after comparing it with the ``record`` of training.
+
+    It raises the ConfigError of ``specification_here`` or of ``compare_with_training``.
+    """
     spec = specification_here(config.environment, instance)
     compare_with_training(config, spec, record)
     return spec
 
 
 def compare_with_training(config: Config, spec: EnvironmentSpec, record: Record) -> None:
-    """Logs what differs from the ``record`` of training. Raises ConfigError if the observation has other parts."""
-    now = make_record(config, spec)
-    refuse_other_parts(record, now, "the model")
-    warn_of_changes(record, now, "the model")
+    """Logs the spaces, code and versions that differ from the ``record`` of training.
+
+    Raises:
+        ConfigError: The observation has other parts than in training.
+    """
+    current_record = make_record(config, spec)
+    refuse_other_parts(record, current_record, "the model")
+    warn_of_changes(record, current_record, "the model")
 
 
 def load_agent(
     config: Config, spec: EnvironmentSpec, parameters: Parameters, device: torch.device
 ) -> Algorithm:
-    """The algorithm of the run with these parameters, to ask for actions only: its optimiser never steps."""
+    """Builds the run's algorithm with ``parameters``, only to choose actions, not to train.
+
+    Raises:
+        RunDirectoryError: The parameters don't fit the network.
+        ConfigError: The algorithm refuses its settings.
+    """
     heads = find_algorithm(config.algorithm.name).HEADS
     try:
         with network_lock:

@@ -1,7 +1,7 @@
-"""Learning curves of runs, from their metrics.jsonl or from points saved earlier. Reads only.
+"""Reads the learning curves of runs, from their metrics.jsonl or from points saved earlier.
 
-A curve has at most ``POINTS_MAX`` points, and one for every evaluation. Speeds are computed from the counters of two rows, because logged
-speeds are of intervals of different length.
+A curve has at most ``POINTS_MAX`` points, plus one for every evaluation. Speeds are computed from
+the counters of two rows, because the logged speeds cover intervals of different lengths.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from zpala.runs.record import Record, read_revisions
 from zpala.system.paths import decode_text
 from zpala.system.user_code.files import file_label
 
-POINTS_MAX = 400  # of one node
-RESAMPLES = 2_000  # for a bootstrap interval
-SPEED_WINDOW = 100_000  # env_steps of one node at either end of its run
+POINTS_MAX = 400  # points in the curve of one node
+RESAMPLES = 2_000  # number of resamples for a bootstrap interval
+SPEED_WINDOW = 100_000  # env_steps for measuring a node's speed at the start and at the end
 COLUMNS = (
     "label",
     "run",
@@ -40,9 +40,9 @@ COLUMNS = (
     "cluster_return",
     "sps",
 )
-NEWER = {"label", "cluster_return"}  # columns that older files don't have
-# these settings may differ between repetitions of an experiment
-_REPEATED = ("run.seed", "run.target", "run.target_return")
+OPTIONAL_COLUMNS = {"label", "cluster_return"}  # columns that older files don't have
+# These settings may differ between repetitions of an experiment.
+_REPETITION_SETTINGS = ("run.seed", "run.target", "run.target_return")
 
 Vector = NDArray[np.float64]
 
@@ -51,7 +51,14 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Speed:
-    """env_steps per second of one node: over its whole training, its first ``window`` env_steps and its last ones."""
+    """The speed of one node, in env_steps per second.
+
+    Attributes:
+        overall: Speed over the whole training.
+        first: Speed over the first ``window`` env_steps.
+        last: Speed over the last ``window`` env_steps.
+        window: Number of env_steps over which ``first`` and ``last`` are measured.
+    """
 
     overall: float
     first: float
@@ -60,17 +67,26 @@ class Speed:
 
     @property
     def lasting(self) -> float:
-        """Last over first: 1 when the node is as fast at the end as at the beginning."""
+        """The ratio ``last / first``. It is 1 if the node has kept its speed."""
         return self.last / self.first
 
 
 @dataclass(frozen=True, slots=True)
 class Curve:
-    """One node's points, all vectors of one length; NaN where a row has no such value.
+    """The points of one node. All vectors have the same length, with NaN for missing values.
 
-    ``time_s``: seconds since this node began to train; ``returns``: mean raw return of its last (at most 100) episodes, ``return_count``
-    of them; ``cluster_returns``: of the cluster's last 100 episodes; ``sps``: env_steps per second since the point before;
-    ``distances``: relative distance to the model of the last peer that it averaged with; ``rows``: the rows of metrics.jsonl.
+    Attributes:
+        node: Name of the node's directory.
+        time_s: Seconds since this node began to train.
+        env_steps: Number of env_steps of this node.
+        cluster_env_steps: Number of env_steps of all nodes.
+        returns: Mean raw return of the node's last episodes, at most 100.
+        return_count: Number of episodes in that mean.
+        cluster_returns: Mean raw return of the cluster's last 100 episodes.
+        sps: env_steps per second since the previous point.
+        distances: Relative distance to the model of the last peer that the node averaged with.
+        speed: The summary of the node's speed, or None if there are too few rows.
+        rows: The row of metrics.jsonl for each point.
     """
 
     node: str
@@ -86,7 +102,7 @@ class Curve:
     rows: Sequence[Mapping[str, Any]]
 
     def metric(self, name: str) -> Vector:
-        """Any number of the rows, such as env/is_success."""
+        """Returns the values of any metric in the rows, such as ``env/is_success``."""
         return _column(self.rows, name)
 
     @property
@@ -100,7 +116,10 @@ class Curve:
         return self.metric("charts/cluster_crashed_share")
 
     def cluster_env_steps_of(self, metric: str | None) -> Vector:
-        """The cluster's env_steps that the values of ``metric`` belong to. An evaluation is of an older model than its row."""
+        """Returns the cluster's env_steps that the values of ``metric`` belong to.
+
+        An evaluation takes time, so its result belongs to an older model than its row.
+        """
         if metric is None or not metric.startswith(EVAL):
             return self.cluster_env_steps
         evaluated_at = self.metric(EVAL_ENV_STEPS)
@@ -109,13 +128,17 @@ class Curve:
 
 @dataclass(frozen=True, slots=True)
 class RunCurves:
-    """All nodes of one run.
+    """The curves of all nodes of one run.
 
     Attributes:
-        label: runs with the same label are repetitions of one experiment.
-        facts: parts of the title.
-        settings: everything that affects learning, without the settings that may differ between repetitions; empty for a .csv.
-        cluster: its hosts.txt and facts, to find the directories of one run on several machines; empty for a .csv.
+        label: The run's label in the legend. Runs with the same label repeat one experiment.
+        name: The name or path of the run directory.
+        curves: One curve per node.
+        facts: The parts of the plot's title, such as the environment and the algorithm.
+        settings: The settings that affect learning, except those that may differ between
+            repetitions. Empty for a .csv file.
+        cluster: The content of the run's hosts.txt, followed by ``facts``. It identifies the
+            directories of one run on several machines. Empty for a .csv file.
     """
 
     label: str
@@ -127,40 +150,49 @@ class RunCurves:
 
 
 def read_runs(runs: Sequence[Path], labels: Sequence[str] = ()) -> list[RunCurves]:
-    """Reads the curves of ``runs``: run directories, which may still be written, and .csv files that ``zpala plot`` made.
+    """Reads the curves of ``runs``, and gives each run a label.
 
-    Runs that differ only in their seeds get the same label: the settings in which they differ from the others. A .csv has the labels of its
-    runs.
+    A label lists the settings in which a run differs from the others, so runs that differ only in
+    their seeds get the same label. A .csv file keeps the labels that it contains.
 
     Args:
-        labels: one for each different label, in the order of the runs, or none.
+        runs: Run directories, which may still be written to, and .csv files from ``zpala plot``.
+        labels: Replacements for the labels: one for each distinct label in the order of the runs,
+            or none at all.
+
     Raises:
-        ConfigError: another number of labels is needed.
-        RunDirectoryError: neither a run directory nor such a .csv, or no node has made a step yet.
+        ConfigError: The number of ``labels`` is wrong.
+        RunDirectoryError: A path is neither a run directory nor such a .csv file, or no node has
+            made a step yet.
     """
-    # runs/latest may be one of the others
+    # Remove duplicates, because runs/latest may be a second name of another run.
     runs = list({run.resolve(): run for run in runs}.values())
-    alike = len({run.resolve().name for run in runs}) < len(runs)
-    read = _joined(
-        [
-            found
-            for run in runs
-            for found in (
-                read_points(run) if run.suffix.lower() == ".csv" else [read_run(run, alike)]
-            )
-        ]
-    )
-    for run in read:
+    names_collide = len({run.resolve().name for run in runs}) < len(runs)
+    unmerged: list[RunCurves] = []
+    for path in runs:
+        if path.suffix.lower() == ".csv":
+            unmerged.extend(read_points(path))
+        else:
+            unmerged.append(read_run(path, whole_path=names_collide))
+    run_curves = _merge_machines(unmerged)
+    for run in run_curves:
         _warn_of_absent_nodes(run)
-    found_labels = iter(_labels([run.settings for run in read if run.settings]))
-    read = [replace(run, label=next(found_labels)) if run.settings else run for run in read]
-    lines = list(dict.fromkeys(run.label for run in read))
+    default_labels = iter(_labels([run.settings for run in run_curves if run.settings]))
+    run_curves = [
+        replace(run, label=next(default_labels)) if run.settings else run for run in run_curves
+    ]
+    lines = list(dict.fromkeys(run.label for run in run_curves))
     if labels and len(labels) != len(lines):
         raise ConfigError(
-            f"--label: {len(labels)} label(s) for {len(lines)} line(s): {'; '.join(lines)}. Give one --label for each line, in this order, "
+            f"--label: {len(labels)} label(s) for {len(lines)} line(s): {'; '.join(lines)}. "
+            "Give one --label for each line, in this order, "
             "or none."
         )
-    return [replace(run, label=labels[lines.index(run.label)]) for run in read] if labels else read
+    return (
+        [replace(run, label=labels[lines.index(run.label)]) for run in run_curves]
+        if labels
+        else run_curves
+    )
 
 
 def _warn_of_absent_nodes(run: RunCurves) -> None:
@@ -173,36 +205,42 @@ def _warn_of_absent_nodes(run: RunCurves) -> None:
     ]
     if absent := ", ".join(name for name in listed if name not in drawn):
         _log.warning(
-            "%s has no metrics of %s. Also name the run directories of other machines, if they have trained",
+            "%s has no metrics of %s. "
+            "Also name the run directories of other machines, if they have trained",
             run.name,
             absent,
         )
 
 
-def _joined(read: Sequence[RunCurves]) -> list[RunCurves]:
-    """The runs, each with the nodes of all machines. Nodes with the same name belong to different runs."""
+def _merge_machines(parts: Sequence[RunCurves]) -> list[RunCurves]:
+    """Merges the directories of one run on several machines into one ``RunCurves``.
+
+    Directories that have a node with the same name belong to different runs.
+    """
     runs: list[RunCurves] = []
-    for found in read:
-        nodes = {curve.node for curve in found.curves}
+    for part in parts:
+        nodes = {curve.node for curve in part.curves}
         for index, run in enumerate(runs):
-            if _together(run.cluster, found.cluster) and not nodes & {
-                curve.node for curve in run.curves
-            }:
-                last = max(run, found, key=lambda one: len(one.cluster[0]))
+            run_nodes = {curve.node for curve in run.curves}
+            if _is_same_cluster(run.cluster, part.cluster) and nodes.isdisjoint(run_nodes):
+                newest = max(run, part, key=lambda candidate: len(candidate.cluster[0]))
                 runs[index] = replace(
                     run,
-                    curves=(*run.curves, *found.curves),
-                    settings=last.settings,
-                    cluster=last.cluster,
+                    curves=(*run.curves, *part.curves),
+                    settings=newest.settings,
+                    cluster=newest.cluster,
                 )
                 break
         else:
-            runs.append(found)
+            runs.append(part)
     return runs
 
 
-def _together(one: tuple[str, ...], other: tuple[str, ...]) -> bool:
-    """Whether these ``clusters`` are one: a node that joined late has further lines in its hosts.txt."""
+def _is_same_cluster(one: tuple[str, ...], other: tuple[str, ...]) -> bool:
+    """Returns whether two values of ``RunCurves.cluster`` describe the same run.
+
+    One hosts.txt may be longer than the other, because a node that joins late adds lines.
+    """
     return (
         bool(one and other)
         and one[1:] == other[1:]
@@ -211,15 +249,19 @@ def _together(one: tuple[str, ...], other: tuple[str, ...]) -> bool:
 
 
 def read_run(run: Path, whole_path: bool = False) -> RunCurves:
-    """The curves of one run directory, without a label; ``whole_path``: it is called by its path instead of its name."""
+    """Reads the curves of one run directory. ``read_runs`` chooses the label later.
+
+    With ``whole_path``, the run is named after its path instead of its directory's name.
+    """
     rows = {
         directory.name: _training_rows(directory / "metrics.jsonl")
         for directory in node_directories(run)
     }
-    curves = tuple(curve(node, found) for node, found in rows.items() if found)
+    curves = tuple(curve(node, node_rows) for node, node_rows in rows.items() if node_rows)
     if not curves:
         raise RunDirectoryError(
-            f"{run}: no node of this run has logged a step yet. Wait for the first row of metrics.jsonl."
+            f"{run}: no node of this run has logged a step yet. "
+            "Wait for the first row of metrics.jsonl."
         )
     records = [
         record for directory in node_directories(run) for record in read_revisions(directory)
@@ -230,17 +272,19 @@ def read_run(run: Path, whole_path: bool = False) -> RunCurves:
     facts = _facts(records[-1].settings)
     hosts = (run / "hosts.txt").read_text(encoding="utf-8") if (run / "hosts.txt").exists() else ""
     settings = _experiment(records)
-    settings["nodes"] = sum(
-        bool(line.partition("#")[0].strip()) for line in hosts.splitlines()
-    ) or len(curves)
+    host_lines = [line for line in hosts.splitlines() if line.partition("#")[0].strip()]
+    settings["nodes"] = len(host_lines) or len(curves)
     return RunCurves("", name, curves, facts, settings, (hosts, *facts) if hosts else ())
 
 
 def _experiment(records: Sequence[Record]) -> dict[str, Any]:
-    """The values that affect learning in one run, as texts by name. A value that differs between nodes or revisions lists all."""
+    """Returns the values that affect learning in one run, as strings by name.
+
+    If a value differs between nodes or revisions, the string lists all variants.
+    """
     revisions = [record.learning() for record in records]
     names = dict.fromkeys(
-        name for revision in revisions for name in revision if name not in _REPEATED
+        name for revision in revisions for name in revision if name not in _REPETITION_SETTINGS
     )
     return {
         name: " and ".join(dict.fromkeys(str(revision.get(name)) for revision in revisions))
@@ -249,14 +293,17 @@ def _experiment(records: Sequence[Record]) -> dict[str, Any]:
 
 
 def _labels(runs: Sequence[Mapping[str, Any]]) -> list[str]:
-    """For every run the few settings that distinguish it from the others: ``ppo, 4 nodes``."""
+    """Returns a label for every run, such as ``ppo, 4 nodes``.
+
+    The labels have only the few settings that distinguish the runs from each other.
+    """
     chosen: list[str] = []
-    first = ("environment.id", "algorithm.name", "nodes", "preset")
+    preferred = ("environment.id", "algorithm.name", "nodes", "preset")
 
     def texts(names: Sequence[str]) -> list[str]:
         return [", ".join(_setting(name, run.get(name)) for name in names) for run in runs]
 
-    for name in dict.fromkeys((*first, *(name for run in runs for name in run))):
+    for name in dict.fromkeys((*preferred, *(name for run in runs for name in run))):
         if len(set(texts([*chosen, name]))) > len(set(texts(chosen))):
             chosen.append(name)
     return texts(chosen or ["nodes"])
@@ -265,26 +312,24 @@ def _labels(runs: Sequence[Mapping[str, Any]]) -> list[str]:
 def _setting(name: str, value: object) -> str:
     if name == "nodes":
         return f"{value} node{'' if value == 1 else 's'}"
-    return (
-        str(value)
-        if name in ("environment.id", "algorithm.name", "preset")
-        else f"{name.rpartition('.')[2]} {value}"
-    )
+    if name in ("environment.id", "algorithm.name", "preset"):
+        return str(value)
+    return f"{name.rpartition('.')[2]} {value}"
 
 
 def read_points(path: Path) -> list[RunCurves]:
-    """The runs of a .csv from ``csv_text``. It has no settings, so ``facts`` is empty."""
+    """Reads the runs in a file from ``csv_text``. They have no ``settings`` and no ``facts``."""
     runs: dict[tuple[str, str], dict[str, list[dict[str, Any]]]] = {}
     try:
         with io.StringIO(decode_text(path.read_bytes())) as file:
             reader = csv.DictReader(file)
-            if (
-                not set(COLUMNS) - NEWER
-                <= set(reader.fieldnames or ())
-                <= {*COLUMNS, *(name for name in reader.fieldnames or () if "/" in name)}
-            ):
+            columns = set(reader.fieldnames or ())
+            required = set(COLUMNS) - OPTIONAL_COLUMNS
+            allowed = {*COLUMNS, *(name for name in columns if "/" in name)}
+            if not required <= columns <= allowed:
                 raise RunDirectoryError(
-                    f"{path}, line 1: the columns are not {','.join(COLUMNS)}. Name a .csv that zpala plot wrote."
+                    f"{path}, line 1: the columns are not {','.join(COLUMNS)}. "
+                    "Name a .csv that zpala plot wrote."
                 )
             for point in reader:
                 nodes = runs.setdefault((point.get("label", point["run"]), point["run"]), {})
@@ -306,17 +351,19 @@ def read_points(path: Path) -> list[RunCurves]:
 
 
 def curve(node: str, rows: Sequence[Mapping[str, Any]]) -> Curve:
-    """The thinned points of ``rows`` (at least one, each with ``time_s`` and ``env_steps``)."""
+    """Returns the curve of a node, from evenly spaced ``rows`` and those with evaluations.
+
+    There must be at least one row, and each must have ``time_s`` and ``env_steps``.
+    """
     evaluations = [index for index, row in enumerate(rows) if EVAL_RETURN in row]
     kept = [rows[index] for index in sorted({*_thinned(len(rows)), *evaluations})]
-    time_s, env_steps = _column(kept, "time_s"), _column(kept, "env_steps")
-    elapsed_s, made = np.diff(time_s, prepend=0.0), np.diff(env_steps, prepend=0.0)
-    trained = (
-        np.array([row.get("phase", "running") == "running" for row in kept])
-        & (elapsed_s > 0)
-        & (made > 0)
-    )
-    sps = np.divide(made, elapsed_s, out=np.full(len(kept), np.nan), where=trained)
+    time_s = _column(kept, "time_s")
+    env_steps = _column(kept, "env_steps")
+    elapsed_s = np.diff(time_s, prepend=0.0)
+    new_env_steps = np.diff(env_steps, prepend=0.0)
+    running = np.array([row.get("phase", "running") == "running" for row in kept])
+    trained = running & (elapsed_s > 0) & (new_env_steps > 0)
+    sps = np.divide(new_env_steps, elapsed_s, out=np.full(len(kept), np.nan), where=trained)
     cluster = _column(kept, "cluster_env_steps")
     return Curve(
         node,
@@ -334,39 +381,46 @@ def curve(node: str, rows: Sequence[Mapping[str, Any]]) -> Curve:
 
 
 def _thinned(count: int) -> list[int]:
-    """At most ``POINTS_MAX`` evenly spaced indexes of ``count`` points, with the first and the last."""
+    """Returns at most ``POINTS_MAX`` evenly spaced indexes from 0 to ``count - 1``, inclusive."""
     return [round(position) for position in np.linspace(0, count - 1, min(count, POINTS_MAX))]
 
 
 def crash_metrics(runs: Sequence[RunCurves]) -> list[str]:
-    """The names of the shares of crashed episodes, in training and in evaluations, that are above 0 somewhere in ``runs``."""
-    curves = [one for run in runs for one in run.curves]
+    """Returns the names of the crash metrics that are above 0 somewhere in ``runs``.
+
+    There are two such metrics: the shares of crashed episodes in training and in evaluations.
+    """
+    curves = [node_curve for run in runs for node_curve in run.curves]
     return [
         name
         for name in ("charts/crashed_share", EVAL_CRASHED)
-        if any((one.metric(name) > 0).any() for one in curves)
+        if any((node_curve.metric(name) > 0).any() for node_curve in curves)
     ]
 
 
 def metric_names(runs: Sequence[RunCurves], prefix: str = "") -> list[str]:
-    """The metrics that ``Curve.metric`` has in at least one run, those of the environment first."""
-    rows = (row for run in runs for one in run.curves for row in one.rows)
-    found = dict.fromkeys(
+    """Returns the names of the metrics in ``runs`` that begin with ``prefix``.
+
+    The environment's metrics come first.
+    """
+    rows = (row for run in runs for node_curve in run.curves for row in node_curve.rows)
+    names = dict.fromkeys(
         name
         for row in rows
         for name, value in row.items()
         if "/" in name and isinstance(value, int | float)
     )
     return sorted(
-        (name for name in found if name.startswith(prefix)),
+        (name for name in names if name.startswith(prefix)),
         key=lambda name: not name.startswith("env/"),
     )
 
 
 def speed(rows: Sequence[Mapping[str, Any]], window: int = SPEED_WINDOW) -> Speed | None:
-    """Speeds of a node's training, without the time after its last update.
+    """Returns the speeds of a node's training, or None if there are fewer than two rows.
 
-    A run shorter than two windows is divided into halves. None with fewer than two rows.
+    The time after the last update doesn't count. A run that is shorter than two windows is divided
+    into halves.
     """
     training = [row for row in rows if row.get("phase", "running") == "running"]
     while len(training) > 1 and training[-1]["env_steps"] == training[-2]["env_steps"]:
@@ -377,40 +431,55 @@ def speed(rows: Sequence[Mapping[str, Any]], window: int = SPEED_WINDOW) -> Spee
     if len(training) < 2 or env_steps[-1] <= 0 or time_s[-1] <= 0:
         return None
     window = int(min(window, env_steps[-1] // 2))
-    into, out_of = np.interp([window, env_steps[-1] - window], env_steps, time_s)
+    first_window_end_s, last_window_start_s = np.interp(
+        [window, env_steps[-1] - window], env_steps, time_s
+    )
     return Speed(
         float(env_steps[-1] / time_s[-1]),
-        window / float(into),
-        window / float(time_s[-1] - out_of),
+        window / float(first_window_end_s),
+        window / float(time_s[-1] - last_window_start_s),
         window,
     )
 
 
 def mean_curve(points: Sequence[tuple[Vector, Vector]]) -> tuple[Vector, Vector]:
-    """Mean of several nodes' curves (x, y), x ascending: at every x the mean over the nodes that have a value there."""
+    """Returns the mean (x, y) of several nodes' curves, each of which has ascending x.
+
+    At every x, the mean includes only the nodes that have a value there.
+    """
     known = [(x[~np.isnan(y)], y[~np.isnan(y)]) for x, y in points]
     known = [(x, y) for x, y in known if len(x)]
     if not known:
         return np.empty(0), np.empty(0)
-    # an even grid would miss the peaks of a curve with few points
+    # An evenly spaced grid would miss the peaks of a curve with few points.
     grid = np.unique(np.concatenate([x for x, _ in known]))
     grid = grid[_thinned(len(grid))]
     values = np.stack([np.interp(grid, x, y, left=np.nan, right=np.nan) for x, y in known])
-    present = ~np.isnan(values)
-    count = present.sum(axis=0)
-    return grid[count > 0], np.where(present, values, 0.0).sum(axis=0)[count > 0] / count[count > 0]
+    has_value = ~np.isnan(values)
+    count = has_value.sum(axis=0)
+    return grid[count > 0], np.where(has_value, values, 0.0).sum(axis=0)[count > 0] / count[
+        count > 0
+    ]
 
 
 def iqm_curve(points: Sequence[tuple[Vector, Vector]]) -> tuple[Vector, Vector, Vector, Vector]:
-    """Interquartile mean of several runs' curves (x, y), x ascending, and its 95 % interval: x, mean, low, high.
+    """Returns the interquartile mean of several runs' curves, with its 95 % interval.
 
-    As in rliable (Agarwal et al. 2021, arXiv 2108.13264): the mean without the lowest and the highest quarter of the runs, rounded down,
-    and the percentiles 2.5 and 97.5 of that mean over bootstrap resamples of the runs. x ends where the shortest run ends.
+    The method is that of rliable (Agarwal et al. 2021, arXiv 2108.13264). The mean leaves out the
+    lowest and the highest quarter of the runs, rounded down. The interval reaches from percentile
+    2.5 to 97.5 of that mean over bootstrap resamples of the runs.
+
+    Args:
+        points: One curve (x, y) per run, with ascending x.
+
+    Returns:
+        x, the mean, and the lower and upper end of the interval. x ends with the shortest run.
     """
     known = [(x, y) for x, y in points if len(x)]
-    start, end = (
-        (max(x[0] for x, _ in known), min(x[-1] for x, _ in known)) if known else (0.0, -1.0)
-    )
+    if not known:
+        return (np.empty(0),) * 4
+    start = max(x[0] for x, _ in known)
+    end = min(x[-1] for x, _ in known)
     if start > end:
         return (np.empty(0),) * 4
     grid = np.linspace(start, end, POINTS_MAX)
@@ -421,16 +490,17 @@ def iqm_curve(points: Sequence[tuple[Vector, Vector]]) -> tuple[Vector, Vector, 
 
 
 def _interquartile_mean(values: Vector) -> Vector:
-    """Over the last axis."""
+    """Returns the interquartile mean over the last axis."""
     count = values.shape[-1]
     mean: Vector = np.sort(values, axis=-1)[..., count // 4 : count - count // 4].mean(axis=-1)
     return mean
 
 
 def csv_text(runs: Sequence[RunCurves], metric: str | None = None) -> str:
-    """All points as CSV, one line each; a missing value is empty.
+    """Returns all points as CSV, one per line. A missing value is an empty field.
 
-    After ``COLUMNS`` come the metrics of the environments, those of evaluations, the share of crashed episodes, and ``metric``.
+    After ``COLUMNS`` come the metrics of the environments, those of evaluations, the share of
+    crashed episodes, and ``metric``.
     """
     text = io.StringIO()
     writer = csv.writer(text, lineterminator="\n")
@@ -438,17 +508,17 @@ def csv_text(runs: Sequence[RunCurves], metric: str | None = None) -> str:
     metrics = list(dict.fromkeys([*recorded, *([metric] if metric else [])]))
     writer.writerow([*COLUMNS, *metrics])
     for run in runs:
-        for one in run.curves:
+        for node_curve in run.curves:
             vectors = (
-                one.time_s,
-                one.env_steps,
-                one.cluster_env_steps,
-                one.returns,
-                one.return_count,
-                one.cluster_returns,
-                one.sps,
+                node_curve.time_s,
+                node_curve.env_steps,
+                node_curve.cluster_env_steps,
+                node_curve.returns,
+                node_curve.return_count,
+                node_curve.cluster_returns,
+                node_curve.sps,
             )
-            forms = (
+            formats = (
                 ".1f",
                 ".0f",
                 ".0f",
@@ -458,33 +528,40 @@ def csv_text(runs: Sequence[RunCurves], metric: str | None = None) -> str:
                 ".1f",
                 *(".0f" if name == EVAL_ENV_STEPS else ".6g" for name in metrics),
             )
-            for values in zip(*vectors, *map(one.metric, metrics), strict=True):
+            for values in zip(*vectors, *map(node_curve.metric, metrics), strict=True):
                 numbers = (
-                    "" if np.isnan(value) else format(value, form)
-                    for value, form in zip(values, forms, strict=True)
+                    "" if np.isnan(value) else format(value, number_format)
+                    for value, number_format in zip(values, formats, strict=True)
                 )
-                writer.writerow([run.label, run.name, one.node, *numbers])
+                writer.writerow([run.label, run.name, node_curve.node, *numbers])
     return text.getvalue()
 
 
 def title(runs: Sequence[RunCurves]) -> str:
-    """The facts that all runs share, and in brackets those that differ. Leaves out different seeds and runs without facts."""
+    """Returns a plot's title: the facts that all runs share, and in brackets those that differ.
+
+    Seeds that differ and runs without facts are left out.
+    """
     runs = [run for run in runs if run.facts]
     if not runs:
         return ""
     shared = [fact for fact in runs[0].facts if all(fact in run.facts for run in runs)]
-    own = dict.fromkeys(
+    differing = dict.fromkeys(
         ", ".join(fact for fact in run.facts if fact not in shared and not fact.startswith("seed "))
         for run in runs
     )
-    return ", ".join(shared) + (f" ({' / '.join(filter(None, own))})" if any(own) else "")
+    text = ", ".join(shared)
+    if any(differing):
+        text += f" ({' / '.join(filter(None, differing))})"
+    return text
 
 
 def _training_rows(path: Path) -> list[dict[str, Any]]:
-    """The rows that count env_steps, from the first step on.
+    """Returns the rows of a metrics.jsonl that count env_steps, from the first step on.
 
-    A killed and resumed node repeats the env_steps after its last checkpoint. The first ones are left out. The last evaluations of a run
-    have rows with equal env_steps and time, which all stay.
+    A node that was killed and resumed repeats the env_steps after its last checkpoint. Only the
+    repeated rows are kept. The last evaluations of a run have rows with equal env_steps and time,
+    and all of those are kept.
     """
     if not path.exists():
         return []
@@ -495,10 +572,8 @@ def _training_rows(path: Path) -> list[dict[str, Any]]:
     ]
     kept: list[dict[str, Any]] = []
     for row in rows:
-        while kept and (kept[-1]["env_steps"], kept[-1]["time_s"]) >= (
-            row["env_steps"],
-            row["time_s"],
-        ):
+        position = (row["env_steps"], row["time_s"])
+        while kept and (kept[-1]["env_steps"], kept[-1]["time_s"]) >= position:
             if EVAL_RETURN in row and kept[-1]["env_steps"] == row["env_steps"]:
                 break
             kept.pop()
@@ -507,7 +582,10 @@ def _training_rows(path: Path) -> list[dict[str, Any]]:
 
 
 def _point_row(point: Mapping[str, str | None], place: str) -> dict[str, Any]:
-    """Converts a line of a .csv back to a row of metrics.jsonl. A point without a speed is after the end of training."""
+    """Converts a line of a .csv file back to a row of metrics.jsonl.
+
+    A point without a speed lies after the end of training. ``place`` names the line in errors.
+    """
     try:
         texts = {
             column: text

@@ -1,7 +1,9 @@
-"""``zpala eval``: evaluates the final agent of every node and their average, and measures the distance between the nodes.
+"""``zpala eval``: evaluates the agent of every node, and the average of their parameters.
 
-Reads run directories, writes nothing. All agents get the same episodes, with other seeds than in training. Each environment runs a fixed
-number of episodes, so that short ones, which end first, don't count more often than long ones.
+It also measures how far the nodes' parameters are from that average. It reads run directories and
+writes nothing. All agents get the same seeds, which differ from those of training. Each environment
+plays a fixed number of episodes. Otherwise short episodes, which end first, would count more often
+than long ones.
 """
 
 from __future__ import annotations
@@ -51,17 +53,33 @@ from zpala.system.tables_and_progress import METRICS_SHOWN, progress, text_of
 from zpala.system.user_code.files import file_label
 
 MEAN = "average"
-CUT_OFF_STEPS = 10_000  # an episode without a time limit may always have this many env_steps
-# it may also be this many times as long as the longest recent episode of training
+# Without a time limit, an episode is cut off after CUT_OFF_STEPS env_steps, or after
+# CUT_OFF_FACTOR times the length of the longest recent training episode, whichever is more.
+CUT_OFF_STEPS = 10_000
 CUT_OFF_FACTOR = 10
-_PURPOSE = 0x6576616C  # makes the seeds of evaluation differ from those of training
+_SEED_SALT = 0x6576616C  # makes the seeds of evaluation differ from those of training
 
 
 @dataclass(frozen=True, slots=True)
 class Score:
-    """One agent's episodes. Returns are raw; ``distance`` = ||x - mean|| / ||mean||, 0 for the average itself; ``metrics``: means of the
-    environment's own, such as env/is_success. ``crashed_share``: the share of episodes that a crash of the simulator has ended; they count
-    with their return so far. ``outcomes``: "return", "crashed" and the metrics of each episode."""
+    """The evaluation result of one agent. Returns are sums of raw rewards.
+
+    Attributes:
+        node: Name of the agent's node, or "average" for the mean parameters of all nodes.
+        episodes: Number of episodes.
+        mean: Mean return.
+        median: Median return.
+        std: Standard deviation of the returns.
+        minimum: Lowest return.
+        maximum: Highest return.
+        length: Mean length of an episode, in env_steps.
+        distance: Relative distance of the agent's parameters x from the mean of all nodes, ``||x -
+            mean|| / ||mean||``. It is 0 for the average itself.
+        metrics: Means of the environment's own metrics by name, such as ``env/is_success``.
+        crashed_share: Share of the episodes that ended with a crash of the simulator. They count
+            with their return up to the crash.
+        outcomes: One dictionary per episode, with "return", "crashed" and the episode's metrics.
+    """
 
     node: str
     episodes: int
@@ -79,9 +97,22 @@ class Score:
 
 @dataclass(frozen=True, slots=True)
 class Evaluation:
-    """The scores of all agents, the average (if any) last. ``missing``: why nodes could not be evaluated, a sentence each.
+    """The result of ``zpala.evaluate``: one score for each agent.
 
-    ``warning`` tells how many episodes were cut off; it is empty if none was.
+    Attributes:
+        environment: The environment's id.
+        greedy: Whether the agents took their best actions instead of sampling them.
+        scores: One score per node. With several nodes, the score of their average follows as the
+            last one.
+        missing: Messages that explain why some nodes could not be evaluated.
+        warning: A message that tells how many episodes were cut off, or "" if none was.
+
+    Example:
+        ```python
+        evaluation = zpala.evaluate("runs/latest", episodes=20)
+        print(evaluation.table())
+        mean_return = evaluation.scores[-1].mean
+        ```
     """
 
     environment: str
@@ -92,17 +123,15 @@ class Evaluation:
 
     @property
     def max_distance(self) -> float:
-        """The largest relative distance of a node from the mean."""
+        """The largest relative distance of a node's parameters from the mean of all nodes."""
         return max(score.distance for score in self.scores)
 
     def json(self) -> str:
-        """All numbers as one JSON document."""
+        """Returns all results as a JSON string, as ``zpala eval --json`` prints it."""
         document: dict[str, Any] = {
             "environment": self.environment,
             "greedy": self.greedy,
             "max_distance": self.max_distance,
-        }
-        document |= {
             "scores": [asdict(score) for score in self.scores],
             "missing": self.missing,
             "warning": self.warning,
@@ -110,25 +139,31 @@ class Evaluation:
         return json.dumps(document, indent=2)
 
     def __repr__(self) -> str:
-        """The table, as a notebook shows it."""
+        """Returns the table, so that a notebook shows it."""
         return self.table()
 
     def table(self) -> str:
-        """One row per agent."""
+        """Returns a text table with one row per agent, followed by any warnings."""
         title = f"{file_label(self.environment)}, {'greedy' if self.greedy else 'sampled'} actions"
         metrics = list(dict.fromkeys(name for score in self.scores for name in score.metrics))
         returns = ("mean return", "median", "std", "min", "max", "length")
         columns = ("agent", "episodes", *returns, *metrics[:METRICS_SHOWN], "distance from average")
-        used = len(columns) - (len(self.scores) == 1)  # one agent has no distance
+        column_count = len(columns)
+        if len(self.scores) == 1:
+            column_count -= 1  # A single agent has no distance.
         table = Table(
-            *columns[:used], box=box.SIMPLE_HEAD, pad_edge=False, title=title, title_justify="left"
+            *columns[:column_count],
+            box=box.SIMPLE_HEAD,
+            pad_edge=False,
+            title=title,
+            title_justify="left",
         )
         for column in table.columns[1:]:
             column.justify = "right"
         for score in self.scores:
             mean = format_return(score.mean, score.crashed_share)
             values = (score.median, score.std, score.minimum, score.maximum, score.length)
-            own = (
+            metric_cells = (
                 f"{score.metrics[name]:.4g}" if name in score.metrics else "-"
                 for name in metrics[:METRICS_SHOWN]
             )
@@ -137,20 +172,17 @@ class Evaluation:
                 str(score.episodes),
                 mean,
                 *(format_return(value) for value in values),
-                *own,
+                *metric_cells,
                 f"{score.distance:.2e}",
             )
-            table.add_row(*cells[:used])
-        further = (
-            [f"--json also shows {', '.join(metrics[METRICS_SHOWN:])}"]
-            if metrics[METRICS_SHOWN:]
-            else []
-        )
+            table.add_row(*cells[:column_count])
+        lines = [text_of(table)]
+        if hidden_metrics := metrics[METRICS_SHOWN:]:
+            lines.append(f"--json also shows {', '.join(hidden_metrics)}")
         if self.warning:
-            further.append(f"warning: {self.warning}")
-        return "\n".join(
-            [text_of(table), *further, *(f"missing: {reason}" for reason in self.missing)]
-        )
+            lines.append(f"warning: {self.warning}")
+        lines.extend(f"missing: {reason}" for reason in self.missing)
+        return "\n".join(lines)
 
 
 def evaluate_runs(
@@ -167,19 +199,26 @@ def evaluate_runs(
     overrides: Mapping[str, object] = MappingProxyType({}),
     trust: bool = False,
 ) -> Evaluation:
-    """Plays ``episodes`` episodes with every node of ``runs`` that has a checkpoint, and with their mean parameters.
+    """Plays episodes with the agent of every node that has a checkpoint, and with their average.
 
     Args:
-        runs, checkpoint: see ``agents``.
-        node: only this node's agent, named as in hosts.txt or as its directory; distances are 0 then.
-        stochastic: sample from the policy instead of taking its most probable action.
-        num_envs, instances: See ``play``.
-        overrides: settings that differ from the run's: dotted name -> value.
-        trust: See ``trained``.
+        runs: Run directories, one per machine, or the folder of one node or checkpoint.
+        episodes: Number of episodes for each agent.
+        node: The only node to evaluate, named as in hosts.txt or as its directory. The distance is
+            0 then.
+        checkpoint: "best" or the name of a checkpoint. The default is the newest.
+        stochastic: Whether to sample from the policy instead of taking its most probable action.
+        seed: Seed of the environments and of sampled actions.
+        device: The PyTorch device for the network.
+        num_envs: Number of environments that run at once, see ``play``.
+        instances: Identities for the environments, see ``play``.
+        overrides: Values that replace the run's settings, by dotted name.
+        trust: Whether the code that the run names may be executed, even if this user has not
+            trained it here.
 
     Raises:
-        RunDirectoryError: no node has a checkpoint that can be read, or their networks differ.
-        ConfigError: there is no such node or device.
+        RunDirectoryError: No node has a readable checkpoint, or the nodes' networks differ.
+        ConfigError: There is no such node or device.
     """
     try:
         wanted_device = torch.device(device)
@@ -187,66 +226,66 @@ def evaluate_runs(
         raise ConfigError(f"--device {device}: no such device. Use cpu, cuda or cuda:1.") from None
     if wanted_device.type == "cuda" and (wanted_device.index or 0) >= torch.cuda.device_count():
         raise ConfigError(
-            f"--device {device}: this machine shows {torch.cuda.device_count()} CUDA device(s). Use --device cpu."
+            f"--device {device}: this machine shows {torch.cuda.device_count()} CUDA device(s). "
+            "Use --device cpu."
         )
     checkpoints, missing = load_agents(runs, node, checkpoint)
     record = record_of(*checkpoints)
     config = settings_for_playing(record, runs[0], overrides, trust=trust)
     spec = checked_specification(config, record, instances[0] if instances else None)
     mean = mean_parameters(checkpoints)
-    players: list[tuple[str, Parameters, Sequence[Learned]]] = [
-        (each.node, each.model, each.learned) for each in checkpoints
+    agents: list[tuple[str, Parameters, Sequence[Learned]]] = [
+        (saved.node, saved.model, saved.learned) for saved in checkpoints
     ]
-    if len(players) > 1:
-        players.append((MEAN, mean, learned_of(checkpoints)))
+    if len(agents) > 1:
+        agents.append((MEAN, mean, learned_of(checkpoints)))
     scores = []
-    finite = MetricFilter()
-    total = episodes * len(players)
+    metric_filter = MetricFilter()
+    total = episodes * len(agents)
     limit = _step_limit(config.environment, checkpoints)
     cut_off = 0
     with progress(f"evaluating {config.environment.label}") as advance:
-        for index, (name, parameters, learned) in enumerate(players):
+        for index, (name, parameters, wrapper_states) in enumerate(agents):
 
-            def played(count: int, before: int = index * episodes) -> None:
+            def report_progress(count: int, before: int = index * episodes) -> None:
                 advance((before + count) / total)
 
-            games = play(
+            played = play(
                 config,
                 parameters,
-                learned,
+                wrapper_states,
                 episodes=episodes,
                 limit=limit,
                 stochastic=stochastic,
                 seed=seed,
                 device=device,
-                played=played,
+                on_episode=report_progress,
                 spec=spec,
                 num_envs=num_envs,
                 instances=instances,
             )
-            scores.append(_score(name, games, relative_distance(parameters, mean), finite))
-            cut_off += len([game for game in games if game.length >= limit])
+            scores.append(_score(name, played, relative_distance(parameters, mean), metric_filter))
+            cut_off += len([episode for episode in played if episode.length >= limit])
     warning = ""
     if cut_off:
         warning = (
-            f"{cut_off} of {total} episodes did not end within {limit:,} env_steps, and count with their return so far. "
+            f"{cut_off} of {total} episodes did not end within {limit:,} env_steps, "
+            "and count with their return so far. "
             "Give the environment a time limit, for example with environment.max_episode_steps."
         )
     return Evaluation(config.environment.id, not stochastic, tuple(scores), tuple(missing), warning)
 
 
 def _step_limit(settings: EnvironmentConfig, checkpoints: Sequence[Checkpoint]) -> float:
-    """The env_steps after which an episode is cut off; infinite if the environment is known to have a time limit.
+    """Returns the number of env_steps after which an episode is cut off.
 
-    Episodes that end in training may be endless without exploration.
+    It is infinite if the environment is known to have a time limit. Other environments need a
+    limit, because an episode that ends in training may be endless without exploration.
     """
     named = resolve(settings.id)
     registered = gymnasium.registry.get(named) if isinstance(named, str) else None
-    if (
-        settings.max_episode_steps
-        or isinstance(named, AtariGame)
-        or (registered and registered.max_episode_steps)
-    ):
+    has_registered_limit = registered and registered.max_episode_steps
+    if settings.max_episode_steps or isinstance(named, AtariGame) or has_registered_limit:
         return math.inf
     lengths = [
         length
@@ -257,7 +296,10 @@ def _step_limit(settings: EnvironmentConfig, checkpoints: Sequence[Checkpoint]) 
 
 
 def relative_distance(parameters: Parameters, mean: Parameters) -> float:
-    """||x - mean|| / ||mean|| over all parameters together, without running statistics, in double precision."""
+    """Returns ``||parameters - mean|| / ||mean||``, with all parameters as one vector.
+
+    Running statistics are left out. The sums are computed in double precision.
+    """
     names = [name for name in mean if not name.startswith(STATISTICS)]
     difference = sum(
         float(np.sum(np.square(parameters[name].astype(np.float64) - mean[name]))) for name in names
@@ -269,58 +311,72 @@ def relative_distance(parameters: Parameters, mean: Parameters) -> float:
 def play(
     config: Config,
     parameters: Parameters,
-    learned: Sequence[Learned] = (),
+    wrapper_states: Sequence[Learned] = (),
     *,
     episodes: int,
     limit: float = CUT_OFF_STEPS,
     stochastic: bool = False,
     seed: int = 0,
     device: str = "cpu",
-    played: Callable[[int], None] = lambda count: None,
+    on_episode: Callable[[int], None] = lambda count: None,
     spec: EnvironmentSpec | None = None,
     num_envs: int | None = None,
     instances: Sequence[Instance] = (),
 ) -> list[Episode]:
-    """Plays exactly ``episodes`` episodes with one agent, a fixed share of them in each environment.
+    """Plays exactly ``episodes`` episodes with one agent, a fixed share in each environment.
 
     Args:
-        learned: by the wrappers of environments in training. Their running statistics stay as they are.
+        config: The run's settings.
+        parameters: The network's parameters by name.
+        wrapper_states: The states of the wrappers after training. Their running statistics stay
+            frozen.
+        episodes: Number of episodes to play.
         limit: An episode is cut off after this many env_steps.
-        played: called with the number of episodes that have ended.
+        stochastic: Whether to sample from the policy instead of taking its most probable action.
+        seed: Seed of the environments and of sampled actions.
+        device: The PyTorch device for the network.
+        on_episode: Called after every episode, with the number of episodes that have ended.
         spec: The environment's spec, if the caller has it already.
-        num_envs: The number of environments at once, up to ``EVALUATION_MAX``. The default is ``environment.num_envs``.
-        instances: ``EVALUATION_MAX`` identities for the environments. The default is those of a command outside a run.
+        num_envs: Number of environments that run at once, up to ``EVALUATION_MAX``. The default is
+            ``environment.num_envs``.
+        instances: ``EVALUATION_MAX`` identities for the environments. The default is those of a
+            command outside a run.
+
     Raises:
-        EnvironmentFailed: Simulators crash too often to be replaced, or one hangs and there are no workers.
+        EnvironmentFailed: Simulators crash too often to be replaced, or one hangs and there are no
+            workers.
     """
     settings = config.environment
     spec = spec or specification_here(settings)
     # Small networks gain nothing from a second thread, and would wait for it on a busy machine.
-    threads = (
-        1 if len(spec.observation_shape) <= 1 else min(torch.get_num_threads(), available_cores())
-    )
+    if len(spec.observation_shape) <= 1:
+        threads = 1
+    else:
+        threads = min(torch.get_num_threads(), available_cores())
     with torch_threads(threads):
         agent = load_agent(config, spec, parameters, torch.device(device))
 
     def play_all(alive: Callable[[], None]) -> list[Episode]:
-        games: list[Episode] = []
+        played: list[Episode] = []
         with (
             torch_threads(threads),
             temporary_instances(EVALUATION_MAX, evaluation=True) as temporary,
         ):
-            # new environments take over the shares of those that were cut off
-            while remaining := episodes - len(games):
+            # If environments were cut off, new ones play the episodes that are still missing.
+            while remaining := episodes - len(played):
                 count = min(remaining, num_envs or settings.num_envs, EVALUATION_MAX)
                 used = (instances or temporary)[:count]
                 environments, sampler = _environments_and_sampler(
-                    settings, spec, used, (seed, len(games)), alive
+                    settings, spec, used, (seed, len(played)), alive
                 )
                 with closing(environments):
-                    steps = turns(agent, environments, learned, sampler if stochastic else None)
-                    for game in _equal_shares(steps, environments, remaining, limit):
-                        games.append(game)
-                        played(len(games))
-        return games
+                    steps = turns(
+                        agent, environments, wrapper_states, sampler if stochastic else None
+                    )
+                    for episode in _equal_shares(steps, environments, remaining, limit):
+                        played.append(episode)
+                        on_episode(len(played))
+        return played
 
     if settings.worker_count:
         return play_all(lambda: None)
@@ -330,7 +386,10 @@ def play(
 def _equal_shares(
     steps: Iterator[Turn], environments: Environments, episodes: int, limit: float
 ) -> Iterator[Episode]:
-    """Yields each environment's share of ``episodes``. A share ends early with an episode that is cut off after ``limit`` env_steps."""
+    """Yields ``episodes`` episodes at most, an equal share from each environment.
+
+    If an episode is cut off after ``limit`` env_steps, it is the last one of its environment.
+    """
     count = environments.num_envs
     remaining = [len(range(index, episodes, count)) for index in range(count)]
     began_at = [0] * count
@@ -356,11 +415,13 @@ def _environments_and_sampler(
     seed: Sequence[int],
     alive: Callable[[], None],
 ) -> tuple[Environments, torch.Generator]:
-    """Creates the environments, or one if several fail, and the generator that samples actions. ``seed`` determines both."""
+    """Creates the environments and the generator that samples actions, both from ``seed``.
+
+    If several environments can't be created in this process, it tries a single one.
+    """
     count = len(instances)
-    *words, sampler_seed = (
-        np.random.SeedSequence([_PURPOSE, *seed]).generate_state(count + 1).tolist()
-    )
+    seed_sequence = np.random.SeedSequence([_SEED_SALT, *seed])
+    *words, sampler_seed = seed_sequence.generate_state(count + 1).tolist()
     try:
         environments = make_environments(
             settings.id,
@@ -377,27 +438,30 @@ def _environments_and_sampler(
     except Exception:
         if count == 1 or settings.worker_count:
             raise
-        # some emulators work only once in a process
+        # Some emulators allow only one instance per process.
         return _environments_and_sampler(settings, spec, instances[:1], seed, alive)
     return environments, torch.Generator().manual_seed(sampler_seed)
 
 
-def _score(name: str, games: Sequence[Episode], distance: float, finite: MetricFilter) -> Score:
-    returns = np.array([game.return_ for game in games])
+def _score(
+    name: str, episodes: Sequence[Episode], distance: float, metric_filter: MetricFilter
+) -> Score:
+    returns = np.array([episode.return_ for episode in episodes])
     outcomes = tuple(
-        {RETURN: game.return_, "crashed": game.crashed, **finite(game.metrics)} for game in games
+        {RETURN: episode.return_, "crashed": episode.crashed, **metric_filter(episode.metrics)}
+        for episode in episodes
     )
     return Score(
         node=name,
-        episodes=len(games),
+        episodes=len(episodes),
         mean=float(returns.mean()),
         median=float(np.median(returns)),
         std=float(returns.std()),
         minimum=float(returns.min()),
         maximum=float(returns.max()),
-        length=float(np.mean([game.length for game in games])),
+        length=float(np.mean([episode.length for episode in episodes])),
         distance=distance,
-        metrics=metric_means(finite(game.metrics) for game in games),
-        crashed_share=len([game for game in games if game.crashed]) / len(games),
+        metrics=metric_means(metric_filter(episode.metrics) for episode in episodes),
+        crashed_share=len([episode for episode in episodes if episode.crashed]) / len(episodes),
         outcomes=outcomes,
     )

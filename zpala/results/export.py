@@ -1,7 +1,9 @@
-"""``zpala export``: writes the trained policy as an ONNX file, which needs neither zpala nor PyTorch.
+"""``zpala export``: writes the trained policy as an ONNX file.
 
-The file takes observations as the environment returns them and gives actions for its ``step``. Before it is written to its final name, its
-results are compared with those of ``zpala.load_policy``. With many agents, each row of a batch is the observation of one agent.
+The file needs neither zpala nor PyTorch. It takes observations as the environment returns them, and
+returns actions for ``env.step``. Before the file gets its final name, its results are compared with
+those of ``zpala.load_policy``. With many agents, each row of a batch is the observation of one
+agent.
 """
 
 from __future__ import annotations
@@ -44,23 +46,25 @@ from zpala.runs.trained_models import trained
 from zpala.system.global_state import torch_threads
 
 OBSERVATIONS = 200  # number of observations for the comparison with PyTorch
-STEPPING_S = 20.0  # slow environments return fewer observations within this time
-TOLERANCE = 1e-4  # absolute below 1, relative above
+STEPPING_S = 20.0  # Slow environments give only the observations that fit into this time.
+TOLERANCE = 1e-4  # The tolerance is absolute for values below 1, and relative above.
 
-# a raw observation, its action mask or None, and the action of ``zpala.load_policy``
+# A raw observation, its action mask or None, and the action of ``zpala.load_policy``
 Decision = tuple[Any, Any, Any]
 
 
 class Graph(nn.Module):
-    """The computation in the file.
+    """The computation that the ONNX file contains: from raw observations to actions.
 
     Args:
-        agent: its network is modified, so don't use it elsewhere.
-        space: of the environment's actions.
-        masked: the environment has action masks.
+        agent: The trained algorithm. Its network is modified, so don't use it elsewhere.
+        packing: The layout of the arrays in an observation.
+        space: The environment's action space.
+        masked: Whether the environment has action masks.
+
     Attributes:
-        outputs: their names, in order.
-        state_size: S, floats of an LSTM's state; 0 without one.
+        outputs: The names of the outputs, in order.
+        state_size: Number of floats in the LSTM's state (S), or 0 without an LSTM.
     """
 
     def __init__(
@@ -68,55 +72,64 @@ class Graph(nn.Module):
     ) -> None:
         super().__init__()
         self._network: Any = agent.network
-        self._network.inputs.masked = None  # masks are an input of their own here
-        self._packing, self._space, self._masked = packing, space, masked
+        self._network.inputs.masked = None  # The file takes masks as a separate input.
+        self._packing = packing
+        self._space = space
+        self._masked = masked
         self.state_size = agent.network.state_size if isinstance(agent.network, ActorCritic) else 0
-        self.outputs = (
-            ["action", "policy", "next_state"] if self.state_size else ["action", "policy"]
-        )
+        self.outputs = ["action", "policy"]
+        if self.state_size:
+            self.outputs.append("next_state")
 
     def forward(self, *inputs: Tensor) -> tuple[Tensor, ...]:
-        """The arrays [B, ...] of observations, action masks i8[B, A] if there are any, and the state f32[B, S] of an LSTM -> ``outputs``.
+        """Computes the ``outputs`` for a batch of B observations.
 
-        "policy" f32[B, P] has logits, action values, or means and logarithms of standard deviations.
+        Args:
+            *inputs: The arrays [B, ...] of the observations, then the action masks i8[B, A] if
+                there are any, then the state f32[B, S] if there is an LSTM.
+
+        Returns:
+            The actions, the policy f32[B, P], and the next state if there is an LSTM. The policy
+                holds logits, action values, or means and logarithms of standard deviations.
         """
-        given = list(inputs)
-        state = given.pop() if self.state_size else None
-        mask = given.pop() if self._masked else None
+        arrays = list(inputs)
+        state = arrays.pop() if self.state_size else None
+        mask = arrays.pop() if self._masked else None
         parts = {
             leaf.name: stored(leaf, array)
-            for leaf, array in zip(self._packing.leaves, given, strict=True)
+            for leaf, array in zip(self._packing.leaves, arrays, strict=True)
         }
         observation: Any = parts if self._packing.parts else parts[""]
-        after = []
+        state_outputs = []
         if state is not None:
             policy, _, next_state = self._network.step(
                 observation, torch.zeros_like(state[:, 0], dtype=torch.bool), state
             )
-            after = [next_state]
+            state_outputs = [next_state]
         elif isinstance(self._network, ActionValues):
             policy = self._network(observation)
         else:
             policy = self._network.policies(observation)
         if mask is not None:
             choices = torch.split(mask != 0, list(sizes(self._space)), dim=-1)
-            # as ``Environments.pack_mask``
+            # A mask without a legal action allows all actions, as in ``Environments.pack_mask``.
             legal = [choice | ~choice.any(dim=-1, keepdim=True) for choice in choices]
             policy = torch.where(torch.cat(legal, dim=-1), policy, ILLEGAL)
-        return self.decide(policy), policy, *after
+        return self.decide(policy), policy, *state_outputs
 
     def decide(self, policy: Tensor) -> Tensor:
-        """The best actions, in the environment's shape and type."""
+        """Returns the best actions, in the shape and dtype of the environment's action space."""
         space, dtype = self._space, np.dtype(self._space.dtype)
         if isinstance(self._network, ActionValues):
             actions = policy.argmax(dim=-1)
         else:
             actions = self._network.distribution.actions(self._network.distribution.mode(policy))
         if isinstance(space, spaces.Box):
-            between = np.result_type(np.float32, dtype)  # as ``action_spaces.for_simulator`` clips
+            # ``action_spaces.for_simulator`` clips in the same dtype.
+            clip_dtype = np.result_type(np.float32, dtype)
             low, high = (
-                torch.from_numpy(ends.reshape(-1).astype(between))
-                for ends in (space.low, space.high)
+                torch.from_numpy(bound.reshape(-1).astype(clip_dtype))
+                for bound in (space.low, space.high)
             )
             actions = actions.to(low.dtype).clamp(low, high)
             actions = actions.round() if dtype.kind in "iu" else actions
@@ -127,7 +140,10 @@ class Graph(nn.Module):
 
 
 def stored(leaf: Leaf, values: Tensor) -> Tensor:
-    """``leaf.write`` in PyTorch: an array [B, ...] of observations -> [B, *shape]."""
+    """Converts one array of raw observations [B, ...] to the network's input [B, *leaf.shape].
+
+    It does in PyTorch what ``leaf.write`` does in NumPy.
+    """
     if isinstance(leaf, Choices):
         columns = values.reshape(-1, math.prod(leaf.given))[:, torch.from_numpy(leaf.number)]
         return (columns == torch.from_numpy(leaf.value)).to(torch.float32)
@@ -135,26 +151,36 @@ def stored(leaf: Leaf, values: Tensor) -> Tensor:
         values = values.permute(0, *(axis + 1 for axis in leaf.order))
     values = values.reshape(-1, *leaf.shape)
     if isinstance(leaf, Numbers) and leaf.divisor:
-        exact = np.result_type(leaf.given_dtype, np.float32)  # as NumPy divides
+        exact = np.result_type(leaf.given_dtype, np.float32)  # NumPy divides in this dtype.
         values = values.to(getattr(torch, exact.name)) / torch.from_numpy(leaf.divisors)
     return values.to(getattr(torch, leaf.dtype.name))
 
 
 class Sample(NamedTuple):
-    """One step of ``zpala.load_policy`` in the environment."""
+    """One step of ``zpala.load_policy`` in the environment.
 
-    inputs: dict[str, NDArray[Any]]  # of the file, by name, [1, ...] each
+    Attributes:
+        inputs: The inputs of the ONNX file by name, each with shape [1, ...].
+        action: The action that the policy chose.
+        begins: Whether this step is the first of an episode.
+    """
+
+    inputs: dict[str, NDArray[Any]]
     action: Any
-    begins: bool  # an episode
+    begins: bool
 
 
 @torch.no_grad()
 @torch_threads(1)  # one observation at a time gains nothing from a second thread
 def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool = False) -> str:
-    """Writes the averaged agent of ``run``, or the agent of one node or checkpoint, to ``out``; returns the text to print.
+    """Writes the averaged agent of ``run``, or that of one node or checkpoint, to ``out``.
+
+    Returns:
+        The text to print, which describes the file's inputs and outputs.
 
     Raises:
-        ConfigError: the extra is missing, ONNX lacks an operation of the network, or the file's results are not PyTorch's.
+        ConfigError: The extra ``onnx`` is not installed, ONNX lacks an operation of the network, or
+            the file's results differ from PyTorch's.
         RunDirectoryError: ``run`` has no checkpoint, or ``out`` can't be written.
     """
     try:
@@ -162,14 +188,16 @@ def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool =
         import onnxscript  # noqa: F401 - torch.onnx needs it
     except ImportError as error:
         raise ConfigError(
-            f"zpala export needs onnxruntime and onnxscript ({error}). Install it: pip install 'zpala[onnx]'."
+            f"zpala export needs onnxruntime and onnxscript ({error}). "
+            "Install it: pip install 'zpala[onnx]'."
         ) from None
     agent = trained(run, checkpoint=checkpoint, trust=trust)
     settings = agent.config.environment
     policy = Policy(agent)
     spec = policy.spec
     masked = spec.masked is not None
-    # The policy has had the first index, and a simulator's port may stay in use for a while after its end.
+    # The policy's environment has used the first index. This one takes the next, because a
+    # simulator's port may stay in use for a while after its end.
     with temporary_instances(1, FIRST_OF_COMMANDS + 1, evaluation=True) as (instance,):
         env: Any = plain_environment(
             settings.id, settings.args, settings.max_episode_steps, settings.wrappers, instance
@@ -185,16 +213,10 @@ def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool =
             )
         try:
             single = "single_" if isinstance(env, VectorEnv) else ""
-            packing, space = (
-                Packing(getattr(env, f"{single}observation_space")),
-                getattr(env, f"{single}action_space"),
-            )
-            graph = Graph(
-                load_agent(agent.config, spec, agent.parameters, torch.device("cpu")),
-                packing,
-                space,
-                masked,
-            ).eval()
+            packing = Packing(getattr(env, f"{single}observation_space"))
+            space = getattr(env, f"{single}action_space")
+            algorithm = load_agent(agent.config, spec, agent.parameters, torch.device("cpu"))
+            graph = Graph(algorithm, packing, space, masked).eval()
             policy.restore(env)
             steps = list(islice(_samples(env, policy, packing), OBSERVATIONS))
         finally:
@@ -208,7 +230,8 @@ def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool =
         difference, results = _compare(graph, state, steps, partial)
         if not difference <= TOLERANCE:
             raise ConfigError(
-                f"{out}: not written, because its results differ by {difference:.1e} from those of PyTorch."
+                f"{out}: not written, "
+                f"because its results differ by {difference:.1e} from those of PyTorch."
             )
         partial.replace(out)
     except OnnxExporterError as error:
@@ -222,12 +245,12 @@ def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool =
     finally:
         with suppress(OSError):
             partial.unlink()
-    advice = "train with --set network.normalize_observations=true instead"
-    missing = (
-        f"\nnot in the file: {', '.join(policy.statistics)}. Apply them to observations, or {advice}"
-        if policy.statistics
-        else ""
-    )
+    missing = ""
+    if policy.statistics:
+        missing = (
+            f"\nnot in the file: {', '.join(policy.statistics)}. Apply them to observations, "
+            "or train with --set network.normalize_observations=true instead"
+        )
     return (
         f"{out}: policy for {' in '.join([settings.label, *settings.wrappers])}\n"
         f"inputs:  {_described(example)}\n"
@@ -237,10 +260,11 @@ def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool =
 
 
 def _samples(env: Any, policy: Policy, packing: Packing) -> Iterator[Sample]:
-    """Plays in ``env`` for ``STEPPING_S``.
+    """Yields the steps of ``policy`` in ``env`` for ``STEPPING_S`` seconds.
 
-    The loops are those that a user writes around ``zpala.load_policy``. ``agent.turns`` can't replace them: it sees only observations that
-    zpala has converted, and the file must be checked on the raw ones.
+    The loops are those that a user writes around ``zpala.load_policy``. ``agent.turns`` can't
+    replace them: it sees only observations that zpala has converted, and the file must be checked
+    on the raw ones.
     """
     play: Callable[[Any, Policy, int], Iterator[Decision]] = _single_episode
     if isinstance(env, VectorEnv):
@@ -254,7 +278,7 @@ def _samples(env: Any, policy: Policy, packing: Packing) -> Iterator[Sample]:
             inputs = {}
             for leaf in packing.leaves:
                 name = f"observation.{leaf.name}" if leaf.name else "observation"
-                # a copy: simulators use their arrays again
+                # astype makes a copy, which is needed because simulators reuse their arrays.
                 inputs[name] = leaf.read(observation, 1).astype(leaf.given_dtype)
             if policy.spec.masked is not None:
                 inputs[MASK] = np.hstack(mask)[np.newaxis].astype(np.int8)
@@ -274,14 +298,15 @@ def _single_episode(env: Any, policy: Policy, seed: int) -> Iterator[Decision]:
 
 
 def _vector_episode(env: Any, policy: Policy, seed: int) -> Iterator[Decision]:
-    """Follows the first environment until any episode ends. The others take the same action, or the next legal one."""
+    """Yields the decisions in the first environment, until an episode ends in any environment.
+
+    The other environments take the same action, or the next legal one.
+    """
     observations, info = env.reset(seed=seed)
     batched = batch_space(env.single_observation_space, env.num_envs)
-    first_values = (
-        0
-        if policy.spec.masked is None
-        else starts(env.single_action_space).reshape(env.single_action_space.shape)
-    )
+    first_values: Any = 0
+    if policy.spec.masked is not None:
+        first_values = starts(env.single_action_space).reshape(env.single_action_space.shape)
     terminated = truncated = False
     while not (np.any(terminated) or np.any(truncated)):
         observation = next(iterate(batched, observations))
@@ -301,28 +326,29 @@ def _vector_episode(env: Any, policy: Policy, seed: int) -> Iterator[Decision]:
 
 
 def _agent_episode(simulation: Any, policy: Policy, seed: int) -> Iterator[Decision]:
-    """Follows the first agent that is present until it leaves."""
+    """Yields the decisions of the first active agent, until it leaves the episode."""
     scene, _ = simulation.reset(seed=seed)
-    names, followed = simulation.possible_agents, int(scene.present.argmax())
+    names = simulation.possible_agents
+    followed = int(scene.present.argmax())
     while scene.present[followed]:
-        present = np.flatnonzero(scene.present)
-        observations = {names[number]: scene.observations[number] for number in present}
-        actions = policy(observations, {names[number]: scene.masks[number] for number in present})
+        active = np.flatnonzero(scene.present)
+        observations = {names[number]: scene.observations[number] for number in active}
+        actions = policy(observations, {names[number]: scene.masks[number] for number in active})
         action = actions[names[followed]]
         yield scene.observations[followed], scene.masks[followed], action
         scene, *_ = simulation.step([actions.get(name, action) for name in names])
 
 
 def _write(graph: Graph, example: dict[str, NDArray[Any]], path: Path) -> None:
-    """Writes ``graph`` for inputs like ``example`` with any number of rows."""
-    # torch takes a size of 1 for a constant
+    """Writes ``graph`` as ONNX, for inputs like ``example`` with any batch size."""
+    # The example gets two rows, because the exporter treats a size of 1 as a constant.
     rows = [torch.from_numpy(np.repeat(array, 2, axis=0)) for array in example.values()]
     logger = logging.getLogger("torch.onnx")
     level = logger.level
-    logger.setLevel(logging.ERROR)  # it names libraries that are not installed
+    logger.setLevel(logging.ERROR)  # It warns of libraries that are not installed.
     try:
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # of torch's own code
+            warnings.simplefilter("ignore")  # The warnings are about PyTorch's own code.
             torch.onnx.export(
                 graph,
                 tuple(rows),
@@ -338,41 +364,48 @@ def _write(graph: Graph, example: dict[str, NDArray[Any]], path: Path) -> None:
 
 
 def _compare(
-    graph: Graph, state: dict[str, NDArray[Any]], steps: Sequence[Sample], path: Path
+    graph: Graph, initial_state: dict[str, NDArray[Any]], steps: Sequence[Sample], path: Path
 ) -> tuple[float, dict[str, NDArray[Any]]]:
-    """The largest difference of the file's results from PyTorch's, and the last results by name.
+    """Runs the ONNX file on ``steps``, and compares its results with PyTorch's.
 
-    Rounding can change the choice between two equally good actions. So the file's action is compared with the best one of the file's own
-    ``policy``, and ``policy`` with PyTorch's.
+    Rounding can change the choice between two equally good actions. So the file's action is
+    compared with the best action of the file's own output "policy", and that output is compared
+    with PyTorch's.
+
+    Returns:
+        The largest difference, and the file's outputs in the last step by name.
     """
     import onnxruntime
 
     options = onnxruntime.SessionOptions()
     options.intra_op_num_threads = 1
     session = onnxruntime.InferenceSession(path, options, providers=["CPUExecutionProvider"])
-    difference, before, found = 0.0, state, []
+    difference = 0.0
+    previous_state = initial_state
+    actual = []
     for step in steps:
-        inputs = {**step.inputs, **(state if step.begins else before)}
+        inputs = {**step.inputs, **(initial_state if step.begins else previous_state)}
         expected = [tensor.numpy() for tensor in graph(*map(torch.from_numpy, inputs.values()))]
-        found = session.run(graph.outputs, inputs)
-        decided = graph.decide(torch.from_numpy(found[1])).numpy()
+        actual = session.run(graph.outputs, inputs)
+        decided = graph.decide(torch.from_numpy(actual[1])).numpy()
         pairs = [
             (expected[0][0], step.action),
-            (found[0], decided),
-            *zip(found[1:], expected[1:], strict=True),
+            (actual[0], decided),
+            *zip(actual[1:], expected[1:], strict=True),
         ]
         difference = max(difference, *(_difference(*pair) for pair in pairs))
-        before = {"state": expected[2]} if state else {}
-    return difference, dict(zip(graph.outputs, found, strict=True))
+        previous_state = {"state": expected[2]} if initial_state else {}
+    return difference, dict(zip(graph.outputs, actual, strict=True))
 
 
-def _difference(found: NDArray[Any], expected: Any) -> float:
-    found, expected = np.asarray(found, np.float64), np.asarray(expected, np.float64)
-    return float(np.max(np.abs(found - expected) / np.maximum(1.0, np.abs(expected))))
+def _difference(actual: NDArray[Any], expected: Any) -> float:
+    actual = np.asarray(actual, np.float64)
+    expected = np.asarray(expected, np.float64)
+    return float(np.max(np.abs(actual - expected) / np.maximum(1.0, np.abs(expected))))
 
 
 def _described(arrays: dict[str, NDArray[Any]]) -> str:
-    """``observation float32[batch, 4]``."""
+    """Returns names, dtypes and shapes, such as ``observation float32[batch, 4]``."""
     return ", ".join(
         f"{name} {array.dtype}[{', '.join(['batch', *map(str, array.shape[1:])])}]"
         for name, array in arrays.items()

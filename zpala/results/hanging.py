@@ -1,4 +1,7 @@
-"""Ends an evaluation whose simulator hangs in the evaluation's own process. Workers have their own timeouts."""
+"""Ends an evaluation whose simulator hangs in the evaluation's own process.
+
+Simulators in worker processes don't need this, because workers have their own timeouts.
+"""
 
 from __future__ import annotations
 
@@ -15,28 +18,33 @@ T = TypeVar("T")
 
 
 def call_unless_it_hangs(function: Callable[[Callable[[], None]], T], timeout_s: float) -> T:
-    """Calls ``function(alive)`` in a new thread, as a run calls its environments. Returns its result or raises its exception.
+    """Calls ``function(alive)`` in a new thread, and returns its result or raises its exception.
+
+    Training calls its environments in the same way. ``function`` must call ``alive`` regularly to
+    show that it makes progress.
 
     Raises:
-        EnvironmentFailed: ``alive`` was not called for ``timeout_s`` seconds beyond a multiple of the longest pause so far.
+        EnvironmentFailed: ``alive`` was not called for ``timeout_s`` seconds, plus ``PATIENCE``
+            times the longest pause so far.
     """
     abandoned = threading.Event()
-    called_at = seen_at = time.monotonic()
-    longest_s = 0.0
+    called_at = checked_at = time.monotonic()
+    longest_pause_s = 0.0
 
     def alive() -> None:
-        nonlocal called_at, longest_s
-        # after Ctrl-C, the thread must close its environments and not play on
+        nonlocal called_at, longest_pause_s
+        # After Ctrl-C, the thread must close its environments and stop playing.
         if abandoned.is_set():
             raise Interrupted
         now = time.monotonic()
-        longest_s = max(longest_s, now - called_at)
+        longest_pause_s = max(longest_pause_s, now - called_at)
         called_at = now
 
     def progress() -> bool:
-        nonlocal seen_at
-        before, seen_at = seen_at, time.monotonic()
-        return before < called_at + PATIENCE * longest_s
+        nonlocal checked_at
+        previous_check = checked_at
+        checked_at = time.monotonic()
+        return previous_check < called_at + PATIENCE * longest_pause_s
 
     try:
         return call_in_thread(lambda: function(alive), timeout_s, progress)

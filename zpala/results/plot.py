@@ -1,6 +1,7 @@
-"""``zpala plot``: one picture of the learning curves of several runs, the plotted points as CSV beside it, and the speeds as a table.
+"""``zpala plot``: draws the learning curves of several runs in one figure.
 
-matplotlib is the extra ``plot`` and is imported only when a picture is made. The same input gives the same bytes.
+It also writes the plotted points as CSV, and prints a table of the nodes' speeds. matplotlib comes
+with the extra ``plot``, and is imported only to draw. The same input always gives the same bytes.
 """
 
 from __future__ import annotations
@@ -35,15 +36,16 @@ from zpala.system.tables_and_progress import METRICS_SHOWN, text_of
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
-# Okabe and Ito's colours, which colour-blind people can distinguish. One per line, repeated after the last.
+# Okabe and Ito's colours, which colour-blind people can distinguish. Each label gets one, and they
+# repeat after the last.
 COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
-GREY = "#777777"  # explains a kind of line in the legend
-# precedes a label until the legend exists: matplotlib leaves out labels that begin with "_"
-GUARD = " "
+GREY = "#777777"  # The legend explains the thin lines and the bands in this colour.
+# matplotlib leaves out labels that begin with "_", so labels have a prefix until the legend exists.
+LABEL_PREFIX = " "
 FONT = "DejaVu Sans"  # comes with matplotlib
 DOTS_PER_INCH = 110
-INCHES = (6.2, 4.4)  # of one panel
-# with the metadata that would vary
+INCHES = (6.2, 4.4)  # width and height of one panel
+# The suffixes of image files, each with the metadata to leave out because it would vary.
 FORMATS: Mapping[str, Mapping[str, None]] = {".png": {"Software": None}, ".svg": {"Date": None}}
 
 _drawing = threading.Lock()  # matplotlib's settings belong to the whole process
@@ -65,18 +67,22 @@ def plot_runs(
     metric: str | None = None,
     sps: bool = False,
 ) -> str:
-    """Draws ``runs`` into ``out`` (.png or .svg) and writes their points beside it (.csv); returns the text to print.
+    """Draws the learning curves of ``runs``, and returns the text to print.
 
     Args:
-        runs: run directories, or .csv files with the points of earlier pictures.
-        out: existing files are replaced; None: only the table is made.
-        labels: see ``curves.read_runs``.
-        over: the horizontal axis, a name in ``AXES``.
-        metric: drawn instead of the return, such as env/is_success or charts/episodic_length.
-        sps: a second panel with the speed of the nodes.
+        runs: Run directories, or .csv files with the points of earlier plots.
+        out: The .png or .svg file to write. The points go to a .csv file of the same name. Existing
+            files are replaced. With None, only the table is made.
+        labels: Names for the lines in the legend, see ``curves.read_runs``.
+        over: The horizontal axis, a name in ``AXES``.
+        metric: The metric to draw instead of the return, such as ``env/is_success`` or
+            ``charts/episodic_length``.
+        sps: Whether to add a second panel with the speed of the nodes.
+
     Raises:
-        ConfigError: no run has ``metric``, or labels, the name of ``out`` or the installation do not allow it.
-        RunDirectoryError: a run has nothing to draw, or ``out`` cannot be written.
+        ConfigError: No run has ``metric``, matplotlib is missing, or ``labels``, ``over`` or the
+            suffix of ``out`` is wrong.
+        RunDirectoryError: A run has nothing to draw, or ``out`` cannot be written.
     """
     if out is not None and out.suffix.lower() not in FORMATS:
         raise ConfigError(
@@ -84,23 +90,24 @@ def plot_runs(
         )
     if over not in AXES:
         raise ConfigError(f"over = {over!r}: the horizontal axis is one of {', '.join(AXES)}.")
-    read = read_runs(runs, labels)
-    if metric is not None and metric not in (names := metric_names(read)):
-        near = [name for name in names if metric in name]
-        text = (
-            f"Did you mean {' or '.join(near)}?"
-            if near
-            else f"They have {', '.join(names) or 'no metrics'}."
-        )
-        raise ConfigError(f"--metric {metric}: the runs don't have it. {text}")
-    text = "\n".join([table(read, metric), *summary(read, over, metric)])
+    run_curves = read_runs(runs, labels)
+    if metric is not None and metric not in (names := metric_names(run_curves)):
+        similar = [name for name in names if metric in name]
+        if similar:
+            hint = f"Did you mean {' or '.join(similar)}?"
+        else:
+            hint = f"They have {', '.join(names) or 'no metrics'}."
+        raise ConfigError(f"--metric {metric}: the runs don't have it. {hint}")
+    text = "\n".join([table(run_curves, metric), *summary(run_curves, over, metric)])
     if out is None:
         return text
     points = out.with_suffix(".csv")
     try:
         create_folder_of(out)
-        write_atomically(out, draw(read, out.suffix.lower(), over=over, metric=metric, sps=sps))
-        write_atomically(points, csv_text(read, metric))
+        write_atomically(
+            out, draw(run_curves, out.suffix.lower(), over=over, metric=metric, sps=sps)
+        )
+        write_atomically(points, csv_text(run_curves, metric))
     except OSError as error:
         raise RunDirectoryError(
             f"{out}: cannot be written ({error.strerror}). Give another --out."
@@ -116,11 +123,13 @@ def draw(
     metric: str | None = None,
     sps: bool = False,
 ) -> bytes:
-    """The picture: returns or ``metric``, and speeds (env_steps/s) if asked for, over ``over``.
+    """Returns the bytes of the image file. ``plot_runs`` describes the arguments.
 
-    Several runs of one label are a thick line, their interquartile mean, in its 95 % interval; thin lines are the runs. Of a single run the
-    thick line is the mean return of the cluster's last 100 episodes, a thin one that of a node's. The thick line of speeds and
-    metrics is the mean of the nodes, as is that of returns of an older zpala.
+    Several runs with one label are drawn as a thick line for their interquartile mean, a band for
+    its 95 % interval, and a thin line per run. For a single run, the thick line is the mean return
+    of the cluster's last 100 episodes, and a thin line is that of one node. For speeds and metrics,
+    the thick line is the mean over the nodes. The same holds for the returns of runs from an older
+    zpala.
     """
     try:
         from matplotlib import rc_context, rcParamsDefault
@@ -137,31 +146,27 @@ def draw(
         if not key.startswith(("backend", "toolbar"))
     }
     names = "".join([title(runs), metric or "", *(run.label for run in runs)])
-    with (
-        _drawing,
-        rc_context(
-            {
-                **defaults,
-                "svg.hashsalt": "zpala",
-                "text.parse_math": False,
-                "font.family": _fonts_for(names),
-            }
-        ),
-    ):
+    style = {
+        **defaults,
+        "svg.hashsalt": "zpala",
+        "text.parse_math": False,
+    }
+    panel_count = 2 if sps else 1
+    with _drawing, rc_context({**style, "font.family": _fonts_for(names)}):
         figure = Figure(
-            figsize=(INCHES[0] * (1 + sps), INCHES[1]), dpi=DOTS_PER_INCH, layout="constrained"
+            figsize=(INCHES[0] * panel_count, INCHES[1]), dpi=DOTS_PER_INCH, layout="constrained"
         )
         FigureCanvasAgg(figure)
-        axes = np.ravel(figure.subplots(1, 1 + sps))
+        axes = np.ravel(figure.subplots(1, panel_count))
         name, x = AXES[over]
-        # a line through a single evaluation would be invisible
+        # Evaluations get markers, because a line through a single point would be invisible.
         marker = "." if metric and metric.startswith(EVAL) else ""
         _panel(
             axes[0],
             runs,
             _axis(over, metric),
             lambda curve: curve.metric(metric or "charts/episodic_return"),
-            _shared(metric),
+            _run_values(metric),
             marker,
         )
         axes[0].set_ylabel(
@@ -178,7 +183,7 @@ def draw(
             if over != "minutes":
                 panel.xaxis.set_major_formatter(EngFormatter(sep=""))
         for entry in axes[0].legend(loc="best", fontsize="small").get_texts():
-            entry.set_text(entry.get_text().removeprefix(GUARD))
+            entry.set_text(entry.get_text().removeprefix(LABEL_PREFIX))
         figure.suptitle(title(runs))
         file = io.BytesIO()
         figure.savefig(file, format=suffix[1:], metadata=dict(FORMATS[suffix]))
@@ -188,29 +193,38 @@ def draw(
 def summary(
     runs: Sequence[RunCurves], over: str = "env_steps", metric: str | None = None
 ) -> list[str]:
-    """For every label with several runs a line: their return or ``metric`` at the end, where the shortest run ends."""
+    """Returns one line for each label with several runs, with their final return or ``metric``.
+
+    The value is taken where the shortest of these runs ends.
+    """
     name, _ = AXES[over]
     x = _axis(over, metric)
-    digits, form, shared = (
-        ",.1f" if over == "minutes" else ",.0f",
-        ".1f" if metric is None else ".4g",
-        _shared(metric),
-    )
+    x_format = ",.1f" if over == "minutes" else ",.0f"
+    y_format = ".1f" if metric is None else ".4g"
+    shared = _run_values(metric)
     lines = []
-    for label, seeds in _lines(runs).items():
+    for label, seeds in _runs_by_label(runs).items():
         reached, mean, low, high = iqm_curve([_run_curve(run, x, shared) for run in seeds])
         if len(seeds) > 1 and len(reached):
-            interval = f"interquartile mean {mean[-1]:{form}}, 95 % interval {low[-1]:{form}} to {high[-1]:{form}}"
+            interval = (
+                f"interquartile mean {mean[-1]:{y_format}}, "
+                f"95 % interval {low[-1]:{y_format}} to {high[-1]:{y_format}}"
+            )
             lines.append(
-                f"{label}: {metric or 'return'} of {len(seeds)} runs after {reached[-1]:{digits}} {name}: {interval}"
+                f"{label}: {metric or 'return'} of {len(seeds)} runs after "
+                f"{reached[-1]:{x_format}} {name}: {interval}"
             )
     return lines
 
 
 def table(runs: Sequence[RunCurves], metric: str | None = None) -> str:
-    """One row per node: how far it came, its return and ``metric`` or the first of the environment, its speed and whether that lasted."""
+    """Returns a table with the progress, return, metrics and speed of every node.
+
+    It shows ``metric``, or else the environment's first metrics. The speeds at the start and at the
+    end tell whether a node has slowed down.
+    """
     metrics = metric_names(runs, "env/") if metric is None else [metric]
-    further = metrics[METRICS_SHOWN:]
+    hidden_metrics = metrics[METRICS_SHOWN:]
     del metrics[METRICS_SHOWN:]
     columns = (
         "run",
@@ -225,9 +239,10 @@ def table(runs: Sequence[RunCurves], metric: str | None = None) -> str:
         "SPS last",
         "last/first",
     )
-    shown = Table(*columns, box=box.SIMPLE_HEAD, pad_edge=False)
-    windows, lines = set(), _lines(runs)
-    for column in shown.columns[2:]:
+    rich_table = Table(*columns, box=box.SIMPLE_HEAD, pad_edge=False)
+    windows = set()
+    by_label = _runs_by_label(runs)
+    for column in rich_table.columns[2:]:
         column.justify = "right"
     for run in runs:
         for curve in run.curves:
@@ -240,33 +255,41 @@ def table(runs: Sequence[RunCurves], metric: str | None = None) -> str:
                 ]
                 speeds.append(f"{curve.speed.lasting:.3f}")
             counts = (f"{curve.env_steps[-1]:,.0f}", f"{curve.time_s[-1] / 60:.1f}")
-            games = [
+            episode_cells = [
                 format_return(float(curve.returns[-1]), float(curve.crashed_shares[-1])),
                 _number(curve.return_count[-1], ".0f"),
             ]
-            games += [_number(_newest(curve.metric(name)), ".4g") for name in metrics]
-            shown.add_row(
-                run.label if len(lines[run.label]) == 1 else run.name,
+            episode_cells += [_number(_newest(curve.metric(name)), ".4g") for name in metrics]
+            rich_table.add_row(
+                run.label if len(by_label[run.label]) == 1 else run.name,
                 curve.node,
                 *counts,
-                *games,
+                *episode_cells,
                 *speeds,
             )
-    text = text_of(shown) + (f"\n--metric also shows {', '.join(further)}" if further else "")
+    text = text_of(rich_table)
+    if hidden_metrics:
+        text += f"\n--metric also shows {', '.join(hidden_metrics)}"
     if not windows:
         return text
     spans = " to ".join(f"{window:,}" for window in sorted({min(windows), max(windows)}))
-    return f"{text}\nSPS first and last: over the first and the last {spans} env_steps of a node; return: mean of its last episodes"
+    return (
+        f"{text}\nSPS first and last: over the first and the last {spans} env_steps of a node; "
+        "return: mean of its last episodes"
+    )
 
 
 def _fonts_for(text: str) -> list[str]:
-    """``FONT``, followed by installed font families that have the characters of ``text`` that it lacks, such as Chinese ones."""
+    """Returns ``FONT``, followed by installed font families that ``text`` needs in addition.
+
+    For example, ``FONT`` has no Chinese characters.
+    """
     from matplotlib.font_manager import FontProperties, findfont, fontManager, get_font
 
     regular = {
         font.name for font in fontManager.ttflist if (font.style, font.weight) == ("normal", 400)
     }
-    # it has a box for every character
+    # The font "Last Resort" has every character, but only as a box.
     others = sorted(name for name in regular if not name.startswith("Last Resort"))
     missing = set(text)
     families = []
@@ -281,12 +304,11 @@ def _fonts_for(text: str) -> list[str]:
     return families
 
 
-def _lines(runs: Sequence[RunCurves]) -> dict[str, list[RunCurves]]:
-    """The runs of every label."""
-    found: dict[str, list[RunCurves]] = {}
+def _runs_by_label(runs: Sequence[RunCurves]) -> dict[str, list[RunCurves]]:
+    by_label: dict[str, list[RunCurves]] = {}
     for run in runs:
-        found.setdefault(run.label, []).append(run)
-    return found
+        by_label.setdefault(run.label, []).append(run)
+    return by_label
 
 
 def _run_curve(run: RunCurves, x: Axis, shared: Axis) -> tuple[Vector, Vector]:
@@ -296,9 +318,18 @@ def _run_curve(run: RunCurves, x: Axis, shared: Axis) -> tuple[Vector, Vector]:
 def _panel(
     axes: Axes, runs: Sequence[RunCurves], x: Axis, y: Axis, shared: Axis, marker: str = ""
 ) -> None:
-    """``y``: of a node; ``shared``: what every node knows of the cluster, drawn as one line."""
-    others: dict[str, None] = {}  # what thin lines are
-    for colour, (label, seeds) in zip(cycle(COLOURS), _lines(runs).items(), strict=False):
+    """Draws the lines of all runs into ``axes``.
+
+    Args:
+        axes: The panel to draw into.
+        runs: The runs to draw.
+        x: Selects the horizontal positions from a node's curve.
+        y: Selects the values for the thin line of a node.
+        shared: Selects the values that are averaged over the nodes for the line of a run.
+        marker: The matplotlib marker for the points.
+    """
+    thin_labels: dict[str, None] = {}  # legend entries for the thin lines, as an ordered set
+    for colour, (label, seeds) in zip(cycle(COLOURS), _runs_by_label(runs).items(), strict=False):
         curves = [_run_curve(run, x, shared) for run in seeds]
         if len(seeds) > 1:
             thin = curves
@@ -309,21 +340,22 @@ def _panel(
                 mean,
                 color=colour,
                 linewidth=2.2,
-                label=f"{GUARD}{label} (mean of {len(seeds)} runs)",
+                label=f"{LABEL_PREFIX}{label} (mean of {len(seeds)} runs)",
             )
         else:
-            thin = [
-                (x(curve)[known], y(curve)[known])
-                for curve in seeds[0].curves
-                for known in [~np.isnan(y(curve))]
-            ]
-            axes.plot(*curves[0], color=colour, linewidth=2.2, marker=marker, label=GUARD + label)
+            thin = []
+            for curve in seeds[0].curves:
+                known = ~np.isnan(y(curve))
+                thin.append((x(curve)[known], y(curve)[known]))
+            axes.plot(
+                *curves[0], color=colour, linewidth=2.2, marker=marker, label=LABEL_PREFIX + label
+            )
         for line in thin if len(thin) > 1 else []:
             axes.plot(*line, color=colour, linewidth=0.8, marker=marker, alpha=0.5)
-            others["each run" if len(seeds) > 1 else "each node"] = None
-    for name in others:
+            thin_labels["each run" if len(seeds) > 1 else "each node"] = None
+    for name in thin_labels:
         axes.plot([], [], color=GREY, linewidth=0.8, label=name)
-    if "each run" in others:
+    if "each run" in thin_labels:
         axes.fill_between([], [], color=GREY, alpha=0.2, linewidth=0, label="95 % interval")
     axes.grid(visible=True, linewidth=0.5, alpha=0.4)
     axes.spines[["top", "right"]].set_visible(False)
@@ -331,7 +363,7 @@ def _panel(
 
 
 def _axis(over: str, metric: str | None) -> Axis:
-    """The horizontal positions of the values of ``metric``."""
+    """Returns a function that selects the horizontal positions for the values of ``metric``."""
     if over == "env_steps":
         return lambda curve: curve.cluster_env_steps_of(metric)
     _, positions = AXES[over]
@@ -339,13 +371,13 @@ def _axis(over: str, metric: str | None) -> Axis:
 
 
 def _newest(values: Vector) -> float:
-    """The last value that is known; NaN if there is none."""
+    """Returns the last value that is not NaN, or NaN if there is none."""
     known = values[~np.isnan(values)]
     return float(known[-1]) if len(known) else np.nan
 
 
-def _shared(metric: str | None) -> Axis:
-    """What is drawn of a run: the cluster's return, or the mean of ``metric`` over the nodes."""
+def _run_values(metric: str | None) -> Axis:
+    """Returns a function that selects ``metric`` from a curve, or else the cluster's return."""
     return _cluster_returns if metric is None else lambda curve: curve.metric(metric)
 
 

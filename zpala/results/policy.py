@@ -22,36 +22,49 @@ from zpala.runs.trained_models import Trained
 
 
 class Policy:
-    """A trained policy: call it with an observation of the environment, and it returns the action for ``step``.
+    """A trained policy. Call it with an observation to get the action for ``env.step``.
 
-    Call ``reset`` at the start of an episode if the network has an LSTM. For Atari, an observation has the last four frames,
-    grey, of 84 x 84 pixels, uint8[4, 84, 84], as Gymnasium's ``AtariPreprocessing`` and ``FrameStackObservation`` return them.
-    If the run had ``environment.wrappers``, observations and actions are those of the wrapped environment.
-    An environment with action masks needs the mask, too, unless it is a part of the observation:
+    ``zpala.load_policy`` creates it. If the network has an LSTM, call ``reset`` at the start of
+    every episode. If the run had ``environment.wrappers``, observations and actions are those of
+    the wrapped environment.
+
+    For Atari, an observation holds the last four grey frames of 84 x 84 pixels, as ``uint8[4, 84,
+    84]``. Gymnasium's ``AtariPreprocessing`` and ``FrameStackObservation`` return this format.
+
+    If the environment has action masks that are not a part of the observation, pass the mask, too:
     ``policy(observation, info["action_mask"])``.
 
     For a PettingZoo environment, observations, masks and actions are dictionaries by agent:
-    ``env.step(policy({agent: observations[agent] for agent in env.agents}))``. Every agent has an LSTM state of its own, which starts
-    anew if the previous call had no observation of that agent.
+    ``env.step(policy({agent: observations[agent] for agent in env.agents}))``. Every agent has its
+    own LSTM state, which is reset if the previous call had no observation of that agent.
 
     Attributes:
-        module: the network with the trained parameters.
+        module: The PyTorch network with the trained parameters.
         spec: The description of the environment's observations and actions.
-        statistics: names of running statistics that the environment's wrappers have learned and that may change observations: see
-            ``restore``.
+        statistics: Names of the running statistics that the environment's wrappers collected in
+            training, and that may change observations. If there are any, call ``restore``.
+
+    Example:
+        ```python
+        policy = zpala.load_policy("runs/latest")
+        env = gymnasium.make("CartPole-v1")
+        observation, info = env.reset()
+        observation, reward, terminated, truncated, info = env.step(policy(observation))
+        ```
     """
 
     def __init__(self, agent: Trained, *, stochastic: bool = False, seed: int = 0) -> None:
-        config, parameters, learned, record = agent
-        self._learned = learned
+        config, parameters, wrapper_states, record = agent
+        self._wrapper_states = wrapper_states
         self.statistics = [
             name
-            for name in (learned[0] if learned else ())
+            for name in (wrapper_states[0] if wrapper_states else ())
             if not re.search("reward|return", name, re.IGNORECASE)
         ]
         self._restored = not self.statistics
         settings = config.environment
-        self._columns: dict[Hashable, int] = {}  # by agent; empty for a Gymnasium environment
+        # Each PettingZoo agent has a column (an index in the batch). Gymnasium leaves this empty.
+        self._columns: dict[Hashable, int] = {}
         with (
             temporary_instances(1, evaluation=True) as (instance,),
             creation_errors(settings),
@@ -64,33 +77,58 @@ class Policy:
                     name: column
                     for column, name in enumerate(environments.first_simulator.possible_agents)
                 }
-        # it converts observations and actions also when it is closed
+        # The environment is closed by now, but it can still convert observations and actions.
         self._environments = environments
         spec = self.spec = environments.spec
         compare_with_training(config, spec, record)
         self._agent = load_agent(config, spec, parameters, torch.device("cpu"))
         self.module: torch.nn.Module = self._agent.network
-        self._stored = np.zeros((spec.agents, *spec.observation_shape), spec.observation_dtype)
+        self._observations = np.zeros(
+            (spec.agents, *spec.observation_shape), spec.observation_dtype
+        )
         self._sampler = torch.Generator().manual_seed(seed) if stochastic else None
         self.reset()
 
     def reset(self) -> None:
-        """The next observation begins an episode."""
-        self._begins = torch.ones(len(self._stored), dtype=torch.bool)
+        """Starts a new episode: the next call begins with an empty LSTM state."""
+        self._episode_starts = torch.ones(len(self._observations), dtype=torch.bool)
 
     def restore(self, env: Any) -> None:
-        """Gives the wrappers of ``env``, such as ``NormalizeObservation``, the running statistics that they had after training, and fixes
-        them. Call it before ``env.reset``, with an environment as in training, wrappers included."""
-        if self._learned:
-            load_learned(env, self._learned[0], fixed=True)
+        """Loads the running statistics from training into the wrappers of ``env``.
+
+        Wrappers such as ``NormalizeObservation`` need this, or the policy sees other values than in
+        training. The statistics stay frozen afterwards. Call it before ``env.reset``.
+
+        Args:
+            env: An environment like that of training, with the same wrappers.
+        """
+        if self._wrapper_states:
+            load_learned(env, self._wrapper_states[0], fixed=True)
         self._restored = True
 
     @torch.no_grad()
     def __call__(self, observation: Any, action_mask: Any = None) -> Any:
-        """The action for one ``observation``. Raises UnsupportedEnvironment if it or the mask doesn't match the environment's spaces."""
+        """Returns the action for one observation.
+
+        Args:
+            observation: An observation as the environment returns it, without a batch dimension.
+                For PettingZoo, a dictionary of observations by agent.
+            action_mask: The mask of legal actions, if the environment has one outside the
+                observation. For PettingZoo, a dictionary of masks by agent.
+
+        Returns:
+            The action for ``env.step``. For PettingZoo, a dictionary of actions by agent.
+
+        Raises:
+            UnsupportedEnvironment: The observation or the mask doesn't match the environment's
+                spaces.
+        """
         if not self._restored:
-            text = f"in training, the environment had learned {', '.join(self.statistics)}. Call policy.restore(env) before env.reset()"
-            warnings.warn(text, stacklevel=3)  # no_grad adds a call
+            warnings.warn(
+                f"in training, the environment had learned {', '.join(self.statistics)}. "
+                "Call policy.restore(env) before env.reset()",
+                stacklevel=3,  # torch.no_grad adds one level
+            )
             self._restored = True
         if self._columns:
             return self._act_for_agents(observation, action_mask)
@@ -99,10 +137,11 @@ class Policy:
 
     def _act_for_agents(self, observations: Any, masks: Any) -> dict[Hashable, Any]:
         masks = {} if masks is None else masks
-        for given in (observations, masks):
-            if not isinstance(given, Mapping) or not given.keys() <= self._columns.keys():
+        for argument in (observations, masks):
+            if not isinstance(argument, Mapping) or not argument.keys() <= self._columns.keys():
                 raise UnsupportedEnvironment(
-                    f"the policy takes dictionaries whose keys are among {list(self._columns)}, not {given!r}"
+                    f"the policy takes dictionaries whose keys are among {list(self._columns)}, "
+                    f"not {argument!r}"
                 )
         for name, observation in observations.items():
             self._store(self._columns[name], observation, masks.get(name))
@@ -110,14 +149,19 @@ class Policy:
         return {name: actions[self._columns[name]] for name in observations}
 
     def _store(self, column: int, observation: Any, mask: Any) -> None:
-        self._environments.pack(observation, self._stored[column : column + 1])
+        self._environments.pack(observation, self._observations[column : column + 1])
         if mask is None and isinstance(observation, Mapping):
             mask = observation.get(MASK)
-        self._environments.pack_mask(self._stored[column], mask)
+        self._environments.pack_mask(self._observations[column], mask)
 
-    def _choose(self, present: list[int]) -> NDArray[Any]:
-        """The actions of all columns. Those that are not ``present`` begin an episode in the next call."""
-        actions = self._agent.choose(torch.from_numpy(self._stored), self._begins, self._sampler)
-        self._begins = torch.ones(len(self._stored), dtype=torch.bool)
-        self._begins[present] = False
+    def _choose(self, active_columns: list[int]) -> NDArray[Any]:
+        """Returns the actions of all columns, which are one per agent.
+
+        The agents that are not in ``active_columns`` begin an episode in the next call.
+        """
+        actions = self._agent.choose(
+            torch.from_numpy(self._observations), self._episode_starts, self._sampler
+        )
+        self._episode_starts = torch.ones(len(self._observations), dtype=torch.bool)
+        self._episode_starts[active_columns] = False
         return self._environments.for_simulator(actions.numpy())

@@ -1,8 +1,9 @@
-"""``zpala video``: films a run's averaged agent in full colour, with its score, as MP4 or GIF."""
+"""``zpala video``: records a run's averaged agent in full colour, with its score, as MP4 or GIF."""
 
 from __future__ import annotations
 
 import inspect
+import math
 import secrets
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, suppress
@@ -32,16 +33,16 @@ from zpala.system.global_state import variables
 from zpala.system.tables_and_progress import progress
 from zpala.system.user_code.imports import describe
 
-HEIGHT_MIN = 320  # pixels; smaller pictures are enlarged by a whole number
-WIDTH_MIN = 160  # the score needs them
-SIDE_MAX = 1920  # larger pictures are shrunk: many players can't show them
-GIF_SECONDS = 20  # longer ones are too large for a page
+HEIGHT_MIN = 320  # Frames with fewer rows of pixels are enlarged by an integer factor.
+WIDTH_MIN = 160  # The score needs this many pixels.
+SIDE_MAX = 1920  # Larger frames are shrunk, because many players can't show them.
+GIF_SECONDS = 20  # A longer GIF would be too large for a web page.
 SUFFIXES = (".mp4", ".gif")
 
-Picture = NDArray[np.uint8]  # [height, width, 3]
+Frame = NDArray[np.uint8]  # [height, width, 3]
 
 
-# pygame draws without a window, and SIGTERM still ends the process
+# With these variables, pygame draws without a window, and SIGTERM still ends the process.
 @variables(SDL_VIDEODRIVER="dummy", SDL_NO_SIGNAL_HANDLERS="1")
 def film(
     run: Path,
@@ -55,15 +56,23 @@ def film(
     overrides: Mapping[str, object] = MappingProxyType({}),
     trust: bool = False,
 ) -> str:
-    """Writes ``episodes`` episodes, or as much of them as fits into ``seconds``, to ``out``.
+    """Records a video of the trained agent, and returns one line that describes it.
 
-    ``checkpoint``, ``overrides``, ``trust``: see ``trained_models.trained``.
-
-    Returns: one line that says what the film shows.
+    Args:
+        run: The directory of a run, a node or a checkpoint.
+        out: The .mp4 or .gif file to write.
+        episodes: Number of episodes to record.
+        checkpoint: "best" or the name of a checkpoint. The default is the newest.
+        seconds: Maximum length of the video. A GIF has at most ``GIF_SECONDS``.
+        seed: Seed of the environment and of sampled actions.
+        stochastic: Whether to sample from the policy instead of taking its most probable action.
+        overrides: Values that replace the run's settings, by dotted name.
+        trust: Whether the code that the run names may be executed, even if this user has not
+            trained it here.
 
     Raises:
-        ConfigError: the environment can't be rendered, or ``out`` is neither .mp4 nor .gif.
-        RunDirectoryError: the run has no checkpoint, or ``out`` can't be written.
+        ConfigError: The environment can't be rendered, or ``out`` is neither .mp4 nor .gif.
+        RunDirectoryError: The run has no checkpoint, or ``out`` can't be written.
     """
     if out.suffix.lower() not in SUFFIXES:
         raise ConfigError(f"--out {out}: give a name that ends with .mp4 or .gif.")
@@ -72,145 +81,161 @@ def film(
         import PIL  # noqa: F401
     except ImportError as error:
         raise ConfigError(
-            f"zpala video needs imageio-ffmpeg and Pillow ({error}). Install them: pip install 'zpala[video]'."
+            f"zpala video needs imageio-ffmpeg and Pillow ({error}). "
+            "Install them: pip install 'zpala[video]'."
         ) from None
-    config, parameters, learned, record = trained(
+    config, parameters, wrapper_states, record = trained(
         run, checkpoint=checkpoint, overrides=overrides, trust=trust
     )
     spec = checked_specification(config, record)
     with temporary_instances(1, evaluation=True) as (instance,):
-        environments, render, rate = _open(config, spec, seed, instance)
+        environments, render, fps = _open(config, spec, seed, instance)
         is_gif = out.suffix.lower() == ".gif"
-        limit = max(1, int(rate * min(seconds, GIF_SECONDS if is_gif else seconds)))
+        if is_gif:
+            seconds = min(seconds, GIF_SECONDS)
+        max_frames = max(1, int(fps * seconds))
+        write = _write_gif if is_gif else _write_mp4
         agent = load_agent(config, spec, parameters, torch.device("cpu"))
         sampler = torch.Generator().manual_seed(seed) if stochastic else None
         returns: list[float] = []
-        score, count, with_score = 0.0, 0, WithScore()
+        score = 0.0
+        frame_count = 0
+        with_score = WithScore()
 
-        def pictures(advance: Callable[[float], None]) -> Iterator[Picture]:
-            nonlocal score, count
-            for turn in turns(agent, environments, learned, sampler):
+        def frames(advance: Callable[[float], None]) -> Iterator[Frame]:
+            nonlocal score, frame_count
+            for turn in turns(agent, environments, wrapper_states, sampler):
                 returns.extend(
                     episode.return_ for episode in turn.ended if episode.environment == 0
                 )
                 score = environments.running(0).return_
-                if len(returns) >= episodes or count >= limit:
+                if len(returns) >= episodes or frame_count >= max_frames:
                     return
-                count += 1
-                advance(max(count / limit, len(returns) / episodes))
-                picture = render(turn.actions)
-                if picture is not None:
-                    yield with_score(picture, score)
+                frame_count += 1
+                advance(max(frame_count / max_frames, len(returns) / episodes))
+                frame = render(turn.actions)
+                if frame is not None:
+                    yield with_score(frame, score)
 
         partial = out.with_name(f".{secrets.token_hex(4)}-{out.name}")
         try:
             out.parent.mkdir(parents=True, exist_ok=True)
             with closing(environments), progress(f"filming {config.environment.label}") as advance:
-                (_write_gif if is_gif else _write_mp4)(partial, pictures(advance), rate)
+                write(partial, frames(advance), fps)
             partial.replace(out)
         except OSError as error:
+            reason = error.strerror or str(error).partition("\n")[0]
             raise RunDirectoryError(
-                f"{out}: can't be written ({error.strerror or str(error).partition(chr(10))[0]}). Choose another --out."
+                f"{out}: can't be written ({reason}). Choose another --out."
             ) from None
         finally:
             with suppress(OSError):
                 partial.unlink()
     scores = ", ".join(f"{value:g}" for value in returns) or f"{score:g} so far"
-    return f"{out}: {count / rate:.0f} s of {config.environment.label}, return {scores}"
+    return f"{out}: {frame_count / fps:.0f} s of {config.environment.label}, return {scores}"
 
 
-def _write_gif(path: Path, pictures: Iterator[Picture], rate: float) -> None:
+def _write_gif(path: Path, frames: Iterator[Frame], fps: float) -> None:
     from PIL import Image
 
-    images = map(Image.fromarray, pictures)
+    images = map(Image.fromarray, frames)
     next(images).save(
-        path, save_all=True, append_images=images, duration=max(20, 1000 / rate), loop=0
+        path, save_all=True, append_images=images, duration=max(20, 1000 / fps), loop=0
     )
 
 
-def _write_mp4(path: Path, pictures: Iterator[Picture], rate: float) -> None:
+def _write_mp4(path: Path, frames: Iterator[Frame], fps: float) -> None:
     from imageio_ffmpeg import read_frames, write_frames
 
-    first = next(pictures)
+    first = next(frames)
     with closing(
-        write_frames(path, first.shape[1::-1], fps=rate, codec="libx264", macro_block_size=2)
+        write_frames(path, first.shape[1::-1], fps=fps, codec="libx264", macro_block_size=2)
     ) as writer:
         writer.send(None)
-        for picture in chain([first], pictures):
-            writer.send(picture)
+        for frame in chain([first], frames):
+            writer.send(frame)
     try:
         with closing(read_frames(path)) as reader:
             next(reader)
     except OSError:
-        # it has printed why, such as a full disk
+        # ffmpeg has printed the reason, such as a full disk.
         raise OSError("ffmpeg did not finish the file") from None
 
 
 def _open(
     config: Config, spec: EnvironmentSpec, seed: int, instance: Instance
-) -> tuple[Environments, Callable[[NDArray[Any]], Picture | None], float]:
-    """One environment, a function that renders it before it takes ``actions``, and its pictures per second."""
+) -> tuple[Environments, Callable[[NDArray[Any]], Frame | None], float]:
+    """Creates one environment for recording.
+
+    Returns:
+        The environment, a render function, and the frames per second. Call the function before
+            every step, with the actions of that step.
+    """
     settings = config.environment
     named = resolve(settings.id)
     if isinstance(named, AtariGame):
-        # A second emulator takes the same actions with the same seed. The agent's has small grey pictures only.
+        # The agent's emulator has only small grey frames. So a second one, in colour, takes the
+        # same actions with the same seed.
         atari = settings.atari_settings()
         coloured = atari_vector(named.rom, 1, 1, atari, colour=True)
         last, _ = coloured.reset(seed=seed)
-        steps = 0  # of the episode
+        steps = 0  # in the current episode
 
-        def step(actions: NDArray[Any]) -> Picture:
+        def step(actions: NDArray[Any]) -> Frame:
             nonlocal last, steps
-            picture: Picture = last[0, -1]
+            frame: Frame = last[0, -1]
             last, _, terminated, truncated, _ = coloured.step(actions)
             steps = 0 if terminated[0] or truncated[0] else steps + 1
-            if steps == settings.max_episode_steps:  # this limit isn't the emulator's
+            if steps == settings.max_episode_steps:  # The emulator doesn't know this limit.
                 last, _ = coloured.reset(options={"reset_mask": np.ones(1, np.bool_)})
                 steps = 0
-            return picture
+            return frame
 
-        made = make_environments(settings.id, 1, seeds=[seed], **settings.options())
-        return made, step, 60 / atari.frame_skip
-    parameters = (
-        inspect.signature(named.make).parameters
-        if isinstance(named, Factory)
-        else {"render_mode": None}
-    )
-    if "render_mode" not in parameters and not any(
-        each.kind == each.VAR_KEYWORD for each in parameters.values() if each
-    ):
+        atari_environments = make_environments(settings.id, 1, seeds=[seed], **settings.options())
+        return atari_environments, step, 60 / atari.frame_skip
+    if isinstance(named, Factory) and not _accepts_render_mode(named):
         raise ConfigError(
-            f'{settings.label}: can\'t be filmed. Give its factory a parameter render_mode, which gets the value "rgb_array".'
+            f"{settings.label}: can't be filmed. "
+            'Give its factory a parameter render_mode, which gets the value "rgb_array".'
         )
     args = {**settings.args, "render_mode": "rgb_array"}
     try:
         environments = _with_args(settings, spec, args, seed, instance)
-    except Exception as error:  # of any type: it has worked without render_mode
+    except Exception as error:  # The environment has worked without render_mode.
         raise ConfigError(
             f'{settings.label}: can\'t be filmed, render_mode="rgb_array" raised {describe(error)}.'
         ) from None
     env = environments.first_simulator
     in_colour = InColour()
 
-    def render(actions: NDArray[Any]) -> Picture | None:
+    def render(actions: NDArray[Any]) -> Frame | None:
         try:
-            picture = env.render()
-            # one for each of its environments
-            if isinstance(env, VectorEnv) and isinstance(picture, tuple | list):
-                picture = picture[0]
-        except Exception as error:  # of any type
+            frame = env.render()
+            # A vector environment returns one frame for each of its environments.
+            if isinstance(env, VectorEnv) and isinstance(frame, tuple | list):
+                frame = frame[0]
+        except Exception as error:  # The user's code may raise anything.
             raise ConfigError(
                 f"{settings.label}: can't be filmed, its render() raised {describe(error)}."
             ) from None
         try:
-            return in_colour(picture)
+            return in_colour(frame)
         except ValueError as error:
             raise ConfigError(
-                f"{settings.label}: can't be filmed, its render() returned {error} instead of a picture. "
-                'With render_mode="rgb_array" it must return an array of height x width x 3 numbers from 0 to 255.'
+                f"{settings.label}: can't be filmed, "
+                f"its render() returned {error} instead of a picture. "
+                'With render_mode="rgb_array" it must return an array of height x width x 3 '
+                "numbers from 0 to 255."
             ) from None
 
     return environments, render, float(env.metadata.get("render_fps") or 30)
+
+
+def _accepts_render_mode(factory: Factory) -> bool:
+    parameters = inspect.signature(factory.make).parameters
+    return "render_mode" in parameters or any(
+        parameter.kind == parameter.VAR_KEYWORD for parameter in parameters.values()
+    )
 
 
 def _with_args(
@@ -220,7 +245,10 @@ def _with_args(
     seed: int,
     instance: Instance,
 ) -> Environments:
-    """One environment with the arguments ``args`` in this process, or a vector environment that is as small as its factory allows."""
+    """Creates one environment in this process, with the keyword arguments ``args``.
+
+    If the factory makes vector environments, the result is as small as the factory allows.
+    """
     if spec.own_size or takes_num_envs(settings.id):
         options = settings.options() | {"args": args}
         return make_environments(
@@ -234,98 +262,105 @@ def _with_args(
     env: Any = plain_environment(
         settings.id, args, settings.max_episode_steps, settings.wrappers, instance
     )
-    return (
-        AgentEnvironments([env], spec, [seed])
-        if spec.parallel
-        else PlainEnvironments([env], spec, [seed])
-    )
+    if spec.parallel:
+        return AgentEnvironments([env], spec, [seed])
+    return PlainEnvironments([env], spec, [seed])
 
 
 class InColour:
-    """Converts what a ``render`` returned: grey or coloured, with or without transparency, from 0 to 255 or as floats from 0 to 1."""
+    """Converts the results of ``env.render()`` to RGB frames of uint8.
+
+    They may be grey or coloured, with or without transparency, and range from 0 to 255 or, as
+    floats, from 0 to 1.
+    """
 
     def __init__(self) -> None:
-        self._brightest = 0.0  # of all pictures of floats: a dark one doesn't tell its range
-        self._last: Picture | None = None
+        # The largest value in all float frames so far. One dark frame doesn't tell the range.
+        self._brightest = 0.0
+        self._last: Frame | None = None
         self._calls = 0
 
-    def __call__(self, rendered: Any) -> Picture | None:
-        """Repeats the last picture where there is no new one; None if only the first is missing, because nothing was drawn yet.
+    def __call__(self, rendered: Any) -> Frame | None:
+        """Returns ``rendered`` as an RGB frame, or the previous frame if there is no new one.
 
-        Raises ValueError, with a description of ``rendered``, if it is no picture.
+        The first call may return None, because some environments have drawn nothing by then.
+
+        Raises:
+            ValueError: ``rendered`` is not an image. The message describes what it is.
         """
         self._calls += 1
-        several = isinstance(rendered, list | tuple) and not (
+        is_frame_list = isinstance(rendered, list | tuple) and not (
             rendered and isinstance(rendered[-1], list | tuple)
         )
-        if several and len(rendered):
-            rendered = rendered[-1]  # all pictures since the last call
-        elif (several or rendered is None) and (self._last is not None or self._calls == 1):
+        if is_frame_list and len(rendered):
+            rendered = rendered[-1]  # The list has all frames since the last call.
+        elif (is_frame_list or rendered is None) and (self._last is not None or self._calls == 1):
             return self._last
         try:
-            picture: NDArray[Any] = np.asarray(rendered)
-        except Exception as error:  # of any type, such as of a tensor on a GPU
+            frame: NDArray[Any] = np.asarray(rendered)
+        except Exception as error:  # For example, a tensor on a GPU raises TypeError.
             raise ValueError(f"{type(rendered).__name__} ({error})") from None
-        if picture.ndim == 2:
-            picture = picture[..., np.newaxis]
-        if picture.ndim == 3 and picture.shape[2] > 4 and picture.shape[0] <= 4:
-            picture = picture.transpose(1, 2, 0)  # as PyTorch's layers take them
+        if frame.ndim == 2:
+            frame = frame[..., np.newaxis]
+        if frame.ndim == 3 and frame.shape[2] > 4 and frame.shape[0] <= 4:
+            frame = frame.transpose(1, 2, 0)  # The channels came first, as in PyTorch.
         if (
-            picture.ndim != 3
-            or not 1 <= picture.shape[2] <= 4
-            or not picture.size
-            or picture.dtype.kind not in "biuf"
+            frame.ndim != 3
+            or not 1 <= frame.shape[2] <= 4
+            or not frame.size
+            or frame.dtype.kind not in "biuf"
         ):
-            kind = type(rendered).__name__
-            raise ValueError(
-                f"{kind} of shape {picture.shape} and type {picture.dtype}"
-                if picture.ndim
-                else kind
-            )
-        if picture.dtype.kind == "f":
-            picture = np.nan_to_num(picture.astype(np.float32))
-            self._brightest = max(self._brightest, float(picture.max()))
-        # 1 and rounding errors
-        if picture.dtype.kind == "b" or (picture.dtype.kind == "f" and self._brightest < 2):
-            picture = np.round(picture * np.float32(255))
-        colours = picture[..., :3] if picture.shape[2] >= 3 else picture[..., :1].repeat(3, axis=2)
+            description = type(rendered).__name__
+            if frame.ndim:
+                description += f" of shape {frame.shape} and type {frame.dtype}"
+            raise ValueError(description)
+        if frame.dtype.kind == "f":
+            frame = np.nan_to_num(frame.astype(np.float32))
+            self._brightest = max(self._brightest, float(frame.max()))
+        # Floats from 0 to 1 may exceed 1 by rounding errors, so the threshold is 2.
+        if frame.dtype.kind == "b" or (frame.dtype.kind == "f" and self._brightest < 2):
+            frame = np.round(frame * np.float32(255))
+        colours = frame[..., :3] if frame.shape[2] >= 3 else frame[..., :1].repeat(3, axis=2)
         self._last = colours.clip(0, 255).astype(np.uint8)
         return self._last
 
 
 class WithScore:
-    """Writes the score below every picture. All get the size that suits the first one; width and height are even, as video needs them."""
+    """Draws the score below every frame.
+
+    The first frame determines the size of all. Width and height are even, as the video codec
+    requires.
+    """
 
     def __init__(self) -> None:
         self._size: tuple[int, int] | None = None  # width and height, without the score
 
-    def __call__(self, picture: Picture, score: float) -> Picture:
+    def __call__(self, frame: Frame, score: float) -> Frame:
         from PIL import Image, ImageDraw, ImageFont
 
-        image = Image.fromarray(np.ascontiguousarray(picture))
+        image = Image.fromarray(np.ascontiguousarray(frame))
         if self._size is None:
-            times: float = max(1, min(-(-HEIGHT_MIN // image.height), SIDE_MAX // image.width))
+            enlargement = math.ceil(HEIGHT_MIN / image.height)
+            scale: float = max(1, min(enlargement, SIDE_MAX // image.width))
             if max(image.size) > SIDE_MAX:
-                times = SIDE_MAX / max(image.size)
-            self._size = max(1, round(times * image.width)), max(1, round(times * image.height))
+                scale = SIDE_MAX / max(image.size)
+            self._size = max(1, round(scale * image.width)), max(1, round(scale * image.height))
         width, height = self._size
-        times = min(width / image.width, height / image.height)
-        fitting = max(1, round(times * image.width)), max(1, round(times * image.height))
+        scale = min(width / image.width, height / image.height)
+        scaled_size = max(1, round(scale * image.width)), max(1, round(scale * image.height))
         image = image.resize(
-            fitting, Image.Resampling.NEAREST if times >= 1 else Image.Resampling.BOX
+            scaled_size, Image.Resampling.NEAREST if scale >= 1 else Image.Resampling.BOX
         )
-        bar = max(20, height // 16)
-        canvas = Image.new(
-            "RGB",
-            (max(WIDTH_MIN, width + width % 2), (height + bar) + (height + bar) % 2),
-            "#111111",
-        )
+        bar_height = max(20, height // 16)
+        even_width = max(WIDTH_MIN, width + width % 2)
+        even_height = (height + bar_height) + (height + bar_height) % 2
+        canvas = Image.new("RGB", (even_width, even_height), "#111111")
         canvas.paste(image, (0, 0))
         ImageDraw.Draw(canvas).text(
-            (6, height + bar / 2),
+            (6, height + bar_height / 2),
             f"score {score:g}",
             fill="#ffffff",
-            font=ImageFont.load_default(bar * 0.7),
+            font=ImageFont.load_default(bar_height * 0.7),
             anchor="lm",
         )
         return np.asarray(canvas)

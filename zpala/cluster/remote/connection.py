@@ -149,7 +149,10 @@ class Connection:
         return ["ssh", "-T", "-x", *options, "--", self._host.address, remote]
 
     def _start(self, errors: int) -> tuple[socket.socket, subprocess.Popen[bytes]]:
-        """A socket has timeouts, and another thread can end a wait for it. A pipe has neither."""
+        """Starts the process that leads to the helper, with a socket for its stdin and stdout.
+
+        Unlike a pipe, a socket has timeouts, and another thread can end a wait for it.
+        """
         stream, other_end = socket.socketpair()
         self._socket = stream
         with other_end:
@@ -228,7 +231,10 @@ def _ssh_failure(address: str, output: str) -> Error:
 
 
 def _pythons(python: str | None) -> list[str]:
-    """The Pythons to try, quoted for a shell. The home folder may have another path there."""
+    """Returns the paths of the Python interpreters to try, quoted for a shell.
+
+    One of them may begin with ~, because the home folder may have another path on that machine.
+    """
     pythons = [python or sys.executable]
     home = os.path.expanduser("~")
     if Path(pythons[0]).is_relative_to(home):
@@ -246,7 +252,11 @@ def _quoted(path: str) -> str:
 
 
 def _greeting(stream: socket.socket, deadline: float) -> str:
-    """The helper's version. A login script may print first. Raises TimeoutError or EOFError."""
+    """Waits for the helper's greeting, and returns the version in it.
+
+    It skips what a login script prints first. It raises TimeoutError or EOFError without a
+    greeting.
+    """
     pattern = re.compile(b"\n" + messages.GREETING + rb"([!-~]{1,40})\n")
     received = b""
     logged_in = False
@@ -265,7 +275,7 @@ def _greeting(stream: socket.socket, deadline: float) -> str:
 
 
 def _end(stream: socket.socket, process: subprocess.Popen[bytes], limit_s: float) -> None:
-    """The helper ends when its stdin does, and ssh with it."""
+    """Ends the helper and its ssh by closing their stdin, or kills them after ``limit_s``."""
     with suppress(OSError):
         stream.shutdown(socket.SHUT_WR)
     try:

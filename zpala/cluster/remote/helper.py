@@ -253,8 +253,8 @@ class Helper:
     def ask(self, answer_s: float) -> NodeAnswer:
         """Asks the node for its status, which the launcher may be unable to do itself."""
         hosts = parse_hosts((self._folder / messages.HOSTS).read_text(), messages.HOSTS)
-        own = HostList(tuple(host for host in hosts if host.name == self._name))
-        (answer,) = ask(own, [read_key(self._folder / messages.KEY)], answer_s)
+        only_this_node = HostList(tuple(host for host in hosts if host.name == self._name))
+        (answer,) = ask(only_this_node, [read_key(self._folder / messages.KEY)], answer_s)
         return NodeAnswer(
             status=None if answer.status is None else codec.encode(answer.status),
             round_trip_s=answer.round_trip_s,
@@ -283,7 +283,7 @@ class Helper:
         return node_path(self._folder / messages.RUN, self._name)
 
     def _token(self, name: str) -> bytes:
-        """The line by which other helpers tell the helper of ``name`` from any other program."""
+        """Returns the line by which other helpers recognise the helper of the node ``name``."""
         return f"{self._folder.parent.name} {name}\n".encode()
 
     def _stop_listening(self) -> None:
@@ -294,7 +294,7 @@ class Helper:
             self._listener = None
 
     def _is_checked(self) -> bool:
-        """Whether the held node has written the line that ends its checks."""
+        """Returns whether the waiting node has written the line that ends its checks."""
         node: Any = self._held
         if node is None or node.poll() is not None:
             return False
@@ -309,7 +309,11 @@ class Helper:
 
 
 def _environment(variables: Mapping[str, str]) -> dict[str, str]:
-    """The node's arguments have all settings, and the node doesn't end with the launcher."""
+    """Returns the environment variables for the node's process.
+
+    zpala's own variables are not inherited: the node's arguments have all settings, and the node
+    must not end with the launcher.
+    """
     ignored = ("ZPALA_", MARK)
     inherited = {name: text for name, text in os.environ.items() if not name.startswith(ignored)}
     environment = {**inherited, **variables}
@@ -332,7 +336,7 @@ def _size_and_time(path: Path) -> list[int]:
 
 
 def _tail(path: Path, offset: int) -> tuple[bytes, int]:
-    """The last ``OUTPUT_BYTES`` of a file after ``offset``, and the position of their end."""
+    """Returns at most the last ``OUTPUT_BYTES`` after ``offset``, and the position of their end."""
     if not path.exists():
         return b"", 0
     with path.open("rb") as file:

@@ -101,7 +101,10 @@ class Shipment:
         return variables
 
     def _has_init_files(self) -> bool:
-        """The earlier run may be gone when a node joins late. Its peers have the weights then."""
+        """Returns whether the files with the run's initial weights still exist.
+
+        They may be gone when a node joins late. The node gets the weights from its peers then.
+        """
         return bool(self._plan.init_files) and all(map(os.path.exists, self._plan.init_files))
 
     def _config(self) -> str:
@@ -235,7 +238,11 @@ def _is_data(folder: Path) -> bool:
 
 
 def _recorded_content(source: SourceFile) -> bytes:
-    """A node that joins after an edit gets the code of its peers. The file keeps its encoding."""
+    """Returns the content of a source file as the run has recorded it.
+
+    So a node that joins after an edit gets the same code as its peers. An unchanged file keeps its
+    encoding.
+    """
     path = Path(source.path)
     if path.is_file() and checksum(path) == source.checksum:
         return path.read_bytes()
@@ -247,13 +254,13 @@ def _topology_file(topology: str) -> Path | None:
 
 
 def _named_file(value: object) -> str:
-    """The file of a setting such as ``/path/to/file.py:Class(1)``; empty for other values."""
+    """Returns the file in a setting such as ``/path/to/file.py:Class(1)``, or else ""."""
     file, separator, _ = str(value).partition(".py:")
     return f"{file}.py" if isinstance(value, str) and separator else ""
 
 
 def _search_folders(record: Record, cwd: Path) -> list[Path]:
-    """The folders of modules that zpala doesn't search by itself, such as editable installs."""
+    """Returns the module folders that zpala doesn't search by itself, such as editable installs."""
     searched = {cwd}
     for value in record.settings.values():
         for entry in value if isinstance(value, list) else [value]:

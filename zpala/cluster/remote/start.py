@@ -139,7 +139,7 @@ class RemoteRun:
         return {node.host.name: str(errors[0]) for node, errors in self._problems.items()}
 
     def is_idle(self, node: RemoteNode) -> bool:
-        """Whether this command has found a run that goes on without ``node``."""
+        """Returns whether this command has attached to a run that goes on without ``node``."""
         view = self._views.get(node)
         return self.attached and not self.finished and view is not None and not view.running
 
@@ -288,7 +288,7 @@ class RemoteRun:
         return all(isinstance(error, Unreachable) for error in errors)
 
     def _may_begin(self) -> bool:
-        """Whether there are no problems so far, apart from machines that may be left out."""
+        """Returns whether the only problems so far are machines that may be left out."""
         wait_for = self._command.config.gossip.wait_for
         needed = len(self.nodes) if wait_for == "all" else min(wait_for, len(self.nodes))
         return self._are_only_down() and len(self.nodes) - len(self._problems) >= needed
@@ -307,8 +307,8 @@ class RemoteRun:
         if self._are_only_down() and ready:
             lines.append(f"--wait-for {ready} starts without these machines. They can join later.")
         first = errors[0][1]
-        kind = NetworkError if isinstance(first, Unreachable) else type(first)
-        raise kind("\n".join(lines), first.exit_code)
+        error_type = NetworkError if isinstance(first, Unreachable) else type(first)
+        raise error_type("\n".join(lines), first.exit_code)
 
 
 def _lines(hosts: HostList) -> list[str]:
