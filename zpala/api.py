@@ -21,7 +21,7 @@ from zpala.node.resume import resumed_launch
 from zpala.results.evaluate import Evaluation, evaluate_runs
 from zpala.results.plot import plot_runs
 from zpala.results.policy import Policy
-from zpala.results.video import film
+from zpala.results.video import record_video
 from zpala.runs.checkpoints import result_path
 from zpala.runs.directory import node_directories
 from zpala.runs.metrics_log import read_rows
@@ -657,7 +657,7 @@ def video(
         ```
     """
     overrides = _overrides(env, algorithm, network, env_args)
-    film(
+    record_video(
         Path(run),
         Path(out),
         episodes=index(episodes),

@@ -15,7 +15,7 @@ from tests.rl.environments.test_agents import RETURN, SCRIPTED
 from zpala.config.precedence import load_config
 from zpala.errors import UnsupportedEnvironment
 from zpala.results.export import export
-from zpala.results.video import film
+from zpala.results.video import record_video
 
 OWN_SIZE = "tests.rl.environments.test_own_size"
 
@@ -56,7 +56,7 @@ def test_every_agent_has_its_own_memory(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("env_id", "text"), [(SCRIPTED, f"return {RETURN:g}"), (f"{OWN_SIZE}:concatenated", "return 6")])
 def test_a_video_shows_one_environment(env_id: str, text: str, tmp_path: Path) -> None:
-    assert film(untrained(tmp_path, env_id), tmp_path / "video.gif").endswith(text)
+    assert record_video(untrained(tmp_path, env_id), tmp_path / "video.gif").endswith(text)
 
 
 @pytest.mark.slow

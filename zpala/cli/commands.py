@@ -419,10 +419,10 @@ def video(
 
     overrides = dict(parse_argument("environment.args", text) for text in env_arg or [])
     with progress("loading PyTorch"):
-        from zpala.results.video import film
+        from zpala.results.video import record_video
         from zpala.runs.checkpoints import result_path
     print_result(
-        film(
+        record_video(
             run,
             out or result_path(run, "film.mp4"),
             episodes=episodes,

@@ -202,10 +202,16 @@ def _compared_with(report: NodeReport, run_id: bytes, settings: Mapping[str, str
     for name, usual in settings.items():
         value = status.agreement.get(name, "")
         if value != usual:
-            advice = f"its {name} is {value}, that of most nodes {usual}; start it with the same settings"
+            advice = (
+                f"its {name} is {value}, that of most nodes {usual}; "
+                "start it with the same settings"
+            )
             return replace(report, state=State.OTHER_SETTING, advice=advice, setting=name)
     if status.nonce and status.nonce != run_id:
-        advice = f"it belongs to run {status.nonce.hex()}, most nodes to {run_id.hex()}; stop it and repeat its command"
+        advice = (
+            f"it belongs to run {status.nonce.hex()}, most nodes to {run_id.hex()}; "
+            "stop it and repeat its command"
+        )
         return replace(report, state=State.OTHER_RUN, advice=advice)
     peers = _remaining_peers(status)
     warm = report.state is Phase.RUNNING and status.condition.updates >= WARM_UPDATES

@@ -44,7 +44,7 @@ Frame = NDArray[np.uint8]  # [height, width, 3]
 
 # With these variables, pygame draws without a window, and SIGTERM still ends the process.
 @variables(SDL_VIDEODRIVER="dummy", SDL_NO_SIGNAL_HANDLERS="1")
-def film(
+def record_video(
     run: Path,
     out: Path,
     *,
@@ -100,7 +100,7 @@ def film(
         returns: list[float] = []
         score = 0.0
         frame_count = 0
-        with_score = WithScore()
+        add_score = ScoreOverlay()
 
         def frames(advance: Callable[[float], None]) -> Iterator[Frame]:
             nonlocal score, frame_count
@@ -115,7 +115,7 @@ def film(
                 advance(max(frame_count / max_frames, len(returns) / episodes))
                 frame = render(turn.actions)
                 if frame is not None:
-                    yield with_score(frame, score)
+                    yield add_score(frame, score)
 
         partial = out.with_name(f".{secrets.token_hex(4)}-{out.name}")
         try:
@@ -206,7 +206,7 @@ def _open(
             f'{settings.label}: can\'t be filmed, render_mode="rgb_array" raised {describe(error)}.'
         ) from None
     env = environments.first_simulator
-    in_colour = InColour()
+    to_rgb = RgbConverter()
 
     def render(actions: NDArray[Any]) -> Frame | None:
         try:
@@ -219,7 +219,7 @@ def _open(
                 f"{settings.label}: can't be filmed, its render() raised {describe(error)}."
             ) from None
         try:
-            return in_colour(frame)
+            return to_rgb(frame)
         except ValueError as error:
             raise ConfigError(
                 f"{settings.label}: can't be filmed, "
@@ -267,7 +267,7 @@ def _with_args(
     return PlainEnvironments([env], spec, [seed])
 
 
-class InColour:
+class RgbConverter:
     """Converts the results of ``env.render()`` to RGB frames of uint8.
 
     They may be grey or coloured, with or without transparency, and range from 0 to 255 or, as
@@ -325,7 +325,7 @@ class InColour:
         return self._last
 
 
-class WithScore:
+class ScoreOverlay:
     """Draws the score below every frame.
 
     The first frame determines the size of all. Width and height are even, as the video codec
