@@ -243,8 +243,8 @@ def test_the_methods_of_a_run_have_the_keywords_of_the_functions(method: str, fu
 
 def test_a_policy_restores_the_wrappers_of_its_environment(tmp_path: Path) -> None:
     config = load_config(None, {"network.hidden_sizes": [8], "environment.wrappers": ["NormalizeObservation"]}, {})
-    learned = {"NormalizeObservation.obs_rms": [{"mean": 3.0, "var": 0.25, "count": 100.0}]}
-    save(tmp_path / "run", "n0", config, parameters_of(config, 0), learned)
+    wrapper_states = {"NormalizeObservation.obs_rms": [{"mean": 3.0, "var": 0.25, "count": 100.0}]}
+    save(tmp_path / "run", "n0", config, parameters_of(config, 0), wrapper_states)
     with pytest.warns(UserWarning, match=r"had learned NormalizeObservation.obs_rms. Call policy.restore\(env\)"):
         zpala.load_policy(tmp_path / "run")(np.zeros(4, np.float32))
     policy, env = zpala.load_policy(tmp_path / "run"), NormalizeObservation(gymnasium.make("CartPole-v1"))

@@ -175,8 +175,8 @@ def test_a_model_may_be_on_any_gpu() -> None:
 
 def test_only_running_statistics_do_not_count_for_distances() -> None:
     model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
-    assert FlatModel(model).learnt_from == 0
-    assert FlatModel(nn.Sequential(*model, nn.BatchNorm1d(2))).learnt_from == 32  # mean and variance
+    assert FlatModel(model).trainable_from == 0
+    assert FlatModel(nn.Sequential(*model, nn.BatchNorm1d(2))).trainable_from == 32  # mean and variance
 
 
 def test_variances_stay_positive(tmp_path: Path) -> None:

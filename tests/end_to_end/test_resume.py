@@ -67,10 +67,10 @@ def test_a_killed_deterministic_run_ends_as_if_nothing_had_happened(processes: P
     assert one.state["report"]["episodes"] == other.state["report"]["episodes"]
     for counter in ("env_steps", "cluster_env_steps", "updates", "optimizer_steps"):
         assert one.state[counter] == other.state[counter] > 0
-    assert one.learned == other.learned
+    assert one.wrapper_states == other.wrapper_states
     assert one.state["callbacks"] == other.state["callbacks"]
     assert one.state["run"]["decision"] == other.state["run"]["decision"]
-    rewards = [state["NormalizeReward.return_rms"][0]["count"] for state in one.learned]
+    rewards = [state["NormalizeReward.return_rms"][0]["count"] for state in one.wrapper_states]
     assert sum(rewards) == pytest.approx(one.state["env_steps"], abs=0.1)
     assert one.model["inputs.normalizer.origin"].all()
 

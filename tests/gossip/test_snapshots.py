@@ -12,7 +12,7 @@ from zpala.gossip.snapshots import BufferPool, Shadow, Snapshots, Vector
 ENTRIES = (("inputs.normalizer.squares", (16,), 0, 16), ("trunk.weight", (16,), 16, 16))
 
 
-def compared(mine: Vector, theirs: Vector | bytes | None, learnt_from: int) -> tuple[str | None, float, Vector]:
+def compared(mine: Vector, theirs: Vector | bytes | None, trainable_from: int) -> tuple[str | None, float, Vector]:
     """The refusal, the distance, and the delta."""
     pool = BufferPool([np.zeros(32, dtype=np.float32) for _ in range(3)])
     shadow = Shadow(pool)
@@ -20,7 +20,7 @@ def compared(mine: Vector, theirs: Vector | bytes | None, learnt_from: int) -> t
     assert published is not None
     pool[published][:] = mine
     shadow.publish(published, 1, 0)
-    snapshots = Snapshots(Schema(ENTRIES, 32, learnt_from), pool, shadow)
+    snapshots = Snapshots(Schema(ENTRIES, 32, trainable_from), pool, shadow)
     own = snapshots.freeze()
     assert own.finite
     delta = pool.take()
@@ -35,25 +35,25 @@ def vector(statistics: float, parameters: float) -> Vector:
 
 
 def test_statistics_of_any_size_are_averaged_and_judge_nothing() -> None:
-    refusal, distance, delta = compared(vector(0.0, 1.0), vector(1e25, 1.1), learnt_from=16)  # its square is infinite in float32
+    refusal, distance, delta = compared(vector(0.0, 1.0), vector(1e25, 1.1), trainable_from=16)  # its square is infinite in float32
     assert refusal is None
     assert delta == pytest.approx(np.repeat([0.5e25, 0.05], 16))
-    assert compared(vector(1e25, 1.0), vector(0.0, 1.1), learnt_from=16)[0] is None
+    assert compared(vector(1e25, 1.0), vector(0.0, 1.1), trainable_from=16)[0] is None
     assert distance == pytest.approx(0.1 / 1.1)
-    assert compared(vector(0.0, 1.0), vector(90_000.0, 1.1), learnt_from=0)[0] == "norm"
+    assert compared(vector(0.0, 1.0), vector(90_000.0, 1.1), trainable_from=0)[0] == "norm"
 
 
 def test_they_do_not_hide_what_became_of_the_parameters() -> None:
-    assert compared(vector(90_000.0, 1.0), vector(90_000.0, 1_000.0), learnt_from=16)[0] == "norm"
-    assert compared(vector(90_000.0, 1.0), vector(90_000.0, -1.0), learnt_from=16)[0] == "diverged"
-    assert compared(vector(90_000.0, 1.0), vector(90_000.0, -1.0), learnt_from=0)[0] is None
+    assert compared(vector(90_000.0, 1.0), vector(90_000.0, 1_000.0), trainable_from=16)[0] == "norm"
+    assert compared(vector(90_000.0, 1.0), vector(90_000.0, -1.0), trainable_from=16)[0] == "diverged"
+    assert compared(vector(90_000.0, 1.0), vector(90_000.0, -1.0), trainable_from=0)[0] is None
 
 
 @pytest.mark.parametrize("bad", [np.nan, np.inf])
 def test_statistics_that_are_not_finite_are_rejected(bad: float) -> None:
-    assert compared(vector(0.0, 1.0), vector(bad, 1.0), learnt_from=16)[0] == "nonfinite"
+    assert compared(vector(0.0, 1.0), vector(bad, 1.0), trainable_from=16)[0] == "nonfinite"
     with pytest.raises(AssertionError):  # and nobody offers them
-        compared(vector(bad, 1.0), vector(0.0, 1.0), learnt_from=16)
+        compared(vector(bad, 1.0), vector(0.0, 1.0), trainable_from=16)
 
 
 @pytest.mark.parametrize(
@@ -66,4 +66,4 @@ def test_statistics_that_are_not_finite_are_rejected(bad: float) -> None:
     ],
 )
 def test_another_shape_or_type_is_rejected(payload: bytes | None, reason: str) -> None:
-    assert compared(vector(1.0, 1.0), payload, learnt_from=0)[0] == reason
+    assert compared(vector(1.0, 1.0), payload, trainable_from=0)[0] == reason

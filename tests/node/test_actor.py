@@ -191,27 +191,27 @@ def test_an_environment_that_raises_reaches_the_learner(supervisor: Supervisor) 
 class Learning(Slow):
     """Learns the number of its steps."""
 
-    def learned(self) -> list[Any]:
+    def wrapper_states(self) -> list[Any]:
         return [{"steps": [self._steps]}]
 
-    def load_learned(self, states: Any, *, fixed: bool = False) -> None:
+    def load_wrapper_states(self, states: Any, *, fixed: bool = False) -> None:
         self._steps = states[0]["steps"][0]
 
 
 def test_what_wrappers_have_learned_outlasts_an_error(supervisor: Supervisor) -> None:
     environments = Learning(1, fail_at=8)
     rollout, before = Rollout(SPEC, 4, 1), [{"steps": [5]}]
-    actor = Actor(supervisor, "actor 0", functools.partial(_given, environments), rollout, range(1), learned=before)
+    actor = Actor(supervisor, "actor 0", functools.partial(_given, environments), rollout, range(1), wrapper_states=before)
     actor.start()
     try:
-        assert actor.learned(0.0) == before  # the answer comes later
+        assert actor.wrapper_states(0.0) == before  # the answer comes later
         actor.send_actions(0)
         actor.wait()
-        assert environments.learned() == [{"steps": [6]}]
+        assert environments.wrapper_states() == [{"steps": [6]}]
         actor.send_actions(0)
-        assert actor.learned(10.0) == [{"steps": [7]}]  # the answer to the step comes first
+        assert actor.wrapper_states(10.0) == [{"steps": [7]}]  # the answer to the step comes first
         actor.send_actions(1)
-        assert actor.learned(10.0) == [{"steps": [8]}]
+        assert actor.wrapper_states(10.0) == [{"steps": [8]}]
         with pytest.raises(EnvironmentFailed, match="the simulator broke"):
             actor.wait()
     finally:

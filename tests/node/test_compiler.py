@@ -126,7 +126,7 @@ def test_compiled_and_plain_steps_of_every_algorithm_agree(monkeypatch: pytest.M
         assert "is compiled now" in caplog.text
         results = []
         for agent, _ in calls:
-            agent.flat.parameters[agent.flat.learnt_from :].mul_(1.1)
+            agent.flat.parameters[agent.flat.trainable_from :].mul_(1.1)
         for executor_of_step in (Executor(CPU), compiler):
             for agent, _ in calls:
                 agent.flat.gradients.fill_(7.0)

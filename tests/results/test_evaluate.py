@@ -74,11 +74,15 @@ def parameters_of(config: Config, seed: int) -> dict[str, NDArray[np.float32]]:
     return {name: parameter.detach().numpy().copy() for name, parameter in network.named_parameters()}
 
 
-def save(run: Path, /, node: str, config: Config, parameters: Mapping[str, NDArray[np.float32]], *learned: object, **state: object) -> None:
+def save(
+    run: Path, /, node: str, config: Config, parameters: Mapping[str, NDArray[np.float32]], *wrapper_states: object, **state: object
+) -> None:
     directory = create_node_directory(run, node, config_toml=config.to_toml(), hosts_text="", command=[])
     record = add_revision(directory.path, make_record(config, specification_here(config.environment)))
     note_as_trusted(record)
-    content = Content(parameters, {}, {"env_steps": 1, "task": record.task, **state}, learned=learned, record=record.to_toml())
+    content = Content(
+        parameters, {}, {"env_steps": 1, "task": record.task, **state}, wrapper_states=wrapper_states, record=record.to_toml()
+    )
     CheckpointFolder(directory.checkpoints_path, node, 1.0).write(content, final=True)
 
 
@@ -316,8 +320,8 @@ def test_wrappers_keep_the_statistics_of_training(tmp_path: Path) -> None:
     """Rewards are divided by the deviations that the nodes' environments had learned, 2 and 4; the average uses both."""
     config = configure("tests.results.test_evaluate:scaled")
     for index, var in enumerate((4.0, 16.0)):
-        learned = {"NormalizeReward.return_rms": [{"mean": 0.0, "var": var, "count": 100.0}]}
-        save(tmp_path / "run", f"n{index}", config, parameters_of(config, 0), learned)
+        wrapper_states = {"NormalizeReward.return_rms": [{"mean": 0.0, "var": var, "count": 100.0}]}
+        save(tmp_path / "run", f"n{index}", config, parameters_of(config, 0), wrapper_states)
     scores = evaluate_runs([tmp_path / "run"], episodes=4).scores
     assert [score.length / score.mean for score in scores[:2]] == pytest.approx([2.0, 4.0])
     assert 2.0 < scores[2].length / scores[2].mean < 4.0

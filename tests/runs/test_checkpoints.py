@@ -55,7 +55,7 @@ def test_a_checkpoint_is_read_back_bit_for_bit(tmp_path: Path) -> None:
     folder(tmp_path).write(saved)
     found = load_checkpoint(tmp_path, complete=True)
     assert (found.node, found.state["saved_at"]) == ("n0", 1.0)
-    assert found.learned == load_checkpoint(tmp_path).learned == saved.learned
+    assert found.wrapper_states == load_checkpoint(tmp_path).wrapper_states == saved.wrapper_states
     np.testing.assert_array_equal(load_file(verified_replay(found.path))["rewards"], whole)
     for part in ("model", "optimizer", "local"):
         arrays, expected = getattr(found, part), getattr(saved, part)

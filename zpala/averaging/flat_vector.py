@@ -49,7 +49,7 @@ class FlatVector:
         parameters: The vector, f32[numel]. Its padding stays 0.
         entries: The place of every tensor, in order.
         numel: The length of the vector, padding included.
-        learnt_from: The offset of the first tensor that is not a running statistic.
+        trainable_from: The offset of the first tensor that is not a running statistic.
     """
 
     def __init__(
@@ -61,7 +61,7 @@ class FlatVector:
             entries.append(FlatEntry(name, tuple(tensor.shape), self.numel, tensor.numel()))
             self.numel = entries[-1].stop
         self.entries = tuple(entries)
-        self.learnt_from = next(
+        self.trainable_from = next(
             (entry.offset for entry in entries if entry.name not in statistics), self.numel
         )
         self.parameters = torch.zeros(self.numel, dtype=torch.float32, device=device)

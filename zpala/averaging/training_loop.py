@@ -398,7 +398,7 @@ class TrainingLoopConnection(Connection):
             Goal(budget=NO_END),
             History(version=self._optimizers.steps),
             LiveModel(
-                Schema(model.entries, model.numel, model.learnt_from),
+                Schema(model.entries, model.numel, model.trainable_from),
                 {"parameters": model.parameters, **vectors},
             ),
             ProcessControl(Supervisor()),
@@ -447,7 +447,7 @@ class TrainingLoopConnection(Connection):
         self._initial = self._trainable().clone()
 
     def _trainable(self) -> Tensor:
-        return self._parameters[self._model.learnt_from :]
+        return self._parameters[self._model.trainable_from :]
 
     def _publish(self, progress: Progress, *, urgent: bool) -> None:
         if self._initial is not None and self._advance_comparison(self._initial, urgent):

@@ -159,7 +159,7 @@ def examine(
             spec = specification(config)
             findings.observation = spec.observation()
             findings.action = spec.actions.describe()
-            findings.num_envs = spec.own_size or config.num_envs
+            findings.num_envs = spec.fixed_num_envs or config.num_envs
             findings.agents = spec.agents
             masked = spec.masked is not None
             check_parts(Config(environment=config), spec)
@@ -253,7 +253,7 @@ def _step_randomly(
         actions = np.stack(
             [spec.actions.sample(np.random.default_rng(i), steps) for i in range(columns)], axis=1
         )
-        played = RandomPlay(isinstance(environments, VectorEnvironments) or spec.own_size > 0)
+        played = RandomPlay(isinstance(environments, VectorEnvironments) or spec.fixed_num_envs > 0)
         random_before = _global_random_state()
         environments.reset(rollout.observation(0, 0, columns))
         step_durations_s = []

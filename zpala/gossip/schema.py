@@ -24,14 +24,14 @@ class Schema:
         entries: The (name, shape, offset, size) of every tensor, in ascending order and without
             overlap. Tensors are stored row-major. Gaps between them are padding, which stays 0.
         numel: The length of the vector in elements, padding included.
-        learnt_from: The offset of the first trainable tensor, or ``numel``; it follows from the
+        trainable_from: The offset of the first trainable tensor, or ``numel``; it follows from the
             names. The tensors before it are running statistics. They are averaged, too, but don't
             count for norms and distances, because their magnitude differs from that of parameters.
     """
 
     entries: Sequence[tuple[str, tuple[int, ...], int, int]]
     numel: int
-    learnt_from: int = 0
+    trainable_from: int = 0
 
     @property
     def nbytes(self) -> int:

@@ -327,7 +327,7 @@ class Snapshots:
 
     def __init__(self, schema: Schema, pool: BufferPool, shadow: Shadow) -> None:
         self._nbytes = schema.nbytes
-        self._learnt_from = schema.learnt_from
+        self._trainable_from = schema.trainable_from
         self._pool = pool
         self._shadow = shadow
         # The last frozen revision of the shadow and its snapshot. The shadow is often frozen again
@@ -339,10 +339,10 @@ class Snapshots:
         buffer = self._shadow.freeze()
         if self._last is None or self._last[0] != self._shadow.revision:
             vector = self._pool[buffer]
-            statistics = vector[: self._learnt_from]
+            statistics = vector[: self._trainable_from]
             digest = xxhash.xxh3_64()
             digest.update(statistics.data)
-            norm = square_norm(vector[self._learnt_from :], digest)
+            norm = square_norm(vector[self._trainable_from :], digest)
             # The statistics are checked by element, because the squares of large ones may overflow.
             finite = math.isfinite(norm) and bool(np.isfinite(statistics).all())
             snapshot = Snapshot(buffer, self._shadow.version, digest.intdigest(), norm, finite)
@@ -368,7 +368,7 @@ class Snapshots:
         mine = self._pool[own.buffer]
         delta = self._pool[out]
         peer = np.frombuffer(payload, dtype=np.float32)
-        split = self._learnt_from  # The running statistics come before the parameters.
+        split = self._trainable_from  # The running statistics come before the parameters.
         digest = xxhash.xxh3_64()
         delta_into(peer[:split], mine[:split], delta[:split], digest)
         squares = delta_into(peer[split:], mine[split:], delta[split:], digest)

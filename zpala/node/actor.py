@@ -22,7 +22,7 @@ from zpala.errors import EnvironmentFailed, Interrupted, UnsupportedEnvironment
 from zpala.network import sockets
 from zpala.rl.environments.stepping import Environments, Episode
 from zpala.rl.environments.workers import PATIENCE
-from zpala.rl.environments.wrapper_state import Learned
+from zpala.rl.environments.wrapper_state import WrapperState
 from zpala.rl.rollout import Rollout
 from zpala.system.child_process import START_LIMIT_S
 from zpala.system.threads import LOOK_S, Supervisor, Worker
@@ -33,7 +33,7 @@ STOP_LIMIT_S = 3.0  # timeout for stopping all actors together
 
 # Besides row numbers, the learner sends three requests.
 # The actor copies the state of its wrappers, and answers with the same message.
-_LEARNED = b"learned"
+_WRAPPER_STATES = b"wrapper states"
 # The actor sets the arguments that follow as JSON. It answers with this prefix and any error.
 _ARGS = b"args"
 # The actor sets arguments that another actor has accepted, and doesn't answer.
@@ -58,7 +58,8 @@ class Actor:
         columns: The columns of ``rollout`` that this actor writes.
         limit_s: The timeout of a call of an environment. It grows with the longest call so far.
         interrupted: Is polled in every wait. True ends the wait with ``Interrupted``.
-        learned: The wrapper states of earlier environments, from which the new ones continue.
+        wrapper_states: The wrapper states of earlier environments, from which the new ones
+            continue.
         args: Attributes to set on the environments; see ``Environments.set_args``.
         uses_workers: Whether the environments run in other processes, so that a step can be
             abandoned at any time.
@@ -79,7 +80,7 @@ class Actor:
         columns: range,
         limit_s: float = 60.0,
         interrupted: Callable[[], bool] = lambda: False,
-        learned: Sequence[Learned] = (),
+        wrapper_states: Sequence[WrapperState] = (),
         args: Mapping[str, Any] | None = None,
         uses_workers: bool = False,
     ) -> None:
@@ -88,7 +89,7 @@ class Actor:
         self.busy = False
         self.step_s = 0.0
         self._uses_workers = uses_workers
-        # Other threads may read only the attribute ``recent_learned`` of the environments.
+        # Other threads may read only the attribute ``recent_wrapper_states`` of the environments.
         self._environments: Environments | None = None
         self._make = make
         self._rollout = rollout
@@ -101,7 +102,7 @@ class Actor:
         self.socket = sockets.thread_socket(self._address, bind=True, timeout_s=LOOK_S)
         # The episodes that ended in the last step. Access to them changes hands with the columns.
         self._episodes: list[Episode] = []
-        self._learned = list(learned)  # The actor's thread updates this copy.
+        self._wrapper_states = list(wrapper_states)  # The actor's thread updates this copy.
         self._args = args or {}
         self._failed = False
         # The number of calls from which environments have returned. The actor's thread writes it.
@@ -184,23 +185,23 @@ class Actor:
                     "--workers, a simulator that hangs is replaced."
                 )
 
-    def learned(self, limit_s: float) -> list[Learned]:
+    def wrapper_states(self, limit_s: float) -> list[WrapperState]:
         """Returns the state of the environments' wrappers.
 
         If they don't answer within ``limit_s`` seconds, it returns the last known state. Workers
         that are in the middle of a step are not asked, because the learner would have to wait.
         """
         if self.busy and self._uses_workers and self._environments is not None:
-            return list(self._environments.recent_learned)
+            return list(self._environments.recent_wrapper_states)
         deadline = time.monotonic() + limit_s
         answer = b""
         with suppress(zmq.Again):
-            self.socket.send(_LEARNED, zmq.DONTWAIT)
+            self.socket.send(_WRAPPER_STATES, zmq.DONTWAIT)
         # The answer to a step may come first.
-        while answer != _LEARNED and not self._failed and time.monotonic() < deadline:
+        while answer != _WRAPPER_STATES and not self._failed and time.monotonic() < deadline:
             with suppress(zmq.Again):
                 answer = self.socket.recv()
-        return self._learned
+        return self._wrapper_states
 
     def set_args(self, args: Mapping[str, Any], kept: Sequence[str]) -> None:
         """Sets attributes of the environments at their next resets, and waits for the answer.
@@ -260,8 +261,8 @@ class Actor:
         environments = self._environments = self._make(self._count_call)
         learner = sockets.thread_socket(self._address, bind=False, timeout_s=LOOK_S)
         try:
-            if self._learned:
-                environments.load_learned(self._learned)
+            if self._wrapper_states:
+                environments.load_wrapper_states(self._wrapper_states)
             args_are_set = not self._args or not _try_set_args(environments, self._args)
             environments.reset(self._rollout.observation(0, start, stop))
             if not args_are_set:  # An attribute may exist only after a reset.
@@ -272,9 +273,9 @@ class Actor:
                     message = learner.recv()
                 except zmq.Again:
                     continue
-                if message == _LEARNED:
-                    self._keep_learned(environments)
-                    learner.send(_LEARNED, zmq.DONTWAIT)
+                if message == _WRAPPER_STATES:
+                    self._keep_wrapper_states(environments)
+                    learner.send(_WRAPPER_STATES, zmq.DONTWAIT)
                     continue
                 if message.startswith(_ARGS):
                     args, kept = json.loads(message.removeprefix(_ARGS))
@@ -300,16 +301,16 @@ class Actor:
         except Interrupted:
             raise
         except BaseException:
-            self._keep_learned(environments)  # The last checkpoint needs this state.
+            self._keep_wrapper_states(environments)  # The last checkpoint needs this state.
             self._failed = True
             raise
         finally:
             learner.close()
             environments.close()
 
-    def _keep_learned(self, environments: Environments) -> None:
+    def _keep_wrapper_states(self, environments: Environments) -> None:
         try:
-            self._learned = environments.learned()
+            self._wrapper_states = environments.wrapper_states()
         except Exception as error:  # A user's wrapper may raise anything.
             _log.warning(
                 "%s: the checkpoint lacks what wrappers have learned: %s", self.name, error
@@ -374,10 +375,12 @@ def set_args_of(actors: Sequence[Actor], args: Mapping[str, Any], kept: Sequence
             actor.set_checked_args(args, kept)
 
 
-def learned_by(actors: Sequence[Actor], limit_s: float) -> list[Learned]:
+def wrapper_states_of_actors(actors: Sequence[Actor], limit_s: float) -> list[WrapperState]:
     """Returns the wrapper states of all environments, waiting at most ``limit_s`` seconds."""
     deadline = time.monotonic() + limit_s
-    return [state for actor in actors for state in actor.learned(deadline - time.monotonic())]
+    return [
+        state for actor in actors for state in actor.wrapper_states(deadline - time.monotonic())
+    ]
 
 
 def stop_actors(actors: Sequence[Actor]) -> bool:

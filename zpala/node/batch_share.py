@@ -56,7 +56,7 @@ def own_environments(config: Config, spec: EnvironmentSpec, nodes: int, cores: i
     """
     num_envs = config.environment.num_envs
     workers = config.environment.worker_count
-    if spec.own_size or not scales_with_nodes(config):
+    if spec.fixed_num_envs or not scales_with_nodes(config):
         return num_envs
     if not find_algorithm(config.algorithm.name).ONE_STEP:
         return num_envs

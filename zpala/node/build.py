@@ -38,7 +38,7 @@ from zpala.rl.environments.instances import (
 )
 from zpala.rl.environments.make import make_environments
 from zpala.rl.environments.stepping import Environments, EnvironmentSpec
-from zpala.rl.environments.wrapper_state import Learned
+from zpala.rl.environments.wrapper_state import WrapperState
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.cuda_graphs import CudaRecorder, Graphs
 from zpala.rl.learning.hyperparameters import AlgorithmSettings, check_functions
@@ -246,7 +246,7 @@ def build_parts(config: Config, spec: EnvironmentSpec, rank: int, device: torch.
         algorithm,
         flat,
         vectors,
-        Schema(flat.entries, flat.numel, flat.learnt_from),
+        Schema(flat.entries, flat.numel, flat.trainable_from),
         network.describe(),
     )
 
@@ -360,7 +360,7 @@ def build_actors(
     threads: int,
     interrupted: Callable[[], bool],
     updates: int = 0,
-    learned: Sequence[Learned] = (),
+    wrapper_states: Sequence[WrapperState] = (),
     args: Mapping[str, Any] | None = None,
 ) -> list[Actor]:
     """Creates the actors, which write into ``collector.buffer``.
@@ -369,14 +369,14 @@ def build_actors(
         folder: The folder that contains the directories of the environment instances.
         updates: The number of updates before these environments start. Their seeds depend on it, so
             that a resumed node gets new episodes.
-        learned: The wrapper states of earlier environments. If there are more environments now,
-            some states are used several times.
+        wrapper_states: The wrapper states of earlier environments. If there are more environments
+            now, some states are used several times.
         args: The attributes of the environments that callbacks have set.
     """
     settings = config.environment
     count = _number_of_actors(settings, collector)
     seed_process(environment_seeds(config.run.seed, rank, 0, 1, updates)[0])
-    monitor = CrashMonitor(spec.own_size or settings.num_envs, settings.crash_penalty)
+    monitor = CrashMonitor(spec.fixed_num_envs or settings.num_envs, settings.crash_penalty)
 
     def make(
         seeds: list[int], instances: list[Instance], workers: int, alive: Callable[[], None]
@@ -393,11 +393,12 @@ def build_actors(
             alive=alive,
             **{**settings.options(), "workers": workers},
         )
-        if environments.num_envs != (spec.own_size or len(seeds)):
+        if environments.num_envs != (spec.fixed_num_envs or len(seeds)):
             environments.close()
             raise UnsupportedEnvironment(
                 f"environment {settings.id!r}: for num_envs={len(seeds)}, the factory returned "
-                f"{environments.num_envs} environments instead of {spec.own_size or len(seeds)}. "
+                f"{environments.num_envs} environments "
+                f"instead of {spec.fixed_num_envs or len(seeds)}. "
                 f"Use --num-envs {environments.num_envs}."
             )
         return environments
@@ -406,10 +407,12 @@ def build_actors(
     worker_shares = shards(max(settings.worker_count, count), count)
     for number, share in enumerate(shards(settings.num_envs, count)):
         seeds = environment_seeds(config.run.seed, rank, number, len(share), updates)
-        environments = range(spec.own_size) or share
+        environments = range(spec.fixed_num_envs) or share
         states = []
-        if learned:
-            states = [learned[environment % len(learned)] for environment in environments]
+        if wrapper_states:
+            states = [
+                wrapper_states[environment % len(wrapper_states)] for environment in environments
+            ]
         instances = numbered_instances(BLOCK * rank + share.start, len(share), folder)
         name = f"actor {number}"
         workers = len(worker_shares[number]) if settings.worker_count else 0
@@ -440,7 +443,7 @@ def _number_of_actors(settings: EnvironmentConfig, collector: Collector) -> int:
     """
     if isinstance(collector, FirstReady):
         return min(settings.worker_count, settings.num_envs, ACTORS_MAX)
-    if collector.algorithm.device.type == "cuda" and not collector.rollout.spec.own_size:
+    if collector.algorithm.device.type == "cuda" and not collector.rollout.spec.fixed_num_envs:
         return min(2, settings.num_envs)
     return 1
 

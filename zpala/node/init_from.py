@@ -12,17 +12,17 @@ import torch
 from numpy.typing import NDArray
 
 from zpala.errors import ConfigError, Error
-from zpala.rl.environments.wrapper_state import Learned
+from zpala.rl.environments.wrapper_state import WrapperState
 from zpala.rl.models.flat_parameters import matching
 from zpala.rl.models.networks import Network
 from zpala.rl.models.normalizer import STATISTICS
 from zpala.runs.checkpoints import names_best
 from zpala.runs.record import Record, refuse_other_parts, warn_of_changes
 from zpala.runs.trained_models import (
-    learned_of,
     load_with_warnings,
     mean_parameters,
     record_of,
+    wrapper_states_of,
 )
 
 
@@ -34,14 +34,14 @@ class Weights:
         source: The path of the earlier run, for error messages.
         network: The description of the earlier run's network, or "" if it is unknown.
         parameters: The float32 parameters by name, including the statistics of observations.
-        learned: The wrapper states of the earlier run's environments.
+        wrapper_states: The wrapper states of the earlier run's environments.
         record: The record of the earlier run.
     """
 
     source: Path
     network: str
     parameters: Mapping[str, NDArray[np.float32]]
-    learned: Sequence[Learned]
+    wrapper_states: Sequence[WrapperState]
     record: Record
 
     def compare(self, now: Record, parts: Sequence[str]) -> None:
@@ -146,5 +146,9 @@ def weights(run: Path) -> Weights:
         raise ConfigError(f"run.init_from: {error}") from None
     network = str(checkpoints[0].state.get("network", ""))
     return Weights(
-        run, network, mean_parameters(checkpoints), learned_of(checkpoints), record_of(*checkpoints)
+        run,
+        network,
+        mean_parameters(checkpoints),
+        wrapper_states_of(checkpoints),
+        record_of(*checkpoints),
     )

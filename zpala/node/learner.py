@@ -288,7 +288,7 @@ class StepScaling:
         momentum = optimizer_settings(config.algorithm).momentum
         self._factor = StepFactor(momentum) if scales_with_nodes(config) else None
         self._algorithm = algorithm
-        trainable = algorithm.flat.parameters[algorithm.flat.learnt_from :]
+        trainable = algorithm.flat.parameters[algorithm.flat.trainable_from :]
         stride = math.ceil(len(trainable) / SAMPLE)
         if stride % 2 == 0:  # Rows of matrices have even lengths, so it would miss columns.
             stride += 1

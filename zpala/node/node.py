@@ -37,7 +37,13 @@ from zpala.gossip.topology import Topology
 from zpala.network.binding import Claim, Machine, claim_line
 from zpala.network.keys import secret_keys
 from zpala.network.topology_files import load_topology
-from zpala.node.actor import STOP_LIMIT_S, Actor, learned_by, start_actors, stop_actors
+from zpala.node.actor import (
+    STOP_LIMIT_S,
+    Actor,
+    start_actors,
+    stop_actors,
+    wrapper_states_of_actors,
+)
 from zpala.node.batch_share import own_environments
 from zpala.node.build import (
     Parts,
@@ -68,7 +74,7 @@ from zpala.node.save_and_restore import Saver, content_of, find_checkpoint, rest
 from zpala.node.shutdown import Ending, exit_code_of, log_error
 from zpala.rl.environments.names import resolve
 from zpala.rl.environments.stepping import EnvironmentSpec
-from zpala.rl.environments.wrapper_state import Learned
+from zpala.rl.environments.wrapper_state import WrapperState
 from zpala.rl.learning.algorithm import start_run
 from zpala.rl.learning.hyperparameters import warn_of_rising_functions
 from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, Content, checkpoint_paths
@@ -163,9 +169,9 @@ def _log_setup(built: _Built, requested: Config, hosts: HostList, hosts_source: 
     _log.info(text, name, where, spec.id, built.device, built.threads, built.run)
     if spec.parallel:
         _log.info("%s: up to %d agents in each environment share the policy", name, spec.agents)
-    if spec.own_size not in (0, num_envs):
+    if spec.fixed_num_envs not in (0, num_envs):
         text = "%s: the vector environment has %d environments, whatever num_envs says"
-        _log.info(text, name, spec.own_size)
+        _log.info(text, name, spec.fixed_num_envs)
     if num_envs < built.run_envs:
         text = (
             "%s: with %d nodes, each steps %d of the %d environments, which would otherwise take "
@@ -351,7 +357,9 @@ class _Node:
         parts = built.parts
         origin = earlier or weights
         # The state of the environments' wrappers at the last checkpoint.
-        self._learned: Sequence[Learned] = () if origin is None else origin.learned
+        self._wrapper_states: Sequence[WrapperState] = (
+            () if origin is None else origin.wrapper_states
+        )
 
         # The stack runs these steps in reverse order when the node ends.
         stack.callback(self._stop_environments)
@@ -472,7 +480,7 @@ class _Node:
             built.threads,
             self._interrupted,
             self._report.updates(updates),
-            self._learned,
+            self._wrapper_states,
             self._callbacks.env_args,
         )
         start_actors(self._actors)
@@ -626,7 +634,7 @@ class _Node:
     def _capture(self, reason: EndReason | None, complete: bool = True) -> Content:
         """Copies the state for a checkpoint. ``reason`` is None while training continues."""
         limit_s = self._config.environment.timeout_s if reason is None else STOP_LIMIT_S
-        self._learned = learned_by(self._actors, limit_s)
+        self._wrapper_states = wrapper_states_of_actors(self._actors, limit_s)
         return content_of(
             self._record,
             self._built.parts,
@@ -634,7 +642,7 @@ class _Node:
             self._report,
             self._progress,
             reason,
-            self._learned,
+            self._wrapper_states,
             self._callbacks.state,
             complete=complete,
         )

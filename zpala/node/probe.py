@@ -197,7 +197,7 @@ def _is_vector(task: _Task, environments: Environments) -> bool:
     spec = environments.spec
     return (
         spec.atari
-        or spec.own_size > 0
+        or spec.fixed_num_envs > 0
         or isinstance(environments, VectorEnvironments)
         or takes_num_envs(task.config.id)
     )

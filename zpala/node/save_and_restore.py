@@ -27,7 +27,7 @@ from zpala.gossip.events import RunRecord
 from zpala.gossip.messages import Decision, EndReason
 from zpala.node.build import Parts
 from zpala.node.metrics import Report
-from zpala.rl.environments.wrapper_state import Learned
+from zpala.rl.environments.wrapper_state import WrapperState
 from zpala.rl.learning.hyperparameters import schedules, value_at
 from zpala.rl.models.networks import Network
 from zpala.runs.checkpoints import (
@@ -170,7 +170,7 @@ def content_of(
     report: Report,
     progress: Progress,
     reason: EndReason | None,
-    learned: Sequence[Learned],
+    wrapper_states: Sequence[WrapperState],
     callbacks: Mapping[str, Any],
     *,
     complete: bool = True,
@@ -182,7 +182,7 @@ def content_of(
 
     Args:
         progress: The progress of this process. ``report`` has that of earlier processes.
-        learned: The state of the environments' wrappers.
+        wrapper_states: The state of the environments' wrappers.
         callbacks: The states of the callbacks, as JSON.
         complete: Whether to include the parts that only resuming needs.
     """
@@ -215,7 +215,7 @@ def content_of(
     }
     model = {name: _copied(view) for name, view in parts.flat.named_parameters().items()}
     if not complete:
-        return Content(model, {}, state, learned=learned, record=record.to_toml())
+        return Content(model, {}, state, wrapper_states=wrapper_states, record=record.to_toml())
     local = parts.algorithm.local_state()
     return Content(
         model=model,
@@ -224,7 +224,7 @@ def content_of(
         },
         state=state,
         local={name: _copied(tensor) for name, tensor in local.items()},
-        learned=learned,
+        wrapper_states=wrapper_states,
         record=record.to_toml(),
         replay={name: tensor.numpy() for name, tensor in parts.algorithm.replay_state().items()},
     )

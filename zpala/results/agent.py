@@ -15,7 +15,7 @@ from zpala.node.build import network_lock
 from zpala.node.probe import specification
 from zpala.rl.environments.instances import Instance, temporary_instances
 from zpala.rl.environments.stepping import Environments, EnvironmentSpec, Episode
-from zpala.rl.environments.wrapper_state import Learned
+from zpala.rl.environments.wrapper_state import WrapperState
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
@@ -41,7 +41,7 @@ class Turn(NamedTuple):
 def turns(
     agent: Algorithm,
     environments: Environments,
-    wrapper_states: Sequence[Learned],
+    wrapper_states: Sequence[WrapperState],
     sampler: torch.Generator | None,
 ) -> Iterator[Turn]:
     """Resets the environments and plays episodes without end.
@@ -59,7 +59,7 @@ def turns(
     columns = environments.spec.columns(environments.num_envs)
     rollout = Rollout(environments.spec, 1, columns)
     observations = rollout.observation(0, 0, columns)
-    environments.load_learned(wrapper_states, fixed=True)
+    environments.load_wrapper_states(wrapper_states, fixed=True)
     environments.reset(observations)
     episode_starts = torch.ones(columns, dtype=torch.bool)
     ended: list[Episode] = []

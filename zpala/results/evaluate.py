@@ -34,17 +34,17 @@ from zpala.rl.environments.instances import EVALUATION_MAX, Instance, temporary_
 from zpala.rl.environments.make import make_environments
 from zpala.rl.environments.names import AtariGame, resolve
 from zpala.rl.environments.stepping import Environments, EnvironmentSpec, Episode
-from zpala.rl.environments.wrapper_state import Learned
+from zpala.rl.environments.wrapper_state import WrapperState
 from zpala.rl.models.normalizer import STATISTICS
 from zpala.runs.checkpoints import Checkpoint
 from zpala.runs.metrics_log import format_return
 from zpala.runs.ranking import Outcome
 from zpala.runs.trained_models import (
     Parameters,
-    learned_of,
     load_agents,
     mean_parameters,
     record_of,
+    wrapper_states_of,
 )
 from zpala.runs.trust import settings_for_playing
 from zpala.system.cgroups import available_cores
@@ -234,11 +234,11 @@ def evaluate_runs(
     config = settings_for_playing(record, runs[0], overrides, trust=trust)
     spec = checked_specification(config, record, instances[0] if instances else None)
     mean = mean_parameters(checkpoints)
-    agents: list[tuple[str, Parameters, Sequence[Learned]]] = [
-        (saved.node, saved.model, saved.learned) for saved in checkpoints
+    agents: list[tuple[str, Parameters, Sequence[WrapperState]]] = [
+        (saved.node, saved.model, saved.wrapper_states) for saved in checkpoints
     ]
     if len(agents) > 1:
-        agents.append((MEAN, mean, learned_of(checkpoints)))
+        agents.append((MEAN, mean, wrapper_states_of(checkpoints)))
     scores = []
     metric_filter = MetricFilter()
     total = episodes * len(agents)
@@ -311,7 +311,7 @@ def relative_distance(parameters: Parameters, mean: Parameters) -> float:
 def play(
     config: Config,
     parameters: Parameters,
-    wrapper_states: Sequence[Learned] = (),
+    wrapper_states: Sequence[WrapperState] = (),
     *,
     episodes: int,
     limit: float = CUT_OFF_STEPS,

@@ -145,13 +145,13 @@ def stored(leaf: Leaf, values: Tensor) -> Tensor:
     It does in PyTorch what ``leaf.write`` does in NumPy.
     """
     if isinstance(leaf, Choices):
-        columns = values.reshape(-1, math.prod(leaf.given))[:, torch.from_numpy(leaf.number)]
+        columns = values.reshape(-1, math.prod(leaf.space_shape))[:, torch.from_numpy(leaf.number)]
         return (columns == torch.from_numpy(leaf.value)).to(torch.float32)
     if isinstance(leaf, Numbers) and leaf.order is not None:
         values = values.permute(0, *(axis + 1 for axis in leaf.order))
     values = values.reshape(-1, *leaf.shape)
     if isinstance(leaf, Numbers) and leaf.divisor:
-        exact = np.result_type(leaf.given_dtype, np.float32)  # NumPy divides in this dtype.
+        exact = np.result_type(leaf.space_dtype, np.float32)  # NumPy divides in this dtype.
         values = values.to(getattr(torch, exact.name)) / torch.from_numpy(leaf.divisors)
     return values.to(getattr(torch, leaf.dtype.name))
 
@@ -279,7 +279,7 @@ def _samples(env: Any, policy: Policy, packing: Packing) -> Iterator[Sample]:
             for leaf in packing.leaves:
                 name = f"observation.{leaf.name}" if leaf.name else "observation"
                 # astype makes a copy, which is needed because simulators reuse their arrays.
-                inputs[name] = leaf.read(observation, 1).astype(leaf.given_dtype)
+                inputs[name] = leaf.read(observation, 1).astype(leaf.space_dtype)
             if policy.spec.masked is not None:
                 inputs[MASK] = np.hstack(mask)[np.newaxis].astype(np.int8)
             yield Sample(inputs, action, begins=step == 0)

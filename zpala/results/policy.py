@@ -17,7 +17,7 @@ from zpala.results.agent import compare_with_training, load_agent
 from zpala.rl.environments.instances import temporary_instances
 from zpala.rl.environments.make import probed_environment
 from zpala.rl.environments.stepping import MASK
-from zpala.rl.environments.wrapper_state import load_learned
+from zpala.rl.environments.wrapper_state import load_wrapper_state
 from zpala.runs.trained_models import Trained
 
 
@@ -103,7 +103,7 @@ class Policy:
             env: An environment like that of training, with the same wrappers.
         """
         if self._wrapper_states:
-            load_learned(env, self._wrapper_states[0], fixed=True)
+            load_wrapper_state(env, self._wrapper_states[0], fixed=True)
         self._restored = True
 
     @torch.no_grad()

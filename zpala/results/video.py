@@ -249,7 +249,7 @@ def _with_args(
 
     If the factory makes vector environments, the result is as small as the factory allows.
     """
-    if spec.own_size or takes_num_envs(settings.id):
+    if spec.fixed_num_envs or takes_num_envs(settings.id):
         options = settings.options() | {"args": args}
         return make_environments(
             settings.id,

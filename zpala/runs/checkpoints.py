@@ -88,8 +88,8 @@ class Content:
         local: The algorithm's other state, such as random generators and a target network.
         replay: The replay buffer, if it is to be written. Reading a checkpoint leaves this empty,
             see ``verified_replay``.
-        learned: The state of each environment's wrappers, serialisable as JSON. It is empty if the
-            wrappers have no state.
+        wrapper_states: The state of each environment's wrappers, serialisable as JSON. It is empty
+            if the wrappers have no state.
         record: The node's ``Record`` as TOML.
     """
 
@@ -98,7 +98,7 @@ class Content:
     state: Mapping[str, Any]
     local: Tensors = field(default_factory=dict)
     replay: Tensors = field(default_factory=dict)
-    learned: Sequence[Any] = ()
+    wrapper_states: Sequence[Any] = ()
     record: str = ""
 
 
@@ -470,7 +470,7 @@ def _read(path: Path, complete: bool) -> Checkpoint:
         optimizer=parts.get(_OPTIMIZER, {}),
         state=state,
         local=parts.get(_LOCAL, {}),
-        learned=parts.get(_WRAPPER_STATES, ()),
+        wrapper_states=parts.get(_WRAPPER_STATES, ()),
         record=parts.get(_RECORD, ""),
         node=str(state.get("node", path.parent.parent.name)),
         path=path,
@@ -598,8 +598,8 @@ def _write_files(folder: Path, content: Content, node: str, *, allow_partial: bo
         _RECORD: content.record.encode(),
         _MODEL: _to_safetensors(content.model),
     }
-    if content.learned:
-        files[_WRAPPER_STATES] = json.dumps(content.learned).encode()
+    if content.wrapper_states:
+        files[_WRAPPER_STATES] = json.dumps(content.wrapper_states).encode()
     files |= {
         _OPTIMIZER: _to_safetensors(content.optimizer),
         _LOCAL: _to_safetensors(content.local),

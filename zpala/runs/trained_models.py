@@ -15,7 +15,7 @@ from zpala.config.sections import Config, RunConfig
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.messages import FINISH_REASONS
 from zpala.network.discovery import read_hosts
-from zpala.rl.environments.wrapper_state import Learned
+from zpala.rl.environments.wrapper_state import WrapperState
 from zpala.runs.checkpoints import (
     BEST,
     Checkpoint,
@@ -162,13 +162,13 @@ class Trained(NamedTuple):
     Attributes:
         config: The settings of its environment, network and algorithm.
         parameters: The network's parameters by name.
-        learned: The state of the wrappers in each environment of the training.
+        wrapper_states: The state of the wrappers in each environment of the training.
         record: The record of its run.
     """
 
     config: Config
     parameters: dict[str, NDArray[np.float32]]
-    learned: list[Learned]
+    wrapper_states: list[WrapperState]
     record: Record
 
 
@@ -199,7 +199,7 @@ def trained(
     checkpoints = load_with_warnings(run, node, checkpoint)
     record = record_of(*checkpoints)
     config = settings_for_playing(record, run, overrides, trust=trust)
-    return Trained(config, mean_parameters(checkpoints), learned_of(checkpoints), record)
+    return Trained(config, mean_parameters(checkpoints), wrapper_states_of(checkpoints), record)
 
 
 def load_agents(
@@ -364,6 +364,6 @@ def mean_parameters(checkpoints: Sequence[Checkpoint]) -> dict[str, NDArray[np.f
     return means
 
 
-def learned_of(checkpoints: Sequence[Checkpoint]) -> list[Learned]:
+def wrapper_states_of(checkpoints: Sequence[Checkpoint]) -> list[WrapperState]:
     """Returns the states of the wrappers in the environments of all nodes."""
-    return [state for checkpoint in checkpoints for state in checkpoint.learned]
+    return [state for checkpoint in checkpoints for state in checkpoint.wrapper_states]

@@ -87,9 +87,9 @@ def test_attributes_and_state_are_found_below_wrappers() -> None:
     _, (episode,) = play(1, args=args, wrappers=wrappers, attributes={"bonus": 100.0})
     assert episode.return_ == 101
     with closing(make_environments(SCRIPTED, 1, seeds=[0], args=args, wrappers=wrappers)) as environments:
-        environments.load_learned([{"Scripted": [{"items": [["resets", 41]]}]}])
+        environments.load_wrapper_states([{"Scripted": [{"items": [["resets", 41]]}]}])
         environments.reset(np.zeros((1, 2), np.float32))
-        assert environments.learned() == [{"Scripted": [{"items": [["resets", 42]]}]}]
+        assert environments.wrapper_states() == [{"Scripted": [{"items": [["resets", 42]]}]}]
 
 
 @pytest.mark.parametrize("masks", ["info", "observation"])

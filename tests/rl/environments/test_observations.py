@@ -254,7 +254,7 @@ def test_stacked_readings_of_different_sensors_are_no_image() -> None:
 )
 def test_choices_and_tuples_are_stored_as_gymnasium_flattens_them(space: spaces.Space[Any]) -> None:
     packing = Packing(space)
-    assert [leaf.given_dtype for leaf in packing.leaves] == [inner.dtype for _, inner in leaves(space)]  # also in exported files
+    assert [leaf.space_dtype for leaf in packing.leaves] == [inner.dtype for _, inner in leaves(space)]  # also in exported files
     space.seed(3)
     for _ in range(10):
         observation = space.sample()

@@ -80,7 +80,7 @@ def test_the_replacement_has_the_curriculum_and_the_state_of_the_wrappers(start:
     run.environments.set_args({"level": 7})
     run.steps(4)
     assert run.row.next_observation[1].tolist() == [3, 0, 7]
-    assert run.environments.learned() == [{"Counter": [steps]} for steps in (4, 3, 4)]
+    assert run.environments.wrapper_states() == [{"Counter": [steps]} for steps in (4, 3, 4)]
     assert run.steps(LENGTH)[-1] == Episode(1, LENGTH, LENGTH, env_args={"level": 7})
 
 

@@ -19,7 +19,7 @@ from zpala.errors import UnsupportedEnvironment
 from zpala.rl.environments import workers
 from zpala.rl.environments.make import environment_spec, make_environments
 from zpala.rl.environments.stepping import Environments
-from zpala.rl.environments.wrapper_state import learned, load_learned
+from zpala.rl.environments.wrapper_state import load_wrapper_state, read_wrapper_state
 from zpala.rl.rollout import Rollout
 
 HERE = __name__
@@ -109,25 +109,25 @@ def test_new_environments_continue_with_what_earlier_ones_have_learned(making: d
     def made(states: Any, fixed: bool = False, num_envs: int = 3) -> Environments:
         environments = make_environments(num_envs=num_envs, seeds=list(range(num_envs)), **making)
         request.append(environments.close)
-        environments.load_learned(states, fixed=fixed)
+        environments.load_wrapper_states(states, fixed=fixed)
         environments.reset(Rollout(environments.spec, 1, num_envs).observation(0, 0, num_envs))
         return environments
 
     request: list[Callable[[], None]] = []
     try:
         earlier = made([])
-        unlearned = earlier.learned()
+        unlearned = earlier.wrapper_states()
         step(earlier, 30)
-        states = json.loads(json.dumps(earlier.learned()))
+        states = json.loads(json.dumps(earlier.wrapper_states()))
         assert len(states) == 3
         assert states != unlearned
         if "wrappers" not in making:  # those with a state_dict can't be fixed
             evaluated = made(states, fixed=True)
             step(evaluated, 30)
-            assert evaluated.learned() == states
+            assert evaluated.wrapper_states() == states
         more = made(states, num_envs=4)
         step(more, 30)
-        counts = [sorted(counts_of(state)) for state in more.learned()]
+        counts = [sorted(counts_of(state)) for state in more.wrapper_states()]
         assert min(counts[0]) > 55  # a reset after an episode is no step
         assert counts[3] == pytest.approx(counts[0], abs=5)
     finally:
@@ -141,9 +141,9 @@ def test_an_answer_that_comes_too_late_is_not_taken_for_the_next_one(monkeypatch
         environments.reset(Rollout(environments.spec, 1, 2).observation(0, 0, 2))
         with monkeypatch.context() as patch:
             patch.setattr(workers, "_WRAPPER_STATE_S", 0.0)
-            environments.learned()  # the answers come later
+            environments.wrapper_states()  # the answers come later
         step(environments, 3)
-        assert [counts_of(state) for state in environments.learned()] == [[pytest.approx(3, abs=0.01)]] * 2
+        assert [counts_of(state) for state in environments.wrapper_states()] == [[pytest.approx(3, abs=0.01)]] * 2
     finally:
         environments.close()
 
@@ -162,13 +162,13 @@ def test_the_scale_of_rewards_is_that_of_all_steps() -> None:
     for _ in range(2):
         environments = make_environments("MountainCar-v0", 1, seeds=[0], wrappers=["NormalizeReward"])
         rollout = Rollout(environments.spec, 1, 1)
-        environments.load_learned(states)
+        environments.load_wrapper_states(states)
         environments.reset(rollout.observation(0, 0, 1))
         found.clear()
         for _ in range(30):
             environments.step(np.ones(1, np.int64), rollout.row(0, 0, 1))
             found.append(float(rollout.rewards[0, 0]))
-        states = environments.learned()
+        states = environments.wrapper_states()
     assert found[0] == pytest.approx(rewards[30], rel=0.1)
     assert rewards[0] / rewards[30] > 3  # it would have started anew
 
@@ -186,6 +186,6 @@ def test_a_state_that_a_checkpoint_cannot_hold_is_rejected_at_the_start() -> Non
 def test_statistics_of_another_shape_start_anew(caplog: pytest.LogCaptureFixture) -> None:
     old, new = normalised(), NormalizeReward(NormalizeObservation(gymnasium.make("Acrobot-v1")))
     old.reset(seed=0)
-    load_learned(new, learned(old))
+    load_wrapper_state(new, read_wrapper_state(old))
     new.reset(seed=0)
     assert "NormalizeObservation.obs_rms starts anew: its statistics had the shape (4,), and it needs (6,)" in caplog.text

@@ -82,7 +82,7 @@ def test_parts_follow_what_is_frozen_and_statistics_are_only_averaged() -> None:
     flat = FlatParameters(network)
     offsets = {entry.name: entry.offset for entry in flat.entries}
     first, second, third = offsets["trunk.hidden.0.weight"], offsets["trunk.hidden.1.weight"], offsets["policy.weight"]
-    assert flat.learnt_from == first > 0
+    assert flat.trainable_from == first > 0
     for frozen, learning in ((False, [slice(first, flat.numel)]), (True, [slice(first, second), slice(third, flat.numel)])):
         network.trunk.get_submodule("hidden.1").requires_grad_(not frozen)
         assert flat.learning() == learning
@@ -96,8 +96,8 @@ def test_with_continuous_actions_statistics_do_not_count_as_learnt(heads: Heads)
     flat = FlatParameters(network)
     for name, parameter in network.named_parameters():
         parameter.data.fill_(7.0 if "normalizer" in name else 1.0)
-    assert set(flat.parameters[: flat.learnt_from].tolist()) == {0.0, 7.0}
-    assert set(flat.parameters[flat.learnt_from :].tolist()) == {0.0, 1.0}
+    assert set(flat.parameters[: flat.trainable_from].tolist()) == {0.0, 7.0}
+    assert set(flat.parameters[flat.trainable_from :].tolist()) == {0.0, 1.0}
 
 
 @pytest.mark.parametrize("channels_last", [False, True])

@@ -107,7 +107,7 @@ def test_one_long_game_beside_many_short_ones(monkeypatch: pytest.MonkeyPatch) -
     fresh[:, 1] = True
     outputs = core(x, fresh, states_before(fresh, state))
     torch.testing.assert_close(core._step_by_step(x, fresh, states_before(fresh, state)), outputs, rtol=0.0, atol=0.0)
-    monkeypatch.setattr("zpala.rl.models.lstm.FILLING", 1000)
+    monkeypatch.setattr("zpala.rl.models.lstm.PADDING_FACTOR_MAX", 1000)
     monkeypatch.setattr(core, "_step_by_step", None)
     torch.testing.assert_close(core(x, fresh, states_before(fresh, state)), outputs)
 

@@ -78,7 +78,7 @@ def make_environments(
             steps them.
         node_envs: The node's setting ``num_envs``. If a factory doesn't return a vector environment
             of the size ``num_envs``, it is called again with this number, and the result may have
-            any size; see ``EnvironmentSpec.own_size``.
+            any size; see ``EnvironmentSpec.fixed_num_envs``.
         stepped: False if the caller needs only the spaces. Then no worker starts.
         monitor: With a monitor, simulators that crash are replaced. Without one, a crash raises
             EnvironmentFailed.
@@ -192,14 +192,14 @@ def make_environments(
             )
         return with_indices(PlainEnvironments(envs, spec, seeds, alive, create_simulator, programs))
     alive()
-    has_own_size = vector is None or vector.num_envs != num_envs
+    has_fixed_size = vector is None or vector.num_envs != num_envs
     vector = envs[0]
     if workers:
         vector.close()
         raise needs_single_error(env_id, "environment.workers")
     spec = spec_of(vector.single_observation_space, vector.single_action_space)
-    if has_own_size:
-        spec = replace(spec, own_size=vector.num_envs)
+    if has_fixed_size:
+        spec = replace(spec, fixed_num_envs=vector.num_envs)
         seeds = [(seeds[0] + number) % 2**31 for number in range(vector.num_envs)]
         instances = [instances[0]] * vector.num_envs
     if is_atari:
@@ -298,7 +298,7 @@ def probed_environment(
     )
     with closing(environments), own_settings_kept():
         # Fail early if a checkpoint couldn't store the wrappers' state.
-        environments.learned()
+        environments.wrapper_states()
         if not environments.spec.atari and environments.offers_masks(seed=0):
             environments.spec = environments.spec.with_masks()
         yield environments

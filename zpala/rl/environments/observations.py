@@ -197,8 +197,8 @@ class Leaf(ABC):
     Attributes:
         name: The keys and indices that lead to the array, joined with dots.
         label: The words that name the array in error messages.
-        given: The shape of the array in the observation space.
-        given_dtype: The dtype of the array in the observation space.
+        space_shape: The shape of the array in the observation space.
+        space_dtype: The dtype of the array in the observation space.
         shape: The shape of the stored array.
         dtype: The dtype of the stored array.
         divisor: The divisor of the stored array; see ``ObservationPart``.
@@ -209,13 +209,13 @@ class Leaf(ABC):
     divisor = ""
 
     def __init__(
-        self, path: tuple[str | int, ...], given: tuple[int, ...], given_dtype: np.dtype[Any]
+        self, path: tuple[str | int, ...], space_shape: tuple[int, ...], space_dtype: np.dtype[Any]
     ) -> None:
         self._path = path
         self.name = ".".join(map(str, path))
         self.label = f"the observation {self.name!r}" if path else "the observation"
-        self.given = given
-        self.given_dtype = given_dtype
+        self.space_shape = space_shape
+        self.space_dtype = space_dtype
 
     @abstractmethod
     def write(self, values: NDArray[Any], into: NDArray[Any]) -> None:
@@ -239,30 +239,30 @@ class Leaf(ABC):
                 )
             observations = observations[key]
         array = np.asarray(observations)
-        expected = (count, *self.given)
-        if array.shape == self.given and count == 1:
+        expected = (count, *self.space_shape)
+        if array.shape == self.space_shape and count == 1:
             array = array[np.newaxis]
         elif array.shape != expected:
             if [n for n in array.shape if n != 1] != [n for n in expected if n != 1]:
                 raise UnsupportedEnvironment(
                     f"{self.label} has the shape {array.shape}, "
-                    f"its space says {self.given if count == 1 else expected}"
+                    f"its space says {self.space_shape if count == 1 else expected}"
                 )
             array = array.reshape(expected)
-        if array.dtype == self.given_dtype:
+        if array.dtype == self.space_dtype:
             return array
         if array.dtype.kind not in "biuf":
             raise UnsupportedEnvironment(
-                f"{self.label} has the type {array.dtype}, its space says {self.given_dtype}"
+                f"{self.label} has the type {array.dtype}, its space says {self.space_dtype}"
             )
         # A cast to integers would silently turn fractions between 0 and 1 into 0.
-        if self.given_dtype.kind != "f":
+        if self.space_dtype.kind != "f":
             with np.errstate(invalid="ignore"):
-                lost = array != array.astype(self.given_dtype)
+                lost = array != array.astype(self.space_dtype)
             if np.any(lost):
                 raise UnsupportedEnvironment(
                     f"{self.label} has the value {array[lost][0]} ({array.dtype}), "
-                    f"its space says {self.given_dtype}"
+                    f"its space says {self.space_dtype}"
                 )
         return array
 
@@ -281,17 +281,17 @@ class Numbers(Leaf):
         if isinstance(space, spaces.Box):
             low, high = space.low, space.high
         else:
-            low, high = np.zeros(self.given), np.ones(self.given)
-        is_bytes = self.given_dtype == np.uint8 and bool((low == 0).all() and (high == 255).all())
-        self.order = _image_order(self.given, low, high)
-        self.shape = self.given or (1,)
+            low, high = np.zeros(self.space_shape), np.ones(self.space_shape)
+        is_bytes = self.space_dtype == np.uint8 and bool((low == 0).all() and (high == 255).all())
+        self.order = _image_order(self.space_shape, low, high)
+        self.shape = self.space_shape or (1,)
         if self.order is not None:
-            ordered = [self.given[axis] for axis in self.order]
+            ordered = [self.space_shape[axis] for axis in self.order]
             self.shape = (math.prod(ordered[:-2]), *ordered[-2:])
         self.divisors: NDArray[np.float32] = np.ones((), np.float32)
         if is_bytes and self.order is not None:
             self.dtype = np.dtype(np.uint8)
-        elif self.order is not None or (self.given_dtype.kind != "f" and not is_bytes):
+        elif self.order is not None or (self.space_dtype.kind != "f" and not is_bytes):
             largest = np.maximum(np.abs(low.astype(np.float64)), np.abs(high.astype(np.float64)))
             largest = largest.reshape(self.shape)
             if self.order is not None:

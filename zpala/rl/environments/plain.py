@@ -19,7 +19,7 @@ from zpala.rl.environments.inner_rewards import all_inner_rewards
 from zpala.rl.environments.names import OLD_GYM
 from zpala.rl.environments.returned_values import single_number, values_of
 from zpala.rl.environments.stepping import MASK, MASK_METHOD, Environments, EnvironmentSpec, StepRow
-from zpala.rl.environments.wrapper_state import is_finite, learned, load_learned
+from zpala.rl.environments.wrapper_state import is_finite, load_wrapper_state, read_wrapper_state
 from zpala.system.programs import Programs
 
 
@@ -92,7 +92,7 @@ class PlainEnvironments(Environments):
     def _begin_anew(self, i: int, seed: int, observation_out: NDArray[Any]) -> None:
         """Gives a new simulator the state of its predecessor, and begins an episode."""
         env = self._simulators[i]
-        load_learned(env, self._states[i], fixed=self._statistics_frozen)
+        load_wrapper_state(env, self._states[i], fixed=self._statistics_frozen)
         self._env_steps[i] = 0
         self._lengths[i] = 0
         self._returns[i] = 0
@@ -182,7 +182,7 @@ class PlainEnvironments(Environments):
             raise UnsupportedEnvironment(f"{where} {error}") from None
         self._crashes[i] = Crash.of(error, i, where, in_step=in_step)
         with suppress(Exception):  # A broken simulator can raise anything.
-            state = learned(self._simulators[i])
+            state = read_wrapper_state(self._simulators[i])
             if is_finite(state):
                 self._states[i] = state
 

@@ -23,7 +23,7 @@ from zpala.errors import ConfigError, Interrupted, UnsupportedEnvironment
 from zpala.rl.environments.crashes import Crash, CrashMonitor
 from zpala.rl.environments.stepping import Crashed, Environments, Episode, StepRow
 from zpala.rl.environments.workers import WorkerEnvironments
-from zpala.rl.environments.wrapper_state import Learned
+from zpala.rl.environments.wrapper_state import WrapperState
 from zpala.rl.seeding import next_seed
 from zpala.system.threads import LOOK_S
 
@@ -71,8 +71,8 @@ class ReplacingEnvironments(Environments):
             self.close()
             raise
         self.spec = self._groups[0].spec
-        if self.spec.own_size:
-            self.num_envs = self.spec.own_size
+        if self.spec.fixed_num_envs:
+            self.num_envs = self.spec.fixed_num_envs
             self._shares = [slice(0, self.num_envs)]
         self.resets_on_next_step = self._groups[0].resets_on_next_step
         self.indices = [index for group in self._groups for index in group.indices]
@@ -94,7 +94,7 @@ class ReplacingEnvironments(Environments):
     def step(self, actions: NDArray[Any], row: StepRow) -> list[Episode]:
         if len(self._groups) == 1:  # Slicing the arrays would slow fast environments down.
             ended = self._step_group(0, actions, row)
-            self.recent_learned = self._groups[0].recent_learned
+            self.recent_wrapper_states = self._groups[0].recent_wrapper_states
             return ended
         for group, columns in zip(self._groups, self._columns, strict=True):
             if isinstance(group, WorkerEnvironments):
@@ -117,14 +117,14 @@ class ReplacingEnvironments(Environments):
         episode = self._groups[number].running(index_in_group)
         return episode._replace(environment=environment)
 
-    def learned(self) -> list[Learned]:
-        return [state for group in self._groups for state in group.learned()]
+    def wrapper_states(self) -> list[WrapperState]:
+        return [state for group in self._groups for state in group.wrapper_states()]
 
-    def load_learned(self, states: Sequence[Learned], *, fixed: bool = False) -> None:
+    def load_wrapper_states(self, states: Sequence[WrapperState], *, fixed: bool = False) -> None:
         self._statistics_frozen = fixed
         repeated = list(islice(cycle(states), self.num_envs))
         for group, share in zip(self._groups, self._shares, strict=True):
-            group.load_learned(repeated[share], fixed=fixed)
+            group.load_wrapper_states(repeated[share], fixed=fixed)
 
     def set_args(self, args: Mapping[str, Any], kept: Collection[str] = ()) -> None:
         for group in self._groups:
@@ -164,7 +164,9 @@ class ReplacingEnvironments(Environments):
         return slice(self.spec.columns(start), self.spec.columns(stop))
 
     def _collect_wrapper_states(self) -> None:
-        self.recent_learned = [state for group in self._groups for state in group.recent_learned]
+        self.recent_wrapper_states = [
+            state for group in self._groups for state in group.recent_wrapper_states
+        ]
 
     def _step_group(self, number: int, actions: NDArray[Any], row: StepRow) -> list[Episode]:
         """Steps the group ``number``, and replaces its crashed simulators.
@@ -289,7 +291,7 @@ class ReplacingEnvironments(Environments):
             where = f"creating environment {old.indices[0]} ({self.spec.id}):"
             return [Crash.of(error, None, where, fatal=True)]
         self._groups[number] = new
-        new.load_learned(old.recent_learned, fixed=self._statistics_frozen)
+        new.load_wrapper_states(old.recent_wrapper_states, fixed=self._statistics_frozen)
         args_are_set = _try_set_args(new, self._args)
         crashes: Sequence[Crash] = []
         try:

@@ -45,7 +45,7 @@ from zpala.rl.environments.observations import (
     is_image,
     unpack,
 )
-from zpala.rl.environments.wrapper_state import Learned, learned, load_learned
+from zpala.rl.environments.wrapper_state import WrapperState, load_wrapper_state, read_wrapper_state
 
 NOT_FINITE = "which is not a finite number"
 _STATE_COPY_INTERVAL_S = 1.0  # The shortest interval between two copies of the wrappers' state.
@@ -86,8 +86,8 @@ class EnvironmentSpec:
             possible agents.
         parallel: Whether the environment is a ``pettingzoo.ParallelEnv``, perhaps with only one
             agent.
-        own_size: The number of environments in a vector environment that decides its size itself.
-            It is 0 if the environment has the size that zpala asks for.
+        fixed_num_envs: The number of environments in a vector environment that decides its size
+            itself. It is 0 if the environment has the size that zpala asks for.
     """
 
     id: str
@@ -103,7 +103,7 @@ class EnvironmentSpec:
     spaces: Mapping[str, str] = field(default_factory=dict, compare=False)
     agents: int = 1
     parallel: bool = False
-    own_size: int = 0
+    fixed_num_envs: int = 0
 
     def columns(self, num_envs: int) -> int:
         """Returns the number of rollout columns that ``num_envs`` environments fill."""
@@ -111,7 +111,7 @@ class EnvironmentSpec:
 
     def node_columns(self, num_envs: int) -> int:
         """Returns the number of rollout columns of a node with the setting ``num_envs``."""
-        return self.columns(self.own_size or num_envs)
+        return self.columns(self.fixed_num_envs or num_envs)
 
     def with_masks(self) -> EnvironmentSpec:
         """Returns a copy of this spec in which each observation is stored with an action mask."""
@@ -231,8 +231,8 @@ class Environments:
     Attributes:
         resets_on_next_step: Whether the autoreset mode is NEXT_STEP.
         can_renew: Whether ``renew`` can replace one simulator and keep the others.
-        recent_learned: A copy of the wrappers' states, updated about once per second while the
-            environments are stepped. Any thread may read it.
+        recent_wrapper_states: A copy of the wrappers' states, updated about once per second while
+            the environments are stepped. Any thread may read it.
         indices: The instance index of each environment, for error messages.
         before_call: A function that is called before each call of a single simulator, with its
             index and whether the call is a step.
@@ -244,7 +244,7 @@ class Environments:
 
     resets_on_next_step = False
     can_renew = False
-    recent_learned: Sequence[Learned] = ()
+    recent_wrapper_states: Sequence[WrapperState] = ()
 
     def __init__(
         self,
@@ -282,7 +282,7 @@ class Environments:
         self._pending_args: list[dict[str, Any]] = [{} for _ in range(num_envs)]
 
         # The state of each simulator's wrappers, as it was last read or loaded.
-        self._states: list[Learned] = [{} for _ in simulators]
+        self._states: list[WrapperState] = [{} for _ in simulators]
         self._statistics_frozen = False  # Whether the wrappers' running statistics are frozen.
         self._next_copy_at = 0.0  # The monotonic time when the states are copied next.
 
@@ -400,7 +400,7 @@ class Environments:
         except Exception:  # This includes the errors of an observation without that part.
             return False
 
-    def learned(self) -> list[Learned]:
+    def wrapper_states(self) -> list[WrapperState]:
         """Returns the wrapper state of each environment, or an empty list if none has any state.
 
         The module ``wrapper_state`` says what a state contains. For a simulator that has crashed,
@@ -411,13 +411,13 @@ class Environments:
             crashed = {0}  # All environments are in one vector environment.
         for number, simulator in enumerate(self._simulators):
             if number not in crashed:
-                self._states[number] = learned(simulator)
+                self._states[number] = read_wrapper_state(simulator)
         if not any(self._states):
             return []
         # A vector environment has only one state, which is repeated for each of its environments.
         return self._states * (self.num_envs // len(self._states))
 
-    def load_learned(self, states: Sequence[Learned], *, fixed: bool = False) -> None:
+    def load_wrapper_states(self, states: Sequence[WrapperState], *, fixed: bool = False) -> None:
         """Loads saved wrapper states into the environments. Call it before ``reset``.
 
         Args:
@@ -427,7 +427,7 @@ class Environments:
         self._statistics_frozen = fixed
         pairs = zip(self._simulators, cycle(states), strict=False)
         for number, (simulator, state) in enumerate(pairs):
-            load_learned(simulator, state, fixed=fixed)
+            load_wrapper_state(simulator, state, fixed=fixed)
             self._states[number] = state
 
     def set_args(self, args: Mapping[str, Any], kept: Collection[str] = ()) -> None:
@@ -499,13 +499,13 @@ class Environments:
         return True
 
     def _copy_states(self) -> None:
-        """Updates ``recent_learned``, and schedules the next update.
+        """Updates ``recent_wrapper_states``, and schedules the next update.
 
         A replacement starts from this copy if a simulator dies, or feeds NaN to its wrappers.
         """
         began = time.monotonic()
         with suppress(Exception):  # The next checkpoint reports the error.
-            self.recent_learned = self.learned()
+            self.recent_wrapper_states = self.wrapper_states()
         duration_s = time.monotonic() - began
         self._next_copy_at = began + max(
             _STATE_COPY_INTERVAL_S, duration_s / _STATE_COPY_TIME_FRACTION

@@ -28,7 +28,7 @@ from zpala.errors import ConfigError, Interrupted, UnsupportedEnvironment
 from zpala.rl.environments.crashes import Crash
 from zpala.rl.environments.instances import Instance
 from zpala.rl.environments.stepping import Crashed, Environments, EnvironmentSpec, Episode, StepRow
-from zpala.rl.environments.wrapper_state import Learned
+from zpala.rl.environments.wrapper_state import WrapperState
 from zpala.rl.seeding import seed_process
 from zpala.system.child_process import ChildProcess, start_fork_server
 from zpala.system.signals import ending_signals
@@ -80,7 +80,7 @@ class GetWrapperState:
 class LoadWrapperState:
     """Asks the worker to load saved states into its wrappers. The reply is ``Done``."""
 
-    states: Sequence[Learned]
+    states: Sequence[WrapperState]
     fixed: bool
 
 
@@ -114,7 +114,7 @@ class Stepped:
     crashes: Sequence[Crash]
     running: list[Episode]
     acting: NDArray[np.bool_]
-    recent_learned: Sequence[Learned] | None  # None if unchanged since the last reply.
+    recent_wrapper_states: Sequence[WrapperState] | None  # None if unchanged since the last reply.
 
 
 @dataclass(frozen=True)
@@ -122,7 +122,7 @@ class WrapperStateReply:
     """The state of each environment's wrappers, or the error that reading it raised."""
 
     number: int
-    states: list[Learned]
+    states: list[WrapperState]
     error: Exception | None = None
 
 
@@ -278,13 +278,13 @@ class WorkerEnvironments(Environments):
     def acting(self) -> NDArray[np.bool_]:
         return self._acting
 
-    def learned(self) -> list[Learned]:
+    def wrapper_states(self) -> list[WrapperState]:
         """Asks the worker for the state of its wrappers.
 
         Returns the most recent copy instead if the worker is busy, has ended or doesn't answer.
         """
         if self._busy or self._fatal is not None:
-            return list(self.recent_learned)
+            return list(self.recent_wrapper_states)
         self._state_requests += 1
         connection = self._process.connection
         with suppress(EOFError, OSError):
@@ -298,10 +298,10 @@ class WorkerEnvironments(Environments):
                     if message.error is not None:
                         raise message.error
                     return message.states
-        return list(self.recent_learned)
+        return list(self.recent_wrapper_states)
 
-    def load_learned(self, states: Sequence[Learned], *, fixed: bool = False) -> None:
-        self.recent_learned = states
+    def load_wrapper_states(self, states: Sequence[WrapperState], *, fixed: bool = False) -> None:
+        self.recent_wrapper_states = states
         self._carry_out(LoadWrapperState(states, fixed))
 
     def set_args(self, args: Mapping[str, Any], kept: Collection[str] = ()) -> None:
@@ -334,8 +334,8 @@ class WorkerEnvironments(Environments):
         reply = self._receive(Stepped, extra_s)
         self._running = reply.running
         self._acting = reply.acting
-        if reply.recent_learned is not None:
-            self.recent_learned = reply.recent_learned
+        if reply.recent_wrapper_states is not None:
+            self.recent_wrapper_states = reply.recent_wrapper_states
         return reply
 
     def _receive(self, expected: type[Reply], extra_s: float = 0.0) -> Reply:
@@ -480,7 +480,7 @@ class _Server:
         self._node = node
         self._environments = environments
         self._row = _empty_row(environments)
-        self._sent_states: Sequence[Learned] | None = None
+        self._sent_states: Sequence[WrapperState] | None = None
         environments.before_call = self._announce
 
     def serve(self) -> None:
@@ -514,11 +514,11 @@ class _Server:
                 )
             case GetWrapperState(number):
                 try:
-                    return WrapperStateReply(number, environments.learned())
+                    return WrapperStateReply(number, environments.wrapper_states())
                 except UnsupportedEnvironment as error:
                     return WrapperStateReply(number, [], error)
             case LoadWrapperState(states, fixed):
-                environments.load_learned(states, fixed=fixed)
+                environments.load_wrapper_states(states, fixed=fixed)
                 return Done()
             case SetArgs(args, kept):
                 try:
@@ -534,7 +534,7 @@ class _Server:
             episodes = call() or []
         except Crashed as crashed:
             episodes, crashes = list(crashed.episodes), crashed.crashes
-        recent = environments.recent_learned
+        recent = environments.recent_wrapper_states
         changed_states = None if recent is self._sent_states else recent
         self._sent_states = recent
         running = [environments.running(i) for i in range(environments.num_envs)]

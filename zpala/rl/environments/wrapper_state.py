@@ -28,7 +28,7 @@ from zpala.rl.environments.layers import is_pettingzoo
 
 # The state of one environment and its wrappers, as JSON. A key is the name of a class, followed by
 # the attribute for running statistics. Its list has one entry per object, the outermost first.
-Learned = dict[str, list[Any]]
+WrapperState = dict[str, list[Any]]
 
 _log = logging.getLogger(__name__)
 
@@ -40,13 +40,13 @@ _FIELDS_MAX = 300  # An object with more attributes or items than this is data, 
 _ASYNC_STATISTICS = ("obs_rms", "return_rms")
 
 
-def learned(env: Any) -> Learned:
+def read_wrapper_state(env: Any) -> WrapperState:
     """Returns the state of a single or vector environment and its wrappers. It may be empty.
 
     Raises:
         UnsupportedEnvironment: A ``state_dict()`` raised, or has a value that can't be saved.
     """
-    state: Learned = defaultdict(list)
+    state: WrapperState = defaultdict(list)
     for layer in _layers(env):
         if _has_state(layer):
             try:
@@ -62,7 +62,7 @@ def learned(env: Any) -> Learned:
     return dict(state)
 
 
-def load_learned(env: Any, state: Learned, *, fixed: bool = False) -> None:
+def load_wrapper_state(env: Any, state: WrapperState, *, fixed: bool = False) -> None:
     """Loads a saved ``state`` into ``env`` and its wrappers.
 
     A wrapper stays unchanged if ``state`` has no entry for it, or if the saved statistics have

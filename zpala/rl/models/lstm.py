@@ -6,7 +6,7 @@ import torch
 from torch import Tensor, nn
 
 # Sequences are only padded if that makes them at most this many times as large as the T * N steps.
-FILLING = 4
+PADDING_FACTOR_MAX = 4
 
 
 class LSTM(nn.Module):
@@ -69,7 +69,7 @@ class LSTM(nn.Module):
         position = torch.arange(steps * envs, device=x.device) - starts[sequence]
         longest = int(position.max()) + 1
         count = len(starts)
-        if longest * count > FILLING * steps * envs:
+        if longest * count > PADDING_FACTOR_MAX * steps * envs:
             return self._step_by_step(x, begins, states)
         padded = x.new_zeros((longest, count, x.shape[-1]))
         padded[position, sequence] = x.transpose(0, 1).flatten(0, 1)

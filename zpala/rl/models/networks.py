@@ -40,7 +40,7 @@ from zpala.rl.models.trunks import (
     linear,
     part_of,
 )
-from zpala.rl.models.user_network import OwnTrunk
+from zpala.rl.models.user_network import UserTrunk
 
 # The logit or value of a masked action. It is finite, because entropies and targets multiply it by
 # 0.
@@ -192,7 +192,7 @@ class Network(nn.Module, ABC):
         user_layers = {
             layer
             for trunk in self.modules()
-            if isinstance(trunk, OwnTrunk)
+            if isinstance(trunk, UserTrunk)
             for layer in trunk.modules()
         }
         for name, layer in self.named_modules():
@@ -202,7 +202,7 @@ class Network(nn.Module, ABC):
                 nn.init.zeros_(cast(Tensor, layer.bias))
         for module in self.modules():
             if isinstance(module, Trunk):
-                module.emphasise()
+                module.adjust_initial_weights()
             elif isinstance(module, LSTM | TwinMLP):
                 module.initialise(generator)
 
@@ -439,7 +439,7 @@ class TwinCritics(Network):
         x = self.inputs(observation)
         if isinstance(x, tuple):
             return x
-        if isinstance(self.trunk, ImageTrunk | OwnTrunk):
+        if isinstance(self.trunk, ImageTrunk | UserTrunk):
             return x.new_empty((len(x), 0), dtype=torch.float32), x
         return (as_numbers(x.flatten(1)),)
 
@@ -480,7 +480,7 @@ def build_network(
     Args:
         spec: The description of the environment's observations and actions.
         name: The name of the trunk. "auto" means nature_cnn for images and mlp otherwise. A name
-            with a colon is a user's network; see ``OwnTrunk``.
+            with a colon is a user's network; see ``UserTrunk``.
         hidden_sizes: The widths of an MLP's hidden layers.
         activation: The activation function of an MLP.
         channels_last: Whether image trunks use the channels-last memory layout.
@@ -531,7 +531,7 @@ def build_network(
 
     def new_trunk() -> Trunk:
         if is_user_network:
-            return OwnTrunk(name, args or {}, spec)
+            return UserTrunk(name, args or {}, spec)
         if not spec.parts:
             return trunk_for_array(spec.observation_shape)
         image_trunks = {part.name: trunk_for_array(part.shape) for part in images}

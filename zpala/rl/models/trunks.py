@@ -1,7 +1,7 @@
 """Trunks: the layers between an observation and the heads of a network.
 
 Initial weights are orthogonal with the gain sqrt 2, and biases are 0. A trunk can change them in
-``emphasise``.
+``adjust_initial_weights``.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class Trunk(nn.Module, ABC):
     def layers(self) -> str:
         """Returns a short description: the layer sizes, input first, and the activation."""
 
-    def emphasise(self) -> None:
+    def adjust_initial_weights(self) -> None:
         """Adjusts the initial weights after all have been drawn. By default it does nothing."""
 
 
@@ -179,7 +179,7 @@ class Convolutions(ImageTrunk):
         x = functional.relu(self._convolutions[-1](x).flatten(1), inplace=True)
         return functional.relu(self.hidden(x), inplace=True)
 
-    def emphasise(self) -> None:
+    def adjust_initial_weights(self) -> None:
         if self.contrast:
             layers: list[nn.Conv2d | nn.Linear] = [*self._convolutions, self.hidden]
             for layer in layers:
@@ -291,7 +291,7 @@ class ImpalaResNet(ImageTrunk):
             height, width = (height + 1) // 2, (width + 1) // 2
         self.hidden = Linear(self._channels[-1] * height * width, self.size, dtype=torch.float32)
 
-    def emphasise(self) -> None:
+    def adjust_initial_weights(self) -> None:
         stages = [module for module in self.stages if isinstance(module, Stage)]
         blocks = [block for stage in stages for block in (stage.block1, stage.block2)]
         for stage in stages:

@@ -32,7 +32,7 @@ from zpala.system.user_code.imports import load, raised_at
 _BATCH = 3  # The number of random observations with which a module is checked.
 
 
-class OwnTrunk(Trunk):
+class UserTrunk(Trunk):
     """A trunk that consists of the user's module. It is checked with random observations.
 
     Args:
