@@ -25,7 +25,7 @@ from zpala.results.video import record_video
 from zpala.runs.checkpoints import result_path
 from zpala.runs.directory import node_directories
 from zpala.runs.metrics_log import read_rows
-from zpala.runs.trained_models import trained
+from zpala.runs.trained_models import load_trained
 from zpala.system.paths import user_path
 from zpala.system.user_code.files import forget_edited_files, stop_import
 
@@ -583,7 +583,9 @@ def load_policy(
         action = policy(observation)
         ```
     """
-    agent = trained(Path(run), node, checkpoint, _overrides(env, algorithm, network), trust=trust)
+    agent = load_trained(
+        Path(run), node, checkpoint, _overrides(env, algorithm, network), trust=trust
+    )
     return Policy(agent, stochastic=stochastic, seed=index(seed))
 
 

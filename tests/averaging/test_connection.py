@@ -22,7 +22,7 @@ from zpala.gossip.arguments import Cluster, Goal, History
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.gossip.schema import Schema
 from zpala.gossip.settings import DRAIN_DISTANCE, GossipSettings
-from zpala.network.binding import claim_line, free_ports
+from zpala.network.binding import claim_rank, free_ports
 from zpala.network.topology_files import load_topology
 from zpala.system.threads import Supervisor
 
@@ -52,7 +52,7 @@ class Node:
 
     def run(self) -> Connection:
         torch.set_flush_denormal(True)
-        claim = claim_line(self.hosts, name=self.hosts.hosts[self.rank].name)
+        claim = claim_rank(self.hosts, name=self.hosts.hosts[self.rank].name)
         made = Connection(
             claim,
             Cluster(self.hosts, load_topology("full", len(self.hosts)), self.settings, {"seed": "1", **self.agreement}),
@@ -194,7 +194,7 @@ class Publisher:
     def __init__(self) -> None:
         self.now = 100.0
         hosts = host_list(1)
-        claim = claim_line(hosts)
+        claim = claim_rank(hosts)
         self.port = Connection(
             claim,
             Cluster(hosts, load_topology("full", 1), GossipSettings(), agreement={}),

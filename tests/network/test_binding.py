@@ -13,7 +13,7 @@ import pytest
 from zpala.errors import ConfigError, NetworkError, SecurityError
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.network import sockets
-from zpala.network.binding import Claim, Machine, claim_line, is_own_address
+from zpala.network.binding import Claim, Machine, claim_rank, is_own_address
 from zpala.network.keys import SecretKey, new_key
 
 OTHER = "203.0.113.77"  # TEST-NET-3: nobody's address
@@ -56,7 +56,7 @@ def claim() -> Iterator[Claimer]:
     made: list[Claim] = []
 
     def claimer(*arguments: object, **options: object) -> Claim:
-        made.append(claim_line(*arguments, **options))  # type: ignore[arg-type]
+        made.append(claim_rank(*arguments, **options))  # type: ignore[arg-type]
         return made[-1]
 
     yield claimer
@@ -109,11 +109,11 @@ def test_processes_that_start_at_the_same_instant_take_different_lines(local: Ho
     program = (
         "import sys\n"
         "from zpala.gossip.hosts import parse_hosts\n"
-        "from zpala.network.binding import claim_line\n"
+        "from zpala.network.binding import claim_rank\n"
         "hosts = parse_hosts(sys.argv[1], 'hosts.txt')\n"
         "print('ready', flush=True)\n"
         "for _ in sys.stdin:\n"
-        "    claim = claim_line(hosts)\n"
+        "    claim = claim_rank(hosts)\n"
         "    print(claim.rank, flush=True)\n"
         "    sys.stdin.readline()\n"
         "    claim.close()\n"
@@ -149,8 +149,8 @@ def test_a_process_that_is_killed_gives_its_line_back(claim: Claimer, local: Hos
     program = (
         "import sys\n"
         "from zpala.gossip.hosts import parse_hosts\n"
-        "from zpala.network.binding import claim_line\n"
-        "claim = claim_line(parse_hosts(sys.argv[1], 'hosts.txt'))\n"
+        "from zpala.network.binding import claim_rank\n"
+        "claim = claim_rank(parse_hosts(sys.argv[1], 'hosts.txt'))\n"
         "print(claim.rank, flush=True)\n"
         "sys.stdin.read()\n"
     )

@@ -12,7 +12,7 @@ from zpala.errors import ConfigError, NetworkError
 from zpala.gossip.hosts import parse_hosts
 from zpala.network import discovery as peers_module
 from zpala.network import dns as resolver
-from zpala.network.discovery import hosts_at_start, hosts_text, own_name, read_hosts
+from zpala.network.discovery import hosts_at_start, hosts_text, name_in_slurm_job, read_hosts
 
 
 def test_a_name_stands_for_its_addresses() -> None:
@@ -60,7 +60,7 @@ def test_a_node_waits_until_the_name_has_the_addresses_of_all(monkeypatch: pytes
     """A name server publishes the nodes one after the other, and may know old ones at first."""
     answers: list[tuple[str, ...]] = [(), ("10.0.0.2",), ("10.0.0.2",), ("10.0.0.2", "10.0.0.1", "10.0.0.9"), ("10.0.0.2", "10.0.0.1")]
     monkeypatch.setattr(resolver, "look_up_all", lambda names: {names[0]: answers.pop(0)})
-    monkeypatch.setattr(peers_module, "LOOK_S", 0.0)
+    monkeypatch.setattr(peers_module, "POLL_INTERVAL_S", 0.0)
     text, hosts = hosts_at_start(Path("dns:nodes:7"), 2, 60.0)
     assert text == "10.0.0.1:7\n10.0.0.2:7\n"
     assert len(hosts) == 2
@@ -102,8 +102,8 @@ def test_every_task_of_a_slurm_step_is_a_node(tmp_path: Path, monkeypatch: pytes
         ("n3", "m1:5670"),
         ("n4", "m2:5670"),
     ]
-    assert own_name(Path("slurm:5670"), task) == "m0:5672"
-    assert own_name(Path("slurm:"), task) == read_hosts(Path("slurm:"), task)[1][2].host_port
+    assert name_in_slurm_job(Path("slurm:5670"), task) == "m0:5672"
+    assert name_in_slurm_job(Path("slurm:"), task) == read_hosts(Path("slurm:"), task)[1][2].host_port
     ports = [{host.port for host in read_hosts(Path("slurm:"), {**task, "SLURM_JOB_ID": job})[1]} for job in ("7", "8")]
     assert not ports[0] & ports[1], "two jobs on one machine"
     with pytest.raises(ConfigError, match="Start it with srun"):

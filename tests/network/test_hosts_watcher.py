@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from zpala.gossip.hosts import parse_hosts
-from zpala.network.hosts_watcher import BYTES_MAX, Growth, HostsFile
+from zpala.network.hosts_watcher import BYTES_MAX, HostsChange, HostsFile
 from zpala.network.topology_files import load_topology
 
 TWO = "n0 10.0.0.1:5000\nn1 10.0.0.2:5000\n"
@@ -34,10 +34,10 @@ class Copy:
         self._time += 10**9
         os.utime(self.path, ns=(self._time, self._time))
 
-    def settled(self) -> Growth | None:
+    def settled(self) -> HostsChange | None:
         """What comes of the file, which nobody writes any more."""
-        assert self.file.look() is None, "the first look at a change only notes it"
-        return self.file.look()
+        assert self.file.poll() is None, "the first look at a change only notes it"
+        return self.file.poll()
 
 
 @pytest.fixture
@@ -57,7 +57,7 @@ def test_a_longer_list_comes_with_its_topology_once(copy: Copy, text: str, caplo
     assert growth is not None
     assert [host.name for host in growth.hosts] == ["n0", "n1", "n2"]
     assert growth.topology.neighbours(0) == {1, 2}
-    assert copy.file.look() is None
+    assert copy.file.poll() is None
     assert f"{copy.path}: 3 nodes instead of 2; new: n2" in caplog.messages
     copy.write(text + "\n# nothing else\n")
     assert copy.settled() is None
@@ -66,8 +66,8 @@ def test_a_longer_list_comes_with_its_topology_once(copy: Copy, text: str, caplo
 def test_a_file_that_is_still_being_written_is_not_read(copy: Copy) -> None:
     for text in (TWO[:30], TWO + "n2 10.0.0.3:50", THREE, THREE + "n3 10.0.0.4:5000\n"):
         copy.write(text)
-        assert copy.file.look() is None
-    growth = copy.file.look()
+        assert copy.file.poll() is None
+    growth = copy.file.poll()
     assert growth is not None
     assert len(growth.hosts) == 4
 
@@ -91,7 +91,7 @@ def test_an_invalid_file_is_logged_once_and_ignored_until_it_is_corrected(
     for _ in range(2):
         copy.write(bad)
         assert copy.settled() is None
-        assert copy.file.look() is None
+        assert copy.file.poll() is None
     (text,) = warnings(caplog)
     assert said in text
     assert str(copy.path) in text
@@ -106,10 +106,10 @@ def test_an_invalid_file_is_logged_once_and_ignored_until_it_is_corrected(
 def test_a_file_that_is_away_for_a_while(copy: Copy, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as stale:  # another machine has replaced it, on NFS
         stale.setattr(os, "fstat", Mock(side_effect=OSError(errno.ESTALE, "Stale file handle")))
-        assert copy.file.look() is None
+        assert copy.file.poll() is None
     copy.path.unlink()
     assert copy.settled() is None
-    assert copy.file.look() is None
+    assert copy.file.poll() is None
     (text,) = warnings(caplog)
     assert "can't read hosts.txt (No such file or directory)" in text
     copy.write(THREE)

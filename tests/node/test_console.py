@@ -12,7 +12,7 @@ import pytest
 from zpala.gossip.messages import EndReason
 from zpala.node.console import Console
 from zpala.node.shutdown import log_error
-from zpala.system.global_state import own_settings_kept
+from zpala.system.global_state import preserve_global_state
 
 LOG = logging.getLogger("zpala.somewhere")
 
@@ -59,7 +59,7 @@ def test_a_constructor_that_silences_logging_does_not_silence_the_node(tmp_path:
     with Console() as console:
         console.log_to(tmp_path / "log.txt")
         LOG.info("before")
-        with own_settings_kept():
+        with preserve_global_state():
             silence_logging(monkeypatch)
         LOG.info("after")
         assert not logging.getLogger("simulator").isEnabledFor(logging.ERROR)
@@ -83,7 +83,7 @@ def test_as_a_library_zpala_obeys_the_settings_of_logging(monkeypatch: pytest.Mo
     with Console():
         assert len(logger.handlers) == len(before[0]) + 1
     assert (list(logger.handlers), logger.propagate) == before
-    with own_settings_kept():
+    with preserve_global_state():
         monkeypatch.setattr(LOG, "disabled", True)
     assert LOG.disabled
 

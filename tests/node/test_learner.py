@@ -20,7 +20,7 @@ from zpala.errors import Interrupted
 from zpala.gossip import state_transfer
 from zpala.gossip.arguments import Cluster, Goal, History
 from zpala.gossip.hosts import HostList, parse_hosts
-from zpala.network.binding import claim_line, free_ports
+from zpala.network.binding import claim_rank, free_ports
 from zpala.network.topology_files import load_topology
 from zpala.node.actor import stop_actors
 from zpala.node.build import build_actors, build_collector, build_parts
@@ -67,7 +67,7 @@ class Node:
         report = Report(1, 0.0, time.monotonic())
         collector = build_collector(self.config, spec, self.algorithm, report)
         supervisor = Supervisor()
-        claim = claim_line(self.hosts, name=self.hosts.hosts[self.rank].name)
+        claim = claim_rank(self.hosts, name=self.hosts.hosts[self.rank].name)
 
         def interrupted() -> bool:
             return all(event.is_set() for event in self.over) or time.monotonic() > deadline

@@ -31,7 +31,7 @@ from zpala.rl.models.networks import build_network
 from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, Content, load_checkpoint
 from zpala.runs.directory import create_node_directory, node_directories
 from zpala.runs.record import add_revision, make_record
-from zpala.runs.trained_models import load_agents, mean_parameters, record_of, trained
+from zpala.runs.trained_models import load_agents, load_trained, mean_parameters, record_of
 from zpala.runs.trust import note_as_trusted
 
 LENGTHS = "tests.results.test_evaluate:Lengths"
@@ -126,9 +126,9 @@ def test_a_node_that_was_killed_costs_only_its_own_games(run: Path) -> None:
     assert str(killed.path) in reason
     assert f"missing: {reason}" in evaluation.table()
     assert [score.node for score in evaluate_runs([run], episodes=1, node="n1").scores] == ["n1"]
-    assert trained(run)[1].keys() == parameters_of(config, 0).keys(), "load_policy, video and export use the others, too"
+    assert load_trained(run)[1].keys() == parameters_of(config, 0).keys(), "load_policy, video and export use the others, too"
     with pytest.raises(RunDirectoryError, match="no such checkpoint"):
-        trained(run / "nodes/n0/checkpoints/000001")
+        load_trained(run / "nodes/n0/checkpoints/000001")
     with pytest.raises(RunDirectoryError, match=r"gpu1_5670.*no checkpoint yet"):
         evaluate_runs([run], episodes=1, node="gpu1:5670")
 
@@ -142,7 +142,7 @@ def test_a_run_a_node_and_a_checkpoint_can_be_named_in_many_ways(run: Path, tmp_
     for nodes, names in ways.items():
         for name in names:
             assert tuple(score.node for score in evaluate_runs([run / name], episodes=1).scores) == nodes
-            model = trained(run / name)[1]
+            model = load_trained(run / name)[1]
             expected = parameters_of(configure(), 1)["policy.weight"]
             assert np.array_equal(model["policy.weight"], expected) == (nodes == ("n1",))
     for name, words in (("nodes/n7", "there is no such node. The run has n0, n1"), ("nodes/n1", "there is no node 'n0'. Its nodes are n1")):
@@ -152,9 +152,9 @@ def test_a_run_a_node_and_a_checkpoint_can_be_named_in_many_ways(run: Path, tmp_
 
 def test_weights_of_an_earlier_zpala_can_be_read(run: Path) -> None:
     """A new run has settings of its own."""
-    change_record(run, settings={**trained(run).record.settings, "network.former": 1})
+    change_record(run, settings={**load_trained(run).record.settings, "network.former": 1})
     with pytest.raises(ConfigError, match="former"):
-        trained(run)
+        load_trained(run)
     assert weights(run).parameters.keys() == parameters_of(configure(), 0).keys()
     with pytest.raises(ConfigError, match=r"run.init_from = .*there is no such run on this machine"):
         weights(run / "absent")
@@ -195,7 +195,7 @@ def test_nodes_whose_files_are_elsewhere_are_named(run: Path, caplog: pytest.Log
     (run / "hosts.txt").write_text("n0 10.0.0.1:5670\nn1 10.0.0.2:5670\nfar 10.0.0.3:5670\n", encoding="utf-8")
     (reason,) = evaluate_runs([run], episodes=1).missing
     assert " far" in reason
-    for read in (trained, weights):
+    for read in (load_trained, weights):
         caplog.clear()
         read(run)
         assert reason in caplog.text
@@ -396,10 +396,10 @@ def test_the_mean_and_the_distance_by_hand(tmp_path: Path) -> None:
 
 def test_no_other_checkpoint_stands_in_for_the_best_model(run: Path) -> None:
     with pytest.raises(ConfigError, match="--eval-every"):
-        trained(run, checkpoint="best")
+        load_trained(run, checkpoint="best")
     (run / "hosts.txt").write_text("chief gpu0:5670\nn0 gpu1:5670\nn1 gpu2:5670\n")
     with pytest.raises(ConfigError, match="chief"):
-        trained(run / "best")
+        load_trained(run / "best")
 
 
 def test_the_best_model_is_found_on_any_node_and_plays_elsewhere(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -413,16 +413,16 @@ def test_the_best_model_is_found_on_any_node_and_plays_elsewhere(tmp_path: Path,
     folder.keep_as_best(model)
     evaluation = evaluate_runs([run], episodes=2, checkpoint="best", overrides={"environment.args.sutton_barto_reward": True})
     assert [(score.node, score.mean) for score in evaluation.scores] == [("n1", -1.0)]
-    np.testing.assert_equal(trained(run, checkpoint="best")[1], parameters_of(config, 7))
-    np.testing.assert_equal(trained(run / "best")[1], parameters_of(config, 7))
+    np.testing.assert_equal(load_trained(run, checkpoint="best")[1], parameters_of(config, 7))
+    np.testing.assert_equal(load_trained(run / "best")[1], parameters_of(config, 7))
     np.testing.assert_equal(weights(run / "best").parameters, parameters_of(config, 7))
     with pytest.raises(ConfigError, match=r"--node n0: .*n1"):
-        trained(run, node="n0", checkpoint="best")
+        load_trained(run, node="n0", checkpoint="best")
     with pytest.raises(ConfigError, match="--checkpoint final"):
-        trained(run / "best", checkpoint="final")
+        load_trained(run / "best", checkpoint="final")
     assert not caplog.messages
     (run / "hosts.txt").write_text("".join(f"n{rank} gpu{rank}:5670\n" for rank in range(4)))
-    trained(run / "best")
+    load_trained(run / "best")
     assert "n3" in caplog.text, "its files are on another machine"
     assert len(evaluate_runs([run], episodes=1, checkpoint="final").scores) == 4
     with pytest.raises(ConfigError, match=r"no checkpoint 'worst'\. It has best, final"):

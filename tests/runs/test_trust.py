@@ -24,7 +24,7 @@ from zpala.results.agent import specification_here
 from zpala.runs import trust
 from zpala.runs.checkpoints import Checkpoint
 from zpala.runs.record import SourceFile, make_record
-from zpala.runs.trained_models import trained
+from zpala.runs.trained_models import load_trained
 from zpala.runs.trust import settings_for_resuming
 from zpala.system.user_code.objects import name_of
 
@@ -65,7 +65,7 @@ def forget_notes() -> None:
 
 def sent(settings: dict[str, object]) -> Path:
     run = untrained(Path("run"))
-    change_record(run, settings={**trained(run).record.settings, **settings})
+    change_record(run, settings={**load_trained(run).record.settings, **settings})
     return run
 
 
@@ -126,7 +126,7 @@ def test_a_program_without_a_folder_for_notes_trusts_its_own_run() -> None:
 def test_a_replaced_pickle_needs_trust() -> None:
     name = name_of(lambda progress: 0.1)
     run = untrained(Path("run"), algorithm__lr=name)
-    assert list(trained(run).record.objects) == [name]
+    assert list(load_trained(run).record.objects) == [name]
     change_record(run, objects={name: b64encode(pickle.dumps(print)).decode()})
     with pytest.raises(RunDirectoryError, match="--trust"):
         zpala.load_policy(run)
@@ -138,7 +138,7 @@ def test_the_recorded_copy_of_a_missing_file_runs_unless_it_was_replaced(tmp_pat
     file.write_text(SOURCE)
     run = untrained(Path("run"), environment__id=f"{file}:make")
     shutil.rmtree(file.parent)
-    copy = trained(run).config.environment.id.removesuffix(":make")
+    copy = load_trained(run).config.environment.id.removesuffix(":make")
     assert Path(copy).read_text() == SOURCE
     assert str(file) in caplog.text
     zpala.load_policy(run)

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from zpala.system import memory
-from zpala.system.memory import LOOK_S, MemoryLimit, available_bytes, free_bytes, used_bytes
+from zpala.system.memory import POLL_INTERVAL_S, MemoryLimit, available_bytes, free_bytes, used_bytes
 
 TOTAL = available_bytes(Path("/nowhere"))
 
@@ -46,7 +46,7 @@ def test_a_process_that_grows_is_warned_of_once_and_then_is_too_big(
     used = [100, 170, 180, 201, 0]
     monkeypatch.setattr(memory, "used_bytes", lambda: 10**6 * used.pop(0))
     limit = MemoryLimit(200, available=1)
-    assert [limit.exceeded(look * LOOK_S) for look in range(5)] == [False, False, False, True, True]
+    assert [limit.exceeded(look * POLL_INTERVAL_S) for look in range(5)] == [False, False, False, True, True]
     assert caplog.messages == [
         "this node's memory is 170 MB; its limit is 200 MB (node.max_memory_mb): above the limit it saves a checkpoint and stops",
         "this node's memory is 201 MB; its limit is 200 MB (node.max_memory_mb)",  # nothing else is logged while environments start

@@ -9,7 +9,7 @@ import pytest
 from rich import box
 from rich.table import Table
 
-from zpala.system.tables_and_progress import console_for, progress, text_of
+from zpala.system.tables_and_progress import console_for, progress, render_table
 
 
 class Stream(io.StringIO):
@@ -44,7 +44,7 @@ def test_a_table_fits_the_terminal_and_cuts_nothing(columns: int, lines: int, mo
     monkeypatch.setattr(sys, "stdout", Stream(True))
     table = Table("agent", "mean return of all", "distance from mean", box=box.SIMPLE_HEAD, pad_edge=False)
     table.add_row("n0", "1,234,567.8", "2.44e-05")
-    text = text_of(table)
+    text = render_table(table)
     assert len(text.splitlines()) == lines
     assert "…" not in text
     assert max(map(len, text.splitlines())) <= columns
@@ -57,7 +57,7 @@ def test_a_notebook_gets_plain_text(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "stdout", stream)
     table = Table("agent")
     table.add_row("n0")
-    assert "n0" in text_of(table)
+    assert "n0" in render_table(table)
     console = console_for(stream)
     console.print("[red]n1", style="bold")
     assert stream.getvalue() == "[red]n1\n"

@@ -102,8 +102,8 @@ def test_text_of_a_windows_editor(tmp_path: Path, encoding: str) -> None:
     assert [host.name for host in hosts] == ["a"]
     watched = HostsFile(hosts_txt, hosts, load_topology("full", 1))
     save("hosts.txt", "a 127.0.0.1:5670\nb 127.0.0.1:5671\n")
-    assert watched.look() is None
-    growth = watched.look()
+    assert watched.poll() is None
+    growth = watched.poll()
     assert growth is not None
     assert [host.name for host in growth.hosts] == ["a", "b"]
     key = new_key(tmp_path, "n0")

@@ -39,7 +39,7 @@ from zpala.gossip.protocol import Protocol
 from zpala.gossip.rounds import Rounds
 from zpala.gossip.schema import Schema
 from zpala.network.binding import Claim
-from zpala.network.hosts_watcher import LOOK_S, HostsFile
+from zpala.network.hosts_watcher import POLL_INTERVAL_S, HostsFile
 from zpala.network.proxy import Proxy
 from zpala.network.sockets import DEAD_LINK_S
 from zpala.system.threads import Supervisor, Worker
@@ -613,6 +613,6 @@ class Connection:
     def _watch_hosts(self, worker: Worker) -> None:
         """Passes new hosts to the proxy. It has its own thread, because a file system may hang."""
         worker.ready()
-        while not worker.stopping.wait(LOOK_S):
-            if self._hosts_file is not None and (grown := self._hosts_file.look()) is not None:
+        while not worker.stopping.wait(POLL_INTERVAL_S):
+            if self._hosts_file is not None and (grown := self._hosts_file.poll()) is not None:
                 self.proxy.change_hosts(*grown)

@@ -34,8 +34,8 @@ from zpala.gossip.codec import shortened
 from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.schema import Schema
 from zpala.gossip.settings import GossipSettings
-from zpala.network.binding import Claim, claim_line
-from zpala.network.discovery import hosts_at_start, is_file, own_name
+from zpala.network.binding import Claim, claim_rank
+from zpala.network.discovery import hosts_at_start, is_file, name_in_slurm_job
 from zpala.network.keys import secret_keys
 from zpala.network.topology_files import load_topology
 from zpala.system.paths import user_path
@@ -325,9 +325,9 @@ def _claim(
             key_path = user_path(key) if hosts.keyed and key is not None else None
             keys = secret_keys(key_path) if hosts.keyed else ()
             claimed_before = [_claimed_hosts[peers_key].name] if peers_key in _claimed_hosts else []
-            claim = claim_line(
+            claim = claim_rank(
                 hosts,
-                name=name or own_name(path),
+                name=name or name_in_slurm_job(path),
                 insecure=insecure,
                 keys=keys,
                 resumed=claimed_before,

@@ -34,7 +34,7 @@ from zpala.runs.directory import node_path
 from zpala.runs.metrics_log import format_return
 from zpala.runs.node_state import ProcessFacts, State, read_process_facts
 from zpala.system.stdio import own_stdout, print_result
-from zpala.system.tables_and_progress import text_of
+from zpala.system.tables_and_progress import render_table
 
 WATCH_S = 2.0
 
@@ -265,7 +265,7 @@ def as_text(reports: Sequence[NodeReport]) -> str:
         for report in reports
         if report.advice
     ]
-    return "\n".join([text_of(table), "", *advice] if advice else [text_of(table)])
+    return "\n".join([render_table(table), "", *advice] if advice else [render_table(table)])
 
 
 def _remaining_peers(status: Status) -> list[PeerStatus]:

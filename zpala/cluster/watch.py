@@ -27,7 +27,7 @@ from zpala.runs.log_file import parse_log_line
 from zpala.runs.node_state import State
 from zpala.system.child_process import ChildProcess
 from zpala.system.line_buffer import PIPE_BYTES, ProcessOutput
-from zpala.system.signals import SAME_SIGNAL_S, ending_signals, signal_name, status_after
+from zpala.system.signals import SAME_SIGNAL_S, ending_signals, exit_status_after, signal_name
 
 TICK_S = 0.25
 RESTARTS_MAX = 3  # number of restarts of one node within ``RESTARTS_S``
@@ -121,7 +121,7 @@ class Watch:
             if self._is_leaving():
                 self.complete = False
                 self._display.leave()
-                return status_after(self._received[0])
+                return exit_status_after(self._received[0])
             self._show_output()
             for node in self._running():
                 if node.process.poll() is not None:
@@ -261,7 +261,7 @@ class Watch:
     def _explain(self, node: WatchedNode, exit_code: int) -> int:
         """Shows why a node has ended, unless it has obeyed a signal. Returns its exit status."""
         in_order = exit_code in _IN_ORDER and node.state.reason is not None
-        obeyed = bool(self._received) and exit_code == status_after(self._received[0])
+        obeyed = bool(self._received) and exit_code == exit_status_after(self._received[0])
         if in_order or obeyed or node.killed:
             return exit_code
         self._show_stderr(node, node.output.last_hidden())
@@ -341,7 +341,7 @@ class Watch:
         status = self._status
         stopped_by = None
         if self._received and (status or not self._finished):
-            status = status_after(self._received[0])
+            status = exit_status_after(self._received[0])
             stopped_by = signal_name(self._received[0])
         elif {node.state.exit_code for node in self._nodes} - {KILLED} == {ExitCode.STOPPED}:
             status = ExitCode.STOPPED

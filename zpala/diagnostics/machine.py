@@ -16,7 +16,7 @@ from rich.table import Table
 from zpala.diagnostics.environment_list import listing
 from zpala.system.cgroups import available_cores, cpu_quota
 from zpala.system.memory import available_bytes
-from zpala.system.tables_and_progress import text_of
+from zpala.system.tables_and_progress import render_table
 from zpala.version import __version__
 
 FILES_MIN = 4096
@@ -76,7 +76,7 @@ def as_text(findings: list[Finding]) -> str:
     table = Table("this machine", "", "advice", box=box.SIMPLE_HEAD, pad_edge=False)
     for finding in findings:
         table.add_row(*finding)
-    return text_of(table)
+    return render_table(table)
 
 
 def as_json(findings: list[Finding]) -> str:

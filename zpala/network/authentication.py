@@ -77,7 +77,7 @@ class Gatekeeper:
                     continue
                 self._rejections.handshakes_failed += 1
                 if event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
-                    explanation = reason(value, self._keyed)
+                    explanation = explain_failure(value, self._keyed)
                     self._rejections.log(f"a connection to this node was rejected: {explanation}")
 
     def close(self) -> None:
@@ -115,7 +115,7 @@ def failed_handshakes(monitor: sockets.Socket) -> Iterator[tuple[int, int]]:
         yield int(event["event"]), int(event["value"])
 
 
-def reason(value: int, keyed: bool) -> str:
+def explain_failure(value: int, keyed: bool) -> str:
     """Returns a message that explains why a handshake failed.
 
     Args:

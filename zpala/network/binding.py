@@ -85,7 +85,7 @@ class Machine:
         }
 
 
-def claim_line(
+def claim_rank(
     hosts: HostList,
     *,
     name: str | None = None,

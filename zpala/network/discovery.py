@@ -21,7 +21,7 @@ DNS = "dns:"
 SLURM = "slurm:"
 SLURM_PORTS = range(20_000, 32_000)  # below the ports that the kernel gives to outgoing connections
 TASKS_PER_MACHINE = 16  # distance between the first ports of two jobs that share a machine
-LOOK_S = 1.0  # interval between two DNS queries
+POLL_INTERVAL_S = 1.0  # interval between two DNS queries
 
 _log = logging.getLogger(__name__)
 
@@ -40,9 +40,9 @@ def read_hosts(peers: Path, environ: Mapping[str, str] = os.environ) -> tuple[st
         ConfigError: The file, DNS name or job can't be read, or a line is invalid.
     """
     if str(peers).startswith(DNS):
-        text = hosts_of_name(str(peers))
+        text = hosts_from_dns(str(peers))
     elif str(peers).startswith(SLURM):
-        text = hosts_of_job(str(peers), environ)
+        text = hosts_from_slurm(str(peers), environ)
     else:
         try:
             text = decode_text(peers.read_bytes())
@@ -97,10 +97,10 @@ def hosts_at_start(
         if count != previous_count:
             _log.warning("waiting for the other nodes, at most %g s: %s", limit_s, state)
         previous_count = count
-        time.sleep(LOOK_S)
+        time.sleep(POLL_INTERVAL_S)
 
 
-def own_name(peers: Path, environ: Mapping[str, str] = os.environ) -> str | None:
+def name_in_slurm_job(peers: Path, environ: Mapping[str, str] = os.environ) -> str | None:
     """Returns this node's host:port in a Slurm job, or None if its address has to identify it.
 
     Call ``read_hosts`` first, which checks that the process is a task of a job.
@@ -112,7 +112,7 @@ def own_name(peers: Path, environ: Mapping[str, str] = os.environ) -> str | None
     return f"{machine}:{port}"
 
 
-def hosts_of_name(peers: str) -> str:
+def hosts_from_dns(peers: str) -> str:
     """Returns a hosts.txt with a line for each current address of the NAME in ``dns:NAME:PORT``.
 
     The order is the same on every machine. IPv6 addresses count only if there is no IPv4 address,
@@ -153,7 +153,7 @@ def hosts_text(addresses: Collection[str], port: int) -> str:
     return "".join(f"{address}:{port}\n" for address in chosen)
 
 
-def hosts_of_job(peers: str, environ: Mapping[str, str]) -> str:
+def hosts_from_slurm(peers: str, environ: Mapping[str, str]) -> str:
     """Returns a hosts.txt with a line for every task of this process's Slurm job step.
 
     ``slurm:PORT`` sets the port of the first task of every machine. Otherwise the port follows from

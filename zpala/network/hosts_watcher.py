@@ -13,7 +13,7 @@ from zpala.gossip.topology import Topology
 from zpala.network.topology_files import load_topology
 from zpala.system.paths import decode_text
 
-LOOK_S: Final = 1.0  # interval between two checks of the file
+POLL_INTERVAL_S: Final = 1.0  # interval between two checks of the file
 BYTES_MAX: Final = 32 * 2**20  # more than the longest hosts.txt
 NAMES_SHOWN: Final = 8
 
@@ -22,7 +22,7 @@ _Stamp = tuple[int, int, int]  # mtime in nanoseconds, size, inode
 _log = logging.getLogger(__name__)
 
 
-class Growth(NamedTuple):
+class HostsChange(NamedTuple):
     """The new list of nodes, and the graph over it."""
 
     hosts: HostList
@@ -46,7 +46,7 @@ class HostsFile:
         self._parsed_stamps: list[_Stamp | None] | None = None  # from the last time it was read
         self._problem = ""
 
-    def look(self) -> Growth | None:
+    def poll(self) -> HostsChange | None:
         """Checks the file, and returns the new nodes and topology if they have changed.
 
         The file must stay the same between two calls, so that a half-written file is not read.
@@ -55,10 +55,10 @@ class HostsFile:
         self._last_stamps = self._stamps()
         if self._last_stamps != previous_stamps or self._last_stamps == self._parsed_stamps:
             return None
-        growth = None
+        change = None
         problem = ""
         try:
-            growth = self._parse()
+            change = self._parse()
         except OSError as error:
             problem = f"{self._path}: can't read hosts.txt ({error.strerror}); restore it"
         except UnicodeDecodeError:
@@ -75,16 +75,16 @@ class HostsFile:
                 len(self._hosts),
             )
         self._problem = problem
-        if growth is not None:
-            self._log_changes(growth.hosts)
-            self._hosts, self._topology = growth
-        return growth
+        if change is not None:
+            self._log_changes(change.hosts)
+            self._hosts, self._topology = change
+        return change
 
     def _stamps(self) -> list[_Stamp | None]:
         """Returns the stamps of hosts.txt and the topology file, which may change together."""
         return [_stamp(self._path), _stamp(Path(self._topology.source))]
 
-    def _parse(self) -> Growth | None:
+    def _parse(self) -> HostsChange | None:
         """Reads the file, and returns the new nodes and topology, or None if nothing differs.
 
         Raises:
@@ -108,8 +108,8 @@ class HostsFile:
         if new_nodes == old_nodes:
             return None
         if len(hosts) == len(self._hosts):
-            return Growth(hosts, self._topology)
-        return Growth(hosts, load_topology(self._topology.source, len(hosts)))
+            return HostsChange(hosts, self._topology)
+        return HostsChange(hosts, load_topology(self._topology.source, len(hosts)))
 
     def _log_changes(self, hosts: HostList) -> None:
         before = len(self._hosts)

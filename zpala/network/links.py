@@ -21,13 +21,15 @@ import zmq
 
 from zpala.gossip.hosts import HostList
 from zpala.network import sockets
-from zpala.network.authentication import Rejections, failed_handshakes, reason
+from zpala.network.authentication import Rejections, explain_failure, failed_handshakes
 from zpala.network.dns import look_up
 from zpala.network.keys import SecretKey
 
 REDIAL_S: Final = 5.0
 REDIAL_MAX_S: Final = 60.0
-BROKEN_OFF_MAX: Final = 5  # failed handshakes in a row before a warning; a starting peer has fewer
+FAILED_HANDSHAKES_MAX: Final = (
+    5  # failed handshakes in a row before a warning; a starting peer has fewer
+)
 
 
 class _Route(NamedTuple):
@@ -221,12 +223,12 @@ class Links:
                 f"because its hosts.txt doesn't contain this node's key {key}"
             )
         elif event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
-            explanation = reason(value, keyed=self._own_key is not None)
+            explanation = explain_failure(value, keyed=self._own_key is not None)
             self._rejections.log(f"connection to {peer} failed: {explanation}")
         elif value != errno.EAGAIN:
             # EAGAIN is a timeout, which is normal: a starting node listens before it answers.
             link.failed_handshakes += 1
-            if link.failed_handshakes == BROKEN_OFF_MAX:
+            if link.failed_handshakes == FAILED_HANDSHAKES_MAX:
                 self._rejections.log(
                     f"every handshake with {peer} fails. Check the key on its line of hosts.txt"
                 )

@@ -18,7 +18,7 @@ from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.membership import Phase
 from zpala.gossip.messages import Query, Reject, Status, Stop
 from zpala.network import sockets
-from zpala.network.authentication import failed_handshakes, reason
+from zpala.network.authentication import explain_failure, failed_handshakes
 from zpala.network.dns import look_up
 from zpala.network.keys import SecretKey
 
@@ -190,7 +190,9 @@ def _converse(
                     advice = "its copy of hosts.txt doesn't contain this machine's public key"
                     return Answer(host, problem=NoAnswer.KEY_REJECTED, advice=advice)
                 if event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
-                    return Answer(host, problem=NoAnswer.KEY_MISMATCH, advice=reason(value, keyed))
+                    return Answer(
+                        host, problem=NoAnswer.KEY_MISMATCH, advice=explain_failure(value, keyed)
+                    )
                 # EAGAIN is a timeout, which is normal: a starting node listens before it answers.
                 if asked_at is None and keyed and value != errno.EAGAIN:
                     advice = "its key is not that of its line in hosts.txt; check the line"

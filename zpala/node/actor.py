@@ -25,7 +25,7 @@ from zpala.rl.environments.workers import PATIENCE
 from zpala.rl.environments.wrapper_state import WrapperState
 from zpala.rl.rollout import Rollout
 from zpala.system.child_process import START_LIMIT_S
-from zpala.system.threads import LOOK_S, Supervisor, Worker
+from zpala.system.threads import POLL_INTERVAL_S, Supervisor, Worker
 
 SLOW_START_S = 10.0  # time between two log lines about environments that take long to start
 SMOOTHING = 0.1  # weight of a new duration in the mean
@@ -99,7 +99,7 @@ class Actor:
         self._supervisor = supervisor
         self._worker = Worker(name, self._run, supervisor, failure=EnvironmentFailed)
         self._address = f"inproc://actor-{next(_socket_numbers)}"
-        self.socket = sockets.thread_socket(self._address, bind=True, timeout_s=LOOK_S)
+        self.socket = sockets.thread_socket(self._address, bind=True, timeout_s=POLL_INTERVAL_S)
         # The episodes that ended in the last step. Access to them changes hands with the columns.
         self._episodes: list[Episode] = []
         self._wrapper_states = list(wrapper_states)  # The actor's thread updates this copy.
@@ -172,7 +172,7 @@ class Actor:
             now = time.monotonic()
             if calls == self._calls:
                 # A longer gap means that the process was paused, and that doesn't count.
-                waited_s += min(now - checked_at, 5 * LOOK_S)
+                waited_s += min(now - checked_at, 5 * POLL_INTERVAL_S)
             else:
                 waited_s = 0.0
             checked_at = now
@@ -259,7 +259,7 @@ class Actor:
         start, stop = self.columns.start, self.columns.stop
         first_environment = start // self._rollout.spec.agents
         environments = self._environments = self._make(self._count_call)
-        learner = sockets.thread_socket(self._address, bind=False, timeout_s=LOOK_S)
+        learner = sockets.thread_socket(self._address, bind=False, timeout_s=POLL_INTERVAL_S)
         try:
             if self._wrapper_states:
                 environments.load_wrapper_states(self._wrapper_states)

@@ -20,7 +20,7 @@ from zpala.errors import ConfigError, EnvironmentFailed, Error, ExitCode, Interr
 from zpala.gossip.messages import ARGUMENTS_MAX_BYTES
 from zpala.node.actor import Actor, set_args_of
 from zpala.rl.environments.wrapper_state import decoded, encoded
-from zpala.system.global_state import own_settings_kept
+from zpala.system.global_state import preserve_global_state
 from zpala.system.user_code.files import file_label
 from zpala.system.user_code.imports import load, parse_call, raised_at
 
@@ -119,7 +119,7 @@ class Callbacks:
         for text in calls:
             create = find_callback(text)
             try:
-                with own_settings_kept():
+                with preserve_global_state():
                     callback = create()
                 if not isinstance(callback, Callback):
                     raise TypeError(f"it returned {callback!r}. {_ADVICE}")

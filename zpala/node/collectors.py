@@ -19,7 +19,7 @@ from zpala.node.metrics import Report
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.rollout import Rollout
 from zpala.rl.step_queue import StepQueue
-from zpala.system.threads import LOOK_S
+from zpala.system.threads import POLL_INTERVAL_S
 
 # An optional optimiser step may delay an environment by this fraction of its mean step time.
 TOLERATED_DELAY = 0.05
@@ -190,7 +190,7 @@ class FirstReady(Collector):
         queue = self._queue
         report = self._report
         queue.resize(self.rollout, ends_early=is_due is not None)
-        poll_s = LOOK_S if is_due is None else ROUND_LOOK_S
+        poll_s = POLL_INTERVAL_S if is_due is None else ROUND_LOOK_S
         finished_cells = 0
         while not queue.is_full():
             if is_due is not None and is_due(queue.filled_steps()):

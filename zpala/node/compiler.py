@@ -36,7 +36,7 @@ from zpala.rl.registry import ALGORITHMS
 from zpala.system.cgroups import cpu_name
 from zpala.system.child_process import ChildProcess
 from zpala.system.memory import free_bytes
-from zpala.system.threads import LOOK_S
+from zpala.system.threads import POLL_INTERVAL_S
 
 CACHE_VARIABLE = "TORCHINDUCTOR_CACHE_DIR"
 LOOK_UP_AFTER_S = 5.0  # training time before a node looks for libraries in the cache
@@ -175,7 +175,7 @@ class Compiler(Executor):
             self._first_update = now, progress
         if now < self._next_check_at:
             return
-        self._next_check_at = now + LOOK_S
+        self._next_check_at = now + POLL_INTERVAL_S
         began, first_progress = self._first_update
         elapsed_s = now - began
         plain = [step for step in self._steps.values() if step.compiled is None]
@@ -238,7 +238,7 @@ class Compiler(Executor):
             if self._interrupted():
                 raise Interrupted
             self._advance(step, may_compile=True)
-            time.sleep(LOOK_S)
+            time.sleep(POLL_INTERVAL_S)
 
     def _advance(self, step: _Step, may_compile: bool) -> None:
         """Traces ``step``, starts or polls its job, and loads its library, all without waiting."""

@@ -16,8 +16,8 @@ from zpala.rl.environments.wrapper_state import WrapperState
 from zpala.rl.models.flat_parameters import matching
 from zpala.rl.models.networks import Network
 from zpala.rl.models.normalizer import STATISTICS
-from zpala.runs.checkpoints import names_best
-from zpala.runs.record import Record, refuse_other_parts, warn_of_changes
+from zpala.runs.checkpoints import refers_to_best
+from zpala.runs.record import Record, check_observation_parts, warn_of_changes
 from zpala.runs.trained_models import (
     load_with_warnings,
     mean_parameters,
@@ -51,7 +51,7 @@ class Weights:
             ConfigError: The new run takes the whole network, but has another kind of observation.
         """
         if not parts:
-            refuse_other_parts(self.record, now, f"run.init_from: {self.source}")
+            check_observation_parts(self.record, now, f"run.init_from: {self.source}")
         warn_of_changes(self.record, now, str(self.source))
 
     def chosen(self, network: Network, parts: Sequence[str]) -> dict[str, torch.Tensor]:
@@ -135,7 +135,7 @@ def modules_of(chosen: Collection[str], names: Sequence[str], depth: int = 1) ->
 
 def weights(run: Path) -> Weights:
     """Loads the weights of ``run`` for ``run.init_from``. Raises ConfigError if it has none."""
-    if not run.exists() and not names_best(run):
+    if not run.exists() and not refers_to_best(run):
         raise ConfigError(
             f"run.init_from = {run}: there is no such run on this machine. Copy it, or start this "
             "node without --init-from: one node that has the weights gives them to all others."

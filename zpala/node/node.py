@@ -34,7 +34,7 @@ from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.messages import EndReason
 from zpala.gossip.settings import DRAIN_S
 from zpala.gossip.topology import Topology
-from zpala.network.binding import Claim, Machine, claim_line
+from zpala.network.binding import Claim, Machine, claim_rank
 from zpala.network.keys import secret_keys
 from zpala.network.topology_files import load_topology
 from zpala.node.actor import (
@@ -719,7 +719,7 @@ def _claim(
     node = config.node
     keys = secret_keys(node.key) if hosts.keyed else ()
     try:
-        return claim_line(
+        return claim_rank(
             hosts,
             name=name,
             listen=node.listen,

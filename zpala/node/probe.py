@@ -34,7 +34,7 @@ from zpala.rl.environments.stepping import Environments, EnvironmentSpec
 from zpala.rl.environments.vector import VectorEnvironments
 from zpala.rl.rollout import Rollout
 from zpala.system.child_process import START_LIMIT_S, ChildProcess, has_children, start_fork_server
-from zpala.system.threads import LOOK_S, call_in_thread
+from zpala.system.threads import POLL_INTERVAL_S, call_in_thread
 from zpala.system.user_code.imports import describe, install_advice, raised_at
 
 # A slower start calls for workers: without them, a node's environments start one after the other.
@@ -347,7 +347,7 @@ def _messages(child: ChildProcess, limit_s: float) -> Iterator[object]:
         while time.monotonic() < deadline:
             # The child's own programs may keep the connection open after the child has ended.
             has_ended = child.poll() is not None
-            if child.connection.poll(LOOK_S):
+            if child.connection.poll(POLL_INTERVAL_S):
                 yield child.connection.recv()
                 deadline = time.monotonic() + limit_s
             elif has_ended:
@@ -366,7 +366,7 @@ def _probe_for_parent(parent: Connection, task: _Task) -> None:
     def alive() -> None:
         nonlocal sent_at
         # Messages are rare, because a full connection would delay the measured steps.
-        if time.monotonic() - sent_at > LOOK_S:
+        if time.monotonic() - sent_at > POLL_INTERVAL_S:
             sent_at = time.monotonic()
             parent.send(_Alive())
 

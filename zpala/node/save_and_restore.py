@@ -41,8 +41,8 @@ from zpala.runs.directory import Resume, node_path
 from zpala.runs.record import (
     Differences,
     Record,
+    check_observation_parts,
     describe_differences,
-    refuse_other_parts,
     warn_of_changes,
 )
 from zpala.runs.trained_models import record_of
@@ -255,7 +255,7 @@ def check_resumable(checkpoint: Checkpoint, record: Record, network: Network) ->
     Algorithm, optimiser, network and kind of observation must be the same.
     """
     trained = record_of(checkpoint)
-    refuse_other_parts(trained, record, str(checkpoint.path))
+    check_observation_parts(trained, record, str(checkpoint.path))
     for name in ("algorithm.name", "algorithm.optimizer"):
         before = file_label(trained.settings[name])
         now = file_label(record.settings[name])

@@ -16,7 +16,7 @@ import torch
 
 from zpala.errors import ConfigError, Error, ExitCode, Interrupted, RunDirectoryError
 from zpala.system.logging_guard import restore_loggers
-from zpala.system.signals import SAME_SIGNAL_S, ending_signals, signal_name, status_after
+from zpala.system.signals import SAME_SIGNAL_S, ending_signals, exit_status_after, signal_name
 
 PREPARATION_LIMIT_S = 3.0
 EXIT_LIMIT_S = 6.0
@@ -95,7 +95,7 @@ class Ending:
     @property
     def signal_status(self) -> int:
         """The exit status for the signal that was received, or 0 without one."""
-        return 0 if self.signal is None else status_after(self.signal)
+        return 0 if self.signal is None else exit_status_after(self.signal)
 
     def wait_for_signal(self, limit_s: float) -> bool:
         """Returns whether a signal has come, or comes within ``limit_s`` seconds.

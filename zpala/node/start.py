@@ -11,7 +11,7 @@ from pathlib import Path
 from zpala.config.sections import Config
 from zpala.errors import ConfigError
 from zpala.gossip.hosts import parse_hosts
-from zpala.network.discovery import SLURM, hosts_at_start, is_file, own_name
+from zpala.network.discovery import SLURM, hosts_at_start, is_file, name_in_slurm_job
 from zpala.network.keys import with_keys
 from zpala.network.topology_files import load_topology
 from zpala.node.console import FOLLOWED_VARIABLE
@@ -61,7 +61,7 @@ def start_node(
         from zpala.node.init_from import weights
 
         read_weights = partial(weights, config.run.init_from)
-    name = config.node.name or own_name(peers, environ)
+    name = config.node.name or name_in_slurm_job(peers, environ)
     # The path is absolute, because an environment may change the working directory.
     file = peers.absolute() if is_file(peers) else None
     return run_node(

@@ -22,7 +22,7 @@ from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import build_network
 from zpala.rl.registry import build_algorithm, find_algorithm
 from zpala.rl.rollout import Rollout
-from zpala.runs.record import Record, make_record, refuse_other_parts, warn_of_changes
+from zpala.runs.record import Record, check_observation_parts, make_record, warn_of_changes
 from zpala.runs.trained_models import Parameters
 
 
@@ -103,7 +103,7 @@ def compare_with_training(config: Config, spec: EnvironmentSpec, record: Record)
         ConfigError: The observation has other parts than in training.
     """
     current_record = make_record(config, spec)
-    refuse_other_parts(record, current_record, "the model")
+    check_observation_parts(record, current_record, "the model")
     warn_of_changes(record, current_record, "the model")
 
 

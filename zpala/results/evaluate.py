@@ -49,7 +49,7 @@ from zpala.runs.trained_models import (
 from zpala.runs.trust import settings_for_playing
 from zpala.system.cgroups import available_cores
 from zpala.system.global_state import torch_threads
-from zpala.system.tables_and_progress import METRICS_SHOWN, progress, text_of
+from zpala.system.tables_and_progress import METRICS_SHOWN, progress, render_table
 from zpala.system.user_code.files import file_label
 
 MEAN = "average"
@@ -176,7 +176,7 @@ class Evaluation:
                 f"{score.distance:.2e}",
             )
             table.add_row(*cells[:column_count])
-        lines = [text_of(table)]
+        lines = [render_table(table)]
         if hidden_metrics := metrics[METRICS_SHOWN:]:
             lines.append(f"--json also shows {', '.join(hidden_metrics)}")
         if self.warning:

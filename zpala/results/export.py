@@ -42,7 +42,7 @@ from zpala.rl.environments.stepping import MASK
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.models.networks import ILLEGAL, ActionValues, ActorCritic
 from zpala.runs.directory import create_folder_of
-from zpala.runs.trained_models import trained
+from zpala.runs.trained_models import load_trained
 from zpala.system.global_state import torch_threads
 
 OBSERVATIONS = 200  # number of observations for the comparison with PyTorch
@@ -191,7 +191,7 @@ def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool =
             f"zpala export needs onnxruntime and onnxscript ({error}). "
             "Install it: pip install 'zpala[onnx]'."
         ) from None
-    agent = trained(run, checkpoint=checkpoint, trust=trust)
+    agent = load_trained(run, checkpoint=checkpoint, trust=trust)
     settings = agent.config.environment
     policy = Policy(agent)
     spec = policy.spec

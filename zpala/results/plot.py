@@ -31,7 +31,7 @@ from zpala.results.curves import (
 )
 from zpala.runs.directory import create_folder_of, write_atomically
 from zpala.runs.metrics_log import EVAL, format_return
-from zpala.system.tables_and_progress import METRICS_SHOWN, text_of
+from zpala.system.tables_and_progress import METRICS_SHOWN, render_table
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -267,7 +267,7 @@ def table(runs: Sequence[RunCurves], metric: str | None = None) -> str:
                 *episode_cells,
                 *speeds,
             )
-    text = text_of(rich_table)
+    text = render_table(rich_table)
     if hidden_metrics:
         text += f"\n--metric also shows {', '.join(hidden_metrics)}"
     if not windows:

@@ -28,8 +28,8 @@ from zpala.rl.environments.names import AtariGame, Factory, resolve
 from zpala.rl.environments.plain import PlainEnvironments
 from zpala.rl.environments.simulators import plain_environment, takes_num_envs
 from zpala.rl.environments.stepping import Environments, EnvironmentSpec
-from zpala.runs.trained_models import trained
-from zpala.system.global_state import variables
+from zpala.runs.trained_models import load_trained
+from zpala.system.global_state import default_variables
 from zpala.system.tables_and_progress import progress
 from zpala.system.user_code.imports import describe
 
@@ -43,7 +43,7 @@ Frame = NDArray[np.uint8]  # [height, width, 3]
 
 
 # With these variables, pygame draws without a window, and SIGTERM still ends the process.
-@variables(SDL_VIDEODRIVER="dummy", SDL_NO_SIGNAL_HANDLERS="1")
+@default_variables(SDL_VIDEODRIVER="dummy", SDL_NO_SIGNAL_HANDLERS="1")
 def record_video(
     run: Path,
     out: Path,
@@ -84,7 +84,7 @@ def record_video(
             f"zpala video needs imageio-ffmpeg and Pillow ({error}). "
             "Install them: pip install 'zpala[video]'."
         ) from None
-    config, parameters, wrapper_states, record = trained(
+    config, parameters, wrapper_states, record = load_trained(
         run, checkpoint=checkpoint, overrides=overrides, trust=trust
     )
     spec = checked_specification(config, record)

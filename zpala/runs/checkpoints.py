@@ -378,7 +378,7 @@ def newest_env_steps(folder: Path) -> int | None:
     return None
 
 
-def names_best(path: Path) -> bool:
+def refers_to_best(path: Path) -> bool:
     """Returns whether ``path`` is RUN/best, which doesn't exist but stands for the best model."""
     return path.name == BEST and not path.exists() and path.parent.is_dir()
 
@@ -400,7 +400,7 @@ def result_path(run: Path, name: str) -> Path:
     The file goes into the ``named_folder`` of ``run``. If that is a checkpoint, which may be
     removed later, the file goes into the directory of the checkpoint's node instead.
     """
-    if names_best(run):
+    if refers_to_best(run):
         return named_folder(run.parent) / f"{BEST}-{name}"
     folder = named_folder(run)
     if not is_checkpoint(folder):

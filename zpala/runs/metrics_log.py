@@ -29,7 +29,7 @@ EVAL_RETURN = "eval/return"
 EVAL_CRASHED = "eval/crashed_share"
 EVAL_ENV_STEPS = "eval/cluster_env_steps"  # the env_steps at which the model was copied
 
-LOG = logging.getLogger(__name__)
+_log = logging.getLogger(__name__)
 
 
 class MetricsLog:
@@ -105,7 +105,7 @@ class MetricsLog:
     def _warn_once(self, output: str, error: Exception) -> None:
         if output not in self._failed_outputs:
             self._failed_outputs.add(output)
-            LOG.warning("can't write %s (%s); training continues without it", output, error)
+            _log.warning("can't write %s (%s); training continues without it", output, error)
 
     def _open_tensorboard(
         self, directory: Path, hyperparameters: str, env_steps: int

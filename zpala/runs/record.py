@@ -183,7 +183,7 @@ def add_revision(node: Path, record: Record) -> Record:
     return added
 
 
-def refuse_other_parts(trained: Record, now: Record, model: str) -> None:
+def check_observation_parts(trained: Record, now: Record, model: str) -> None:
     """Raises ConfigError if the observation has other parts than when ``model`` was trained.
 
     The model would mistake one part for another.

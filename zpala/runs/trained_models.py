@@ -24,7 +24,7 @@ from zpala.runs.checkpoints import (
     is_checkpoint,
     load_checkpoint,
     named_folder,
-    names_best,
+    refers_to_best,
 )
 from zpala.runs.directory import directory_name, node_directories
 from zpala.runs.record import Record, parse_record
@@ -36,7 +36,7 @@ Parameters = Mapping[str, NDArray[np.float32]]
 _log = logging.getLogger(__name__)
 
 
-def agents(
+def find_agents(
     runs: Sequence[Path], node: str | None = None, checkpoint: str | None = None
 ) -> list[Path]:
     """Returns the folders of the selected nodes or checkpoints, for ``load_checkpoints``.
@@ -53,13 +53,13 @@ def agents(
         RunDirectoryError: A run doesn't exist or has no nodes, or the directories belong to
             different runs.
     """
-    if any(map(names_best, runs)):
+    if any(map(refers_to_best, runs)):
         if checkpoint not in (None, BEST):
             raise ConfigError(
                 f"--checkpoint {checkpoint}: RUN/{BEST} names another checkpoint. "
                 "Give only one of them."
             )
-        return agents([run.parent if names_best(run) else run for run in runs], node, BEST)
+        return find_agents([run.parent if refers_to_best(run) else run for run in runs], node, BEST)
     # The keys are resolved paths, because runs/latest is a second name of a run.
     by_path: dict[Path, tuple[str, Path]] = {}
     for run in runs:
@@ -172,7 +172,7 @@ class Trained(NamedTuple):
     record: Record
 
 
-def trained(
+def load_trained(
     run: Path,
     node: str | None = None,
     checkpoint: str | None = None,
@@ -185,7 +185,7 @@ def trained(
     Nodes without a usable checkpoint are left out with a warning.
 
     Args:
-        run: The directory of a run, a node or a checkpoint, see ``agents``.
+        run: The directory of a run, a node or a checkpoint, see ``find_agents``.
         node: The only node to use. The default is all nodes.
         checkpoint: "best" or the name of a checkpoint. The default is the newest.
         overrides: Values that replace the run's settings, by dotted name.
@@ -205,14 +205,14 @@ def trained(
 def load_agents(
     runs: Sequence[Path], node: str | None = None, checkpoint: str | None = None
 ) -> tuple[list[Checkpoint], list[str]]:
-    """Loads the checkpoints that ``agents`` selects.
+    """Loads the checkpoints that ``find_agents`` selects.
 
-    It raises the errors of ``agents`` and ``load_checkpoints``.
+    It raises the errors of ``find_agents`` and ``load_checkpoints``.
 
     Returns:
         The checkpoints, and messages that explain why nodes of the run are missing among them.
     """
-    directories = agents(runs, node, checkpoint)
+    directories = find_agents(runs, node, checkpoint)
     checkpoints, missing = load_checkpoints(directories)
     whole_runs = [run for run in map(named_folder, runs) if (run / "nodes").is_dir()]
     if node is not None or checkpoint == BEST or not whole_runs:

@@ -27,7 +27,7 @@ _directory_of_environments: str | None = None
 
 
 @contextmanager
-def own_settings_kept(*, importing: bool = False) -> Iterator[None]:
+def preserve_global_state(*, importing: bool = False) -> Iterator[None]:
     """Restores the global state after a block that imports or constructs the user's code.
 
     It restores NumPy's error handling, warnings that became errors, the working directory, the
@@ -103,7 +103,7 @@ def torch_threads(count: int) -> Iterator[None]:
 
 
 @contextmanager
-def variables(**values: str) -> Iterator[None]:
+def default_variables(**values: str) -> Iterator[None]:
     """Sets environment variables until the block ends, except for those that are set already."""
     added = [name for name in values if name not in os.environ]
     os.environ.update({name: values[name] for name in added})

@@ -13,7 +13,7 @@ from typing import Final
 
 from zpala.system.cgroups import group_folders
 
-LOOK_S: Final = 1.0
+POLL_INTERVAL_S: Final = 1.0
 STOP_SHARE: Final = 0.9  # fraction of the available memory that may be used without a limit in MB
 # The most bytes to keep free. On a large machine, the last checkpoints need less than 10 %.
 RESERVE_MAX: Final = 2 * 10**9
@@ -100,30 +100,32 @@ class MemoryLimit:
     """
 
     def __init__(self, limit_mb: int | str, available: int) -> None:
-        self.passed = False  # whether the limit has ever been exceeded
+        self._exceeded = False  # whether the limit has ever been exceeded
         self._limit = int(1e6 * limit_mb) if isinstance(limit_mb, int) else None
         self._reserve = min(round((1 - STOP_SHARE) * available), RESERVE_MAX)
         self._warned = False
         self._next_check_at = 0.0
 
     def exceeded(self, now: float) -> bool:
-        """Returns whether the limit has ever been exceeded. Measures every ``LOOK_S`` seconds.
+        """Returns whether the limit has ever been exceeded.
+
+        Measures at most every ``POLL_INTERVAL_S`` seconds.
 
         Args:
             now: The time in seconds of a monotonic clock.
         """
-        if now >= self._next_check_at and not self.passed:
-            self._next_check_at = now + LOOK_S
+        if now >= self._next_check_at and not self._exceeded:
+            self._next_check_at = now + POLL_INTERVAL_S
             self._measure()
-        return self.passed
+        return self._exceeded
 
     def _measure(self) -> None:
-        """Updates ``passed``. Warns when the limit is exceeded, and once when it is near."""
+        """Updates ``_exceeded``. Warns when the limit is exceeded, and once when it is near."""
         used = used_bytes()
         text = f"this node's memory is {used / 1e6:.0f} MB; "
         if self._limit is not None:
             text += f"its limit is {self._limit / 1e6:.0f} MB (node.max_memory_mb)"
-            self.passed = used > self._limit
+            self._exceeded = used > self._limit
             is_near = used > WARN_SHARE * self._limit
             stop_condition = "above the limit"
         else:
@@ -133,10 +135,12 @@ class MemoryLimit:
                 f"all processes leave {free / 1e6:.0f} MB free on this machine or in its control "
                 "group"
             )
-            self.passed = free < required
+            self._exceeded = free < required
             is_near = free < 2 * required
             stop_condition = f"below {required / 1e6:.0f} MB"
-        if self.passed or (is_near and not self._warned):
+        if self._exceeded or (is_near and not self._warned):
             self._warned = True
-            outlook = "" if self.passed else f": {stop_condition} it saves a checkpoint and stops"
+            outlook = (
+                "" if self._exceeded else f": {stop_condition} it saves a checkpoint and stops"
+            )
             _log.warning("%s%s", text, outlook)

@@ -25,7 +25,7 @@ def signal_name(number: int) -> str:
     return "Ctrl-C" if number == signal.SIGINT else signal.Signals(number).name
 
 
-def status_after(number: int) -> int:
+def exit_status_after(number: int) -> int:
     """Returns the exit status after signal ``number``.
 
     It is 75 after SIGTERM and SIGUSR1, because batch schedulers restart a job that ends with 75.
@@ -40,4 +40,4 @@ def end_on_signals(numbers: Sequence[int] = ()) -> None:
         numbers: The signals. The default is all ``ending_signals``.
     """
     for number in numbers or ending_signals():
-        signal.signal(number, lambda number, frame: os._exit(status_after(number)))
+        signal.signal(number, lambda number, frame: os._exit(exit_status_after(number)))

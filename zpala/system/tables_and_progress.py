@@ -42,7 +42,7 @@ def console_for(stream: IO[str], **options: Any) -> Console:
     )
 
 
-def text_of(table: Table) -> str:
+def render_table(table: Table) -> str:
     """Renders ``table`` as wide as the terminal, or wider if a word or number would be cut."""
     terminal = console_for(own_stdout())
     file = StringIO()

@@ -12,7 +12,7 @@ import torch
 
 from zpala.errors import Error
 
-LOOK_S = 0.1  # interval at which a wait checks whether it should end
+POLL_INTERVAL_S = 0.1  # interval at which a wait checks whether it should end
 
 _log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -83,7 +83,7 @@ class Worker:
         """
         self.launch()
         deadline = time.monotonic() + limit_s
-        while not self._started.wait(LOOK_S):
+        while not self._started.wait(POLL_INTERVAL_S):
             if progress():
                 deadline = time.monotonic() + limit_s
             elif time.monotonic() > deadline:

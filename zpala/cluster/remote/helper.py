@@ -38,7 +38,7 @@ from zpala.cluster.remote.messages import (
 from zpala.errors import Error
 from zpala.gossip import codec
 from zpala.gossip.hosts import Host, HostList, parse_hosts
-from zpala.network.binding import PortInUse, claim_line
+from zpala.network.binding import PortInUse, claim_rank
 from zpala.network.keys import read_key
 from zpala.network.status_client import THREADS, ask
 from zpala.runs.checkpoints import (
@@ -171,7 +171,7 @@ class Helper:
         """Listens on the node's port until ``release``. Returns False if the port is in use."""
         hosts = parse_hosts(hosts_text, messages.HOSTS)
         try:
-            claim = claim_line(hosts, name=self._name, listen=address, insecure=True)
+            claim = claim_rank(hosts, name=self._name, listen=address, insecure=True)
         except PortInUse:
             return False
         self._listener = claim.listener

@@ -31,7 +31,7 @@ from zpala.rl.environments.stepping import Environments, EnvironmentSpec
 from zpala.rl.environments.vector import VectorEnvironments
 from zpala.rl.environments.workers import Timeout, WorkerEnvironments
 from zpala.rl.environments.wrappers import wrapper_label
-from zpala.system.global_state import own_settings_kept
+from zpala.system.global_state import preserve_global_state
 from zpala.system.programs import Programs
 
 
@@ -296,7 +296,7 @@ def probed_environment(
     environments = make_environments(
         env_id, 1, seeds=[0], instances=[instance] if instance else (), stepped=False, **options
     )
-    with closing(environments), own_settings_kept():
+    with closing(environments), preserve_global_state():
         # Fail early if a checkpoint couldn't store the wrappers' state.
         environments.wrapper_states()
         if not environments.spec.atari and environments.offers_masks(seed=0):

@@ -25,7 +25,7 @@ from zpala.rl.environments.stepping import Crashed, Environments, Episode, StepR
 from zpala.rl.environments.workers import WorkerEnvironments
 from zpala.rl.environments.wrapper_state import WrapperState
 from zpala.rl.seeding import next_seed
-from zpala.system.threads import LOOK_S
+from zpala.system.threads import POLL_INTERVAL_S
 
 # The pause after the first failed replacement. It doubles with every further failure, because a
 # port or a licence may need time to become free.
@@ -305,7 +305,7 @@ class ReplacingEnvironments(Environments):
     def _pause(self, attempts: int) -> None:
         deadline = time.monotonic() + _PAUSE_S * 2 ** (attempts - 1)
         while time.monotonic() < deadline:
-            time.sleep(LOOK_S)
+            time.sleep(POLL_INTERVAL_S)
             self._alive()
 
 

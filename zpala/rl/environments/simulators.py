@@ -19,7 +19,7 @@ from zpala.rl.environments.layers import is_parallel, is_turn_based
 from zpala.rl.environments.names import OLD_GYM, AtariGame, Factory, resolve
 from zpala.rl.environments.supersuit_vector import as_gymnasium_vector
 from zpala.rl.environments.wrappers import wrap, wrap_agents
-from zpala.system.global_state import own_settings_kept
+from zpala.system.global_state import preserve_global_state
 from zpala.system.user_code.objects import registrations_of
 
 
@@ -99,7 +99,7 @@ def vector_environment(
 def _vector_of(
     env_id: str, factory: Factory, num_envs: int, args: Mapping[str, Any]
 ) -> VectorEnv[Any, Any, Any]:
-    with own_settings_kept(), registrations_of(env_id):
+    with preserve_global_state(), registrations_of(env_id):
         env = factory.make(num_envs=num_envs, **args)
     if not isinstance(env, VectorEnv) or env.num_envs < 1:
         raise UnsupportedEnvironment(
@@ -160,7 +160,7 @@ def plain_environment(
         with _gymnasium_constructor(env_id):
             env = gymnasium.make(resolved, **options, **_instance_argument(env_id, instance))
         return wrap(env, wrappers)
-    with own_settings_kept(), registrations_of(env_id):
+    with preserve_global_state(), registrations_of(env_id):
         env = resolved.make(**options, **_instance_argument(env_id, instance))
     if isinstance(env, VectorEnv):
         if wrappers or max_episode_steps is not None:
@@ -227,7 +227,7 @@ def _instance_argument(env_id: str, instance: Instance | None) -> dict[str, Any]
 def _gymnasium_constructor(env_id: str) -> Iterator[None]:
     """Guards a call of Gymnasium's constructors; a missing package is an UnsupportedEnvironment."""
     try:
-        with own_settings_kept(), registrations_of(env_id):
+        with preserve_global_state(), registrations_of(env_id):
             yield
     except gymnasium.error.DependencyNotInstalled as error:
         raise UnsupportedEnvironment(

@@ -32,7 +32,7 @@ from zpala.rl.environments.wrapper_state import WrapperState
 from zpala.rl.seeding import seed_process
 from zpala.system.child_process import ChildProcess, start_fork_server
 from zpala.system.signals import ending_signals
-from zpala.system.threads import LOOK_S
+from zpala.system.threads import POLL_INTERVAL_S
 
 PATIENCE = 4.0  # The timeout of a call is at least this multiple of the longest call so far.
 # The extra time that a new process gets for its imports and the start of its simulators.
@@ -189,7 +189,8 @@ class WorkerEnvironments(Environments):
         make: A function that the worker calls as ``make(num_envs, seeds=..., instances=...)`` to
             create its environments. It is pickled.
         name: The id of the environment, for messages.
-        alive: A function that is called at least every ``LOOK_S`` seconds while this object waits.
+        alive: A function that is called at least every ``POLL_INTERVAL_S`` seconds while this
+            object waits.
     """
 
     def __init__(
@@ -311,7 +312,7 @@ class WorkerEnvironments(Environments):
         """Ends the worker and the processes that it started. Kills them if they take too long."""
         self.begin_close()
         with self._process:
-            while time.monotonic() < self._close_by and self._process.wait(LOOK_S) is None:
+            while time.monotonic() < self._close_by and self._process.wait(POLL_INTERVAL_S) is None:
                 with suppress(Interrupted):
                     self._alive()
 
@@ -366,11 +367,11 @@ class WorkerEnvironments(Environments):
         polled_at = time.monotonic()
         ended = False
         while True:
-            arrived = connection.poll(LOOK_S)
+            arrived = connection.poll(POLL_INTERVAL_S)
             self._alive()
             now = time.monotonic()
             # A longer gap means that this process was paused, and probably the worker, too.
-            waited_s += min(now - polled_at, 5 * LOOK_S)
+            waited_s += min(now - polled_at, 5 * POLL_INTERVAL_S)
             polled_at = now
             if arrived:
                 break
@@ -394,7 +395,7 @@ class WorkerEnvironments(Environments):
 
     def _death(self) -> Crash:
         """Returns a crash that says how the worker's process ended."""
-        status = self._process.wait(5 * LOOK_S)
+        status = self._process.wait(5 * POLL_INTERVAL_S)
         if status is None:
             return self._crash("its worker no longer answers")
         if status - 128 in set(signal.Signals):

@@ -17,7 +17,7 @@ from zpala.errors import UnsupportedEnvironment, suggest_names
 from zpala.rl.environments.agents import Simulation
 from zpala.rl.environments.inner_rewards import InnerRewards
 from zpala.rl.environments.layers import is_parallel
-from zpala.system.global_state import own_settings_kept
+from zpala.system.global_state import preserve_global_state
 from zpala.system.user_code.files import file_label
 from zpala.system.user_code.imports import load, parse_call, raised_at
 
@@ -98,7 +98,7 @@ def _apply(text: str, env: Any) -> Any:
                 "Use one of SuperSuit, such as supersuit:frame_stack_v1(4), or a subclass "
                 "of pettingzoo.utils.BaseParallelWrapper"
             )
-        with own_settings_kept():
+        with preserve_global_state():
             return wrapper(env, *args, **kwargs)
     except Exception as error:  # The user's wrapper can raise anything.
         prefix = "" if isinstance(error, ValueError) else f"{type(error).__name__}: "

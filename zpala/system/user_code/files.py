@@ -34,7 +34,7 @@ PACKAGE = Path(__file__).resolve().parents[2]
 
 # In a checkout, zpala's topologies lie beside the package.
 _TOPOLOGIES = PACKAGE.parent / "topologies"
-_NOT_THE_USERS = [
+_NON_USER_FOLDERS = [
     PACKAGE,
     _TOPOLOGIES,
     *(Path(sysconfig.get_path(name)).resolve() for name in ("stdlib", "purelib", "platlib")),
@@ -85,12 +85,12 @@ def absolute_file(name: str) -> str:
     return f"{os.path.abspath(file)}:{attribute}"
 
 
-def is_users(path: Path) -> bool:
+def belongs_to_user(path: Path) -> bool:
     """Returns whether ``path`` belongs to the user, not to Python, a package or zpala."""
     if {"site-packages", "dist-packages"} & set(path.parts):
         return False
     resolved = path.resolve()
-    return not any(resolved.is_relative_to(folder) for folder in _NOT_THE_USERS)
+    return not any(resolved.is_relative_to(folder) for folder in _NON_USER_FOLDERS)
 
 
 def _names_file(name: str) -> bool:

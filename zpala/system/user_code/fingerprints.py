@@ -26,7 +26,7 @@ _INCIDENTAL = {
 }
 
 
-def essence(value: Any) -> Any:
+def fingerprint_value(value: Any) -> Any:
     """Returns what a fingerprint contains in place of ``value``, or None to keep ``value``.
 
     This is the convention of ``Pickler.persistent_id``.

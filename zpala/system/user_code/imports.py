@@ -14,9 +14,15 @@ from types import ModuleType
 from typing import Any
 
 from zpala.errors import ConfigError, Error
-from zpala.system.global_state import own_settings_kept
+from zpala.system.global_state import preserve_global_state
 from zpala.system.paths import user_path
-from zpala.system.user_code.files import PACKAGE, file_label, import_file, is_users, searched_first
+from zpala.system.user_code.files import (
+    PACKAGE,
+    belongs_to_user,
+    file_label,
+    import_file,
+    searched_first,
+)
 from zpala.system.user_code.objects import is_stored_object, stored_object
 
 
@@ -30,7 +36,7 @@ class NotDefined(ConfigError):
     module: ModuleType
 
 
-@own_settings_kept(importing=True)
+@preserve_global_state(importing=True)
 def load(name: str) -> Any:
     """Returns the function, class or object called ``name``.
 
@@ -115,7 +121,7 @@ def raised_at(error: BaseException) -> str:
         for frame in traceback.extract_tb(error.__traceback__)
         if not frame.filename.startswith("<")
     ]
-    user_frames = [frame for frame in frames if is_users(Path(frame.filename))]
+    user_frames = [frame for frame in frames if belongs_to_user(Path(frame.filename))]
     if not user_frames and (not frames or PACKAGE in Path(frames[-1].filename).parents):
         return ""
     frame = (user_frames or frames)[-1]

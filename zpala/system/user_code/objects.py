@@ -39,12 +39,12 @@ import cloudpickle
 from zpala.errors import ConfigError
 from zpala.system.user_code.files import (
     STORED_NAME,
+    belongs_to_user,
     file_label,
-    is_users,
     script_attribute,
     searched_first,
 )
-from zpala.system.user_code.fingerprints import essence
+from zpala.system.user_code.fingerprints import fingerprint_value
 
 if TYPE_CHECKING:
     from gymnasium.envs.registration import EnvSpec
@@ -224,7 +224,7 @@ def _importable_name(value: Any) -> str | None:
     file = Path(getattr(module, "__file__", None) or "")
     if not file.is_file():
         return None
-    if file.suffix == ".py" and is_users(file):
+    if file.suffix == ".py" and belongs_to_user(file):
         return f"{file.resolve()}:{attribute}"
     return f"{module.__name__}:{attribute}"
 
@@ -294,7 +294,9 @@ def _pickle(values: Mapping[str, Any]) -> bytes:
         if isinstance(entry_point, str)
     )
     searched = dict.fromkeys(os.path.abspath(folder) for folder in [*sys.path, os.curdir])
-    folders = [folder for folder in searched if is_users(Path(folder)) and os.path.isdir(folder)]
+    folders = [
+        folder for folder in searched if belongs_to_user(Path(folder)) and os.path.isdir(folder)
+    ]
     header = Header(_PYTHON, stems, sorted(modules), folders)
     return json.dumps(dataclasses.asdict(header)).encode() + b"\n" + body
 
@@ -348,7 +350,7 @@ def _dump(value: Any) -> tuple[bytes, set[str]]:
 def _fingerprint(value: Any) -> str:
     file = io.BytesIO()
     with _scripts_by_value():
-        _EssencePickler(file).dump(value)
+        _FingerprintPickler(file).dump(value)
     return hashlib.sha256(file.getbuffer()).hexdigest()[:8]
 
 
@@ -391,11 +393,11 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         return reduced
 
 
-class _EssencePickler(_Pickler):
+class _FingerprintPickler(_Pickler):
     """Writes the bytes from which a fingerprint is computed. They can't be unpickled."""
 
     def persistent_id(self, value: Any) -> Any:
-        return essence(value)
+        return fingerprint_value(value)
 
 
 def _without_id(arguments: Sequence[Any]) -> tuple[Any, ...]:

@@ -20,7 +20,7 @@ from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 from zpala.system.paths import user_path
-from zpala.system.user_code.files import import_root, is_users
+from zpala.system.user_code.files import belongs_to_user, import_root
 from zpala.system.user_code.objects import header_of, is_stored_object
 
 # Matches the string in gymnasium.register(entry_point="package.module:Class").
@@ -66,7 +66,7 @@ def source_files(names: Iterable[str]) -> dict[str, Path]:
             path in files.values()
             or path.suffix != ".py"
             or not path.is_file()
-            or not is_users(source.path)
+            or not belongs_to_user(source.path)
         ):
             continue
         name = str(source.name)
@@ -165,7 +165,7 @@ def _top_level_spec(name: str, folders: Sequence[str]) -> ModuleSpec | None:
         return None
     imported = getattr(sys.modules.get(name), "__file__", None)
     # The module comes from Python or a package, so a random.py in ``folders`` would not run.
-    if imported is not None and not is_users(Path(imported)):
+    if imported is not None and not belongs_to_user(Path(imported)):
         return None
     local = PathFinder.find_spec(name, list(folders))
     # A folder without __init__.py doesn't hide an installed package.
