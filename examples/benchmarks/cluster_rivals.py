@@ -21,7 +21,7 @@ from torch import Tensor
 
 from examples.benchmarks.learner import Learner
 from zpala.config.precedence import load_config
-from zpala.gossip.gate import AUTO_UPDATES
+from zpala.gossip.staleness import AUTO_UPDATES
 from zpala.rl.learning import optimizers
 
 TIMEOUT_S = 180.0

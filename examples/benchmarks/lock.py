@@ -6,7 +6,7 @@
 
 Real nodes on this machine, whose environments sleep in every step (``slow_environments.py``), so that the cores are not what is short; with
 ``slow`` those of the last node sleep ``SLOWNESS`` times as long. ``--max-share`` sets ``gossip.max_share``: the less, the rarer exchanges
-that no gate asks for. A run ends when every node's last 100 games have reached the task's return or the budget is nearly spent; then all
+that no wait asks for. A run ends when every node's last 100 games have reached the task's return or the budget is nearly spent; then all
 nodes are told to leave at the same moment, so that their checkpoints are what they were in the middle of learning. Of every run:
 
 ==============  ===========================================================================================================================
@@ -17,7 +17,7 @@ staleness       the most updates that any node made without fresh news from a ne
 distance        ||x - mean|| / ||mean|| of the node that is furthest away, of the checkpoints
 KL              mean KL divergence between the policies of two nodes, over all ordered pairs, on observations that the first node's sampled
                 policy meets; nats
-gate            share of the time that learners waited in the gate, mean over the nodes; and of the one that waited most
+gate            share of the time that learners waited for peers, mean over the nodes; and of the one that waited most
 ==============  ===========================================================================================================================
 
 One line per run and one per cell (medians over the seeds); every run is appended to ``--json`` at once. Nothing is judged: exit status 0.

@@ -109,7 +109,7 @@ def test_three_nodes_average_while_they_learn(pool: ThreadPoolExecutor) -> None:
     ports = list(pool.map(Node.run, nodes))
     assert all(node.updates > 0 for node in nodes)
     assert all(port.drained is not None and port.deltas_applied > 0 for port in ports)
-    assert all(port.view.unconfirmed == 0 and port.gate.forced == 0 for port in ports)
+    assert all(port.view.unconfirmed == 0 and port.staleness_limit.forced == 0 for port in ports)
     expected = 1.0 + sum(node.drift for node in nodes) / 3
     mean = sum(node.vector.double().numpy() for node in nodes) / 3
     assert np.abs(mean - expected).max() < 1e-5
@@ -152,15 +152,17 @@ def test_no_learner_runs_further_than_its_staleness_bound(pool: ThreadPoolExecut
     def learn(node: Node, port: Connection) -> None:
         while not port.view.finish_reason and len(seen[node.rank]) < wanted:
             staleness = node.step(port, 1e-4)
-            if port.view.eligible and not port.view.finish_reason:  # somebody could hold the gate when this update was let through
+            if port.view.eligible and not port.view.finish_reason:  # there was a peer to wait for when this update began
                 seen[node.rank].append(staleness)
         port.drain("target", Progress(updates=node.updates, env_steps=node.updates), 15.0)
 
     nodes = [Node(i, hosts, GossipSettings(max_staleness=bound), learn, budget=10**9, start=1.0) for i in range(3)]
     ports = list(pool.map(Node.run, nodes))
     assert max(len(s) for s in seen) == wanted
-    assert sum(port.gate.waits for port in ports) > 0  # toy learners are faster than any exchange: they do meet the gate
-    assert sum(port.gate.forced for port in ports) == 0
+    assert (
+        sum(port.staleness_limit.waits for port in ports) > 0
+    )  # toy learners are faster than any exchange: they do reach the staleness limit
+    assert sum(port.staleness_limit.forced for port in ports) == 0
     assert max(max(s) for s in seen if s) < bound
 
 

@@ -78,7 +78,7 @@ def test_a_run_is_shown_and_cannot_be_changed(processes: Processes) -> None:
 
 
 HOST = parse_hosts("n0 127.0.0.1:5670", "hosts.txt")[0]
-RUNNING = Answer(HOST, Status(node="n0", rank=0, nonce=b"", agreement={}, condition=Condition(phase="running"), peers=()))
+RUNNING = Answer(HOST, Status(node="n0", rank=0, run_id=b"", agreement={}, condition=Condition(phase="running"), peers=()))
 SILENT, CLOSED = Answer(HOST, problem=NoAnswer.SILENT), Answer(HOST, problem=NoAnswer.PORT_CLOSED)
 
 
@@ -114,7 +114,7 @@ def test_a_return_is_that_of_zpala_status(tmp_path: Path, monkeypatch: pytest.Mo
     run._read()
     returns = []
     for condition in (Condition(phase="running"), Condition(phase="running", return_mean=25.0, return_count=50)):
-        answer = replace(RUNNING, status=Status(node="n0", rank=0, nonce=b"", agreement={}, condition=condition, peers=()))
+        answer = replace(RUNNING, status=Status(node="n0", rank=0, run_id=b"", agreement={}, condition=condition, peers=()))
         monkeypatch.setattr(dashboard, "look", lambda *_, answer=answer, control: [NodeReport(answer, None, Phase.RUNNING)])
         run._ask()
         returns += [node["return"] for node in cast(Any, run.state["nodes"])]

@@ -22,13 +22,13 @@ class Terminal(io.StringIO):
         return True
 
 
-def row(env_steps: int, averaged: int, live: int, gate: float = 0.0, **more: object) -> dict[str, object]:
+def row(env_steps: int, averaged: int, live: int, waiting: float = 0.0, **more: object) -> dict[str, object]:
     return {
         "env_steps": env_steps,
         "charts/SPS": 10.0,
         "gossip/averaged": averaged,
         "gossip/live": live,
-        "gossip/gate_wait_fraction": gate,
+        "gossip/gate_wait_fraction": waiting,
         **more,
     }
 

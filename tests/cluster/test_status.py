@@ -88,7 +88,7 @@ def test_nodes_that_differ_from_most_others() -> None:
         peers = (PeerStatus(rank=0, liveness="alive", averaged=rank != 4),)
         agreement = {"network": network}
         condition = Condition(phase="running", updates=10)
-        sent = Status(node="", rank=rank, nonce=bytes([run] * 8), agreement=agreement, condition=condition, peers=peers)
+        sent = Status(node="", rank=rank, run_id=bytes([run] * 8), agreement=agreement, condition=condition, peers=peers)
         return NodeReport(Answer(hosts[rank], sent), None, Phase.RUNNING)
 
     reports = compared([status(0), status(1), status(2, network="nature_cnn"), status(3, run=2), status(4)])

@@ -167,7 +167,7 @@ def pair(processes: Processes) -> tuple[Process, Process]:
 
 
 def goes_on_alone(stays: Process, directory: Path) -> None:
-    """The budget is spent, the steps of who has gone count, and the gate opened because nobody was there to be waited for."""
+    """The budget is spent, the steps of who has gone count, and the wait ended because nobody was there to be waited for."""
     assert stays.end() == ExitCode.FINISHED, stays.text
     state = load_checkpoint(directory).state
     assert state["finish_reason"] == "budget"
@@ -175,7 +175,7 @@ def goes_on_alone(stays: Process, directory: Path) -> None:
     assert state["env_steps"] < state["cluster_env_steps"]
     assert column(directory, "gossip/live")[-1] == 0
     waits = np.diff(column(directory, "gossip/gate_wait_s"))
-    assert waits.max() < GossipSettings(dead_s=DEAD_S).gate_limit_s
+    assert waits.max() < GossipSettings(dead_s=DEAD_S).max_wait_s
     assert column(directory, "gossip/gate_forced")[-1] == 0
 
 

@@ -201,7 +201,7 @@ class RawNode:
         self.incarnation = incarnation
         self.agreement = agreement
         self.condition = m.Condition(phase="waiting")
-        self.nonce = b""
+        self.run_id = b""
         self.client = RawClient.dealer(port)
         self._server = server
         self._connections: list[RawConnection] = [self.client]
@@ -220,7 +220,7 @@ class RawNode:
                 node=f"raw {self.rank}",
                 rank=self.rank,
                 incarnation=self.incarnation,
-                nonce=self.nonce,
+                run_id=self.run_id,
                 agreement=self.agreement,
                 condition=self.condition,
             )
@@ -247,14 +247,14 @@ class RawNode:
                 node=f"raw {self.rank}",
                 rank=self.rank,
                 incarnation=self.incarnation,
-                nonce=self.nonce,
+                run_id=self.run_id,
                 condition=self.condition,
             )
         )
         return hello
 
     def heartbeat(self) -> None:
-        self.client.say(m.Heartbeat(session=self.welcome.session, nonce=self.nonce, condition=self.condition))
+        self.client.say(m.Heartbeat(session=self.welcome.session, run_id=self.run_id, condition=self.condition))
 
 
 def mutation(frames: Sequence[bytes], random: Random) -> bytes:

@@ -25,25 +25,30 @@ CONDITION = m.Condition(
 )
 XID = m.ExchangeId(rank=3, incarnation=1_700_000_000_000_000_000, number=77)
 DIGEST = (m.ProcessEntry(0, 1_700_000_000_000_000_000, 1000, 0, "running"), m.ProcessEntry(65535, U64_MAX, U64_MAX))
-NONCE = b"\x00\x01\x02\x03\xfc\xfd\xfe\xff"
+RUN_ID = b"\x00\x01\x02\x03\xfc\xfd\xfe\xff"
 SESSION = 2**63 + 1
 AGREEMENT = {"environment": "CartPole-v1", "network": "mlp ä"}
 
 SAMPLES: list[m.Message] = [
-    m.Hello(node="gpu1", rank=3, incarnation=9, nonce=NONCE, agreement=AGREEMENT, condition=CONDITION),
-    m.Heartbeat(session=SESSION, nonce=NONCE, condition=CONDITION, processes=DIGEST),
+    m.Hello(node="gpu1", rank=3, incarnation=9, run_id=RUN_ID, agreement=AGREEMENT, condition=CONDITION),
+    m.Heartbeat(session=SESSION, run_id=RUN_ID, condition=CONDITION, processes=DIGEST),
     m.Offer(session=SESSION, xid=XID, version=4711),
     m.StateRequest(session=SESSION, state_id=5, part=1),
-    m.Welcome(session=SESSION, node="[::1]:5670", rank=0, incarnation=8, nonce=b"", condition=CONDITION),
+    m.Welcome(session=SESSION, node="[::1]:5670", rank=0, incarnation=8, run_id=b"", condition=CONDITION),
     m.Reject(code="agreement", field="seed", mine="1", yours="2", fatal=True, known_incarnation=8),
     m.Data(session=SESSION, xid=XID, version=4711, checksum=0xFEDCBA9876543210),
     m.Done(session=SESSION, xid=XID, reason="busy"),
     m.Leave(session=SESSION, reason="budget"),
-    m.StateData(session=SESSION, state_id=5, part=1, checksum=2, nonce=NONCE, version=4711, optimizer_steps=12, processes=DIGEST),
+    m.StateData(session=SESSION, state_id=5, part=1, checksum=2, run_id=RUN_ID, version=4711, optimizer_steps=12, processes=DIGEST),
     m.Query(),
     m.Stop(node="n1"),
     m.Status(
-        node="n1", rank=1, nonce=b"12345678", agreement={"seed": "1"}, condition=CONDITION, peers=(m.PeerStatus(0, "alive", averaged=True),)
+        node="n1",
+        rank=1,
+        run_id=b"12345678",
+        agreement={"seed": "1"},
+        condition=CONDITION,
+        peers=(m.PeerStatus(0, "alive", averaged=True),),
     ),
 ]
 every_message = pytest.mark.parametrize("message", SAMPLES, ids=lambda message: type(message).__name__)
@@ -119,7 +124,7 @@ def test_the_longest_heartbeat_can_be_sent() -> None:
     condition = dataclasses.replace(CONDITION, metrics=m.METRICS_MAX * (m.MetricMean(0.1, 100),), crashes=100)
     entry = m.ProcessEntry(65535, U64_MAX, 2**40, m.AGE_UNKNOWN, "finished", 2**40, condition.episodes)
     decision = m.Decision(U64_MAX, '{"a": "' + "x" * (m.ARGUMENTS_MAX_BYTES - 9) + '"}')
-    assert encode(m.Heartbeat(session=U64_MAX, nonce=bytes(8), condition=condition, processes=64 * (entry,), decision=decision))
+    assert encode(m.Heartbeat(session=U64_MAX, run_id=bytes(8), condition=condition, processes=64 * (entry,), decision=decision))
 
 
 def test_a_message_that_is_too_long_is_not_sent() -> None:
@@ -137,7 +142,7 @@ EDGES: list[tuple[str, m.Message, m.Message]] = [
     ("Done.session", changed(DONE, session=U64_MAX), changed(DONE, session=-1)),
     ("Done.xid.0", changed(DONE, xid=m.ExchangeId(65535, 0, 0)), changed(DONE, xid=m.ExchangeId(65536, 0, 0))),
     ("Hello.node", changed(HELLO, node="x" * TEXT_MAX_BYTES), changed(HELLO, node="x" * (TEXT_MAX_BYTES + 1))),
-    ("Hello.nonce", changed(HELLO, nonce=bytes(8)), changed(HELLO, nonce=bytes(9))),
+    ("Hello.nonce", changed(HELLO, run_id=bytes(8)), changed(HELLO, run_id=bytes(9))),
     ("Hello.agreement", changed(HELLO, agreement={"k" * 32: ""}), changed(HELLO, agreement={"k" * 33: ""})),
     (
         "Hello.condition.return_mean",
@@ -166,7 +171,8 @@ def test_limits_of_fields(field: str, inside: m.Message, beyond: m.Message) -> N
     assert decode(inside, encode(inside)) == inside
     with pytest.raises(ValueError, match=type(beyond).__name__):
         encode(beyond)
-    fields = dataclasses.asdict(beyond)  # what a stranger's encoder makes
+    # A stranger's encoder makes these fields. The run id has another name on the wire.
+    fields = {"nonce" if name == "run_id" else name: value for name, value in dataclasses.asdict(beyond).items()}
     with pytest.raises(ProtocolError, match=field):
         decode(beyond, with_fields(inside, fields))
 

@@ -61,16 +61,16 @@ def test_the_longest_decision_fits_beside_the_longest_table_of_processes() -> No
         phase="finished", updates=2**40, version=2**40, env_steps=2**50, return_mean=0.1, return_count=100, finish_reason="budget"
     )
     decision = Decision(2**32, '{"a": "' + "x" * (m.ARGUMENTS_MAX_BYTES - 9) + '"}')
-    heartbeat = Heartbeat(session=2**62, nonce=b"12345678", condition=condition, processes=entries, decision=decision)
+    heartbeat = Heartbeat(session=2**62, run_id=b"12345678", condition=condition, processes=entries, decision=decision)
     assert decode_up(encode(heartbeat)) == heartbeat
 
 
 @pytest.mark.parametrize("args", ["", "[1]", "{", '{"a": "\u00e9"}', "[" * 1024, '{"a": "' + "x" * 1024 + '"}'])
 def test_only_short_json_objects_are_accepted(args: str) -> None:
-    heartbeat = Heartbeat(session=1, nonce=b"", condition=Condition(phase="running"))
+    heartbeat = Heartbeat(session=1, run_id=b"", condition=Condition(phase="running"))
     frame = encode(heartbeat)
     with pytest.raises(ValueError, match="decision"):
-        encode(Heartbeat(session=1, nonce=b"", condition=Condition(phase="running"), decision=Decision(1, args)))
+        encode(Heartbeat(session=1, run_id=b"", condition=Condition(phase="running"), decision=Decision(1, args)))
     broken = frame.replace(b"\xa2{}", b"\xa2{,")
     assert broken != frame
     with pytest.raises(ProtocolError, match="not a JSON object"):

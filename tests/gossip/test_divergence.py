@@ -216,7 +216,7 @@ def test_the_run_may_end_while_a_state_is_adopted() -> None:
     node = cluster.nodes[1]
     assert cluster.run(20.0, lambda: node.protocol.phase == Phase.JOINING)
     for other in cluster.nodes:
-        other.learner.leave_gate()
+        other.learner.end_wait()
         other.learner.state = "finished"
         other.learner.apply_and_publish(waiting=True)
         other.do(other.protocol.on_finished("stop", cluster.now))

@@ -89,7 +89,7 @@ def shown_unknown(node: SimulatedNode) -> bool:
 @pytest.mark.parametrize("order", ["first", "last"])
 def test_new_lines_come_in_while_the_copies_change_one_after_the_other(seed: int, order: str) -> None:
     cluster = running(3, seed)
-    nonce = cluster.nodes[0].protocol.nonce
+    run_id = cluster.nodes[0].protocol.run_id
     sessions = [(m.rank, m.session_in, m.session_out) for m in cluster.nodes[0].protocol._node.members]
     new = cluster.append(2)
     if order == "first":  # the new nodes are there before anybody knows of them
@@ -105,7 +105,7 @@ def test_new_lines_come_in_while_the_copies_change_one_after_the_other(seed: int
         for rank in new:
             cluster.restart(rank)
     cluster.run(4.0)
-    assert all(cluster.nodes[rank].protocol.nonce == nonce for rank in new), "they join the run by those who know them"
+    assert all(cluster.nodes[rank].protocol.run_id == run_id for rank in new), "they join the run by those who know them"
     assert frozenset({2, 3}) not in averaged(cluster, 4.0)
     assert sum("has 5 nodes in its hosts.txt, this node 3" in text for text in texts(cluster, 2)) == 1
     cluster.read([2])
@@ -122,7 +122,7 @@ def test_new_lines_come_in_while_the_copies_change_one_after_the_other(seed: int
     assert cluster.problems() == []
 
 
-def test_totals_and_gates_continue() -> None:
+def test_totals_and_staleness_limits_continue() -> None:
     cluster = running(2, settings=GossipSettings(max_staleness=8), budget=80 * 1500)
     (rank,) = cluster.append()
     cluster.read([0, 1])
@@ -158,7 +158,7 @@ def test_a_crash_in_between_and_a_restart_with_either_copy(seed: int) -> None:
     cluster.read([2, 3])
     cluster.run(1.0)
     assert averaged(cluster, 8.0) == everybody(5)
-    assert len({node.protocol.nonce for node in cluster.nodes}) == 1
+    assert len({node.protocol.run_id for node in cluster.nodes}) == 1
     assert all(node.fatal is None for node in cluster.nodes)
     assert cluster.problems() == []
 
@@ -192,7 +192,7 @@ def test_a_new_node_that_no_peer_knows_waits_beyond_all_timeouts_and_starts_no_r
     assert cluster.run(3.0, lambda: node.learner.state == "learning")
     cluster.run(10.0)
     assert not shown_unknown(node)
-    assert node.protocol.nonce == cluster.nodes[0].protocol.nonce
+    assert node.protocol.run_id == cluster.nodes[0].protocol.run_id
 
 
 # ---- one node -----------------------------------------------------------------------------------------------------------------------
@@ -262,7 +262,7 @@ def test_two_graphs_are_compared_once_the_lists_are_equally_long() -> None:
 def test_a_moved_node_is_connected_at_its_new_address_unless_there_is_a_session() -> None:
     protocol = protocol_of(3)
     protocol.on_up(b"x", hello(agreement=agreement(hosts_of(3), full(3).digest())), 0.2)
-    protocol.on_down(1, Welcome(session=5, node="n1", rank=1, incarnation=7, nonce=b"", condition=RUNNING), None, 0.3)
+    protocol.on_down(1, Welcome(session=5, node="n1", rank=1, incarnation=7, run_id=b"", condition=RUNNING), None, 0.3)
     moved = parse_hosts("n0 10.0.0.1:5000\nn1 10.9.9.1:5000\nn2 10.9.9.2:5000", "x")
     actions = protocol.on_hosts(moved, full(3), 2.0)
     assert [action.rank for action in actions if isinstance(action, Hangup)] == [2]
@@ -273,7 +273,7 @@ def test_a_moved_node_is_connected_at_its_new_address_unless_there_is_a_session(
 def test_new_lines_are_connected_and_old_peers_informed() -> None:
     protocol = protocol_of(2)
     protocol.on_up(b"x", hello(agreement=agreement(hosts_of(2), full(2).digest())), 0.2)
-    protocol.on_down(1, Welcome(session=5, node="n1", rank=1, incarnation=7, nonce=b"", condition=RUNNING), None, 0.2)
+    protocol.on_down(1, Welcome(session=5, node="n1", rank=1, incarnation=7, run_id=b"", condition=RUNNING), None, 0.2)
     actions = protocol.on_hosts(hosts_of(4), full(4), 0.21)
     assert [action.rank for action in actions if isinstance(action, Dial)] == [2, 3]
     told = [action for action in actions if isinstance(action, SendUp) and isinstance(action.message, Hello)]

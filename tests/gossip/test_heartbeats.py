@@ -26,15 +26,15 @@ _entry = st.builds(
 RUNNING, LEAVING, WAITING = Phase.RUNNING, Phase.LEAVING, Phase.WAITING
 
 
-def node_state(rank: int = 0, nonce: bytes = RUN, incarnation: int = 1) -> NodeState:
+def node_state(rank: int = 0, run_id: bytes = RUN, incarnation: int = 1) -> NodeState:
     hosts = parse_hosts("\n".join(f"10.0.0.{i + 1}:5000" for i in range(5)), "memory")
     rules = GossipSettings()
     members = Membership([], rules, 0.0)
-    return NodeState(rank=rank, hosts=hosts, settings=rules, incarnation=incarnation, members=members, rng=random.Random(1), nonce=nonce)
+    return NodeState(rank=rank, hosts=hosts, settings=rules, incarnation=incarnation, members=members, rng=random.Random(1), run_id=run_id)
 
 
-def made(rank: int = 0, budget: int = 1000, nonce: bytes = RUN) -> KnownProcesses:
-    return KnownProcesses(node_state(rank, nonce), budget, None)
+def made(rank: int = 0, budget: int = 1000, run_id: bytes = RUN) -> KnownProcesses:
+    return KnownProcesses(node_state(rank, run_id), budget, None)
 
 
 def told(rank: int, age: int, phase: str = RUNNING, incarnation: int = 1) -> ProcessEntry:
@@ -147,7 +147,7 @@ def test_the_younger_news_and_the_newer_process_count() -> None:
 
 
 def test_another_runs_progress_is_not_taken_for_the_own() -> None:
-    waiting = made(nonce=b"")
+    waiting = made(run_id=b"")
     waiting.merge([told(1, 0), told(2, 0, WAITING), ProcessEntry(3, 1, 500)], RUN, 0.0)
     assert live(waiting, 0.0) == [(2, Phase.WAITING)]
     assert waiting.total == 0
@@ -157,13 +157,13 @@ def test_another_runs_progress_is_not_taken_for_the_own() -> None:
 
 
 def test_a_new_run_counts_from_zero_and_a_resumed_one_continues() -> None:
-    run = node_state(nonce=b"", incarnation=2)
-    record = RunRecord(nonce=RUN, rank=0, incarnation=1, counts=((0, 1, 70), (1, 1, 30)))
+    run = node_state(run_id=b"", incarnation=2)
+    record = RunRecord(run_id=RUN, rank=0, incarnation=1, counts=((0, 1, 70), (1, 1, 30)))
     node = KnownProcesses(run, 1000, record)
-    run.nonce = RUN
+    run.run_id = RUN
     node.follow_run()
     assert (node.total, set(node.counts())) == (100, set(record.counts))
-    run.nonce = b"87654321"
+    run.run_id = b"87654321"
     node.follow_run()
     assert (node.total, node.counts()) == (0, ())
 

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from zpala.errors import ConfigError
-from zpala.gossip.hosts import LINES_MAX, Host, HostList, agreed_lines, parse_hosts
+from zpala.gossip.hosts import NODES_MAX, Host, HostList, agreed_node_count, parse_hosts
 
 KEY = "0123456789abcdef" * 4
 FILE = f"""# four nodes
@@ -116,9 +116,9 @@ def test_another_list_is_rejected_with_file_line_and_both_values(later: str, sai
 def test_what_is_agreed_on_tells_how_many_lines_it_is_about() -> None:
     three, four = parse_hosts(THREE, "x"), parse_hosts(THREE + "d 10.0.0.4:1", "x")
     assert three.agreed(3) == four.agreed(3) != four.agreed(4)
-    assert agreed_lines(four.agreed(3)) == 3
+    assert agreed_node_count(four.agreed(3)) == 3
     assert [
-        agreed_lines(text)
+        agreed_node_count(text)
         for text in ("", "3 lines", three.agreed(3).removeprefix("3 lines "), "0 lines " + "a" * 32, "-1 lines " + "a" * 32)
     ] == [0] * 5
 
@@ -217,9 +217,9 @@ def test_a_file_without_a_node_is_rejected_with_an_example(text: str) -> None:
 
 @pytest.mark.slow
 def test_number_of_nodes() -> None:
-    lines = [f"10.{index >> 16}.{index >> 8 & 255}.{index & 255}:5670" for index in range(LINES_MAX + 1)]
-    assert len(parse_hosts("\n".join(lines[:LINES_MAX]), "h")) == LINES_MAX
-    with pytest.raises(ConfigError, match=f"h:{LINES_MAX + 1}: .*{LINES_MAX}"):
+    lines = [f"10.{index >> 16}.{index >> 8 & 255}.{index & 255}:5670" for index in range(NODES_MAX + 1)]
+    assert len(parse_hosts("\n".join(lines[:NODES_MAX]), "h")) == NODES_MAX
+    with pytest.raises(ConfigError, match=f"h:{NODES_MAX + 1}: .*{NODES_MAX}"):
         parse_hosts("\n".join(lines), "h")
 
 

@@ -12,7 +12,7 @@ from zpala.gossip.events import Log, SendUp, Terminate
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.messages import Heartbeat, Reject, StateRequest, Stop, UpMessage, Welcome
 from zpala.gossip.protocol import Protocol
-from zpala.gossip.sessions import INCARNATION_MAX, SAID_MAX
+from zpala.gossip.sessions import INCARNATION_MAX, WARNINGS_MAX
 
 KEYS = [f"{rank:x}" * 64 for rank in range(1, 4)]
 HOSTS = parse_hosts("\n".join(f"n{rank} 10.0.0.{rank + 1}:5000 {key}" for rank, key in enumerate(KEYS)), "hosts.txt")
@@ -21,7 +21,11 @@ REJECT = Reject(code="key", field="key", mine=KEYS[1], yours=KEYS[0], fatal=True
 
 def state(protocol: Any) -> Any:
     """What a stranger must not change."""
-    return protocol.phase, protocol.nonce, [(m.rank, m.liveness, m.established, m.incarnation, m.condition) for m in protocol._node.members]
+    return (
+        protocol.phase,
+        protocol.run_id,
+        [(m.rank, m.liveness, m.established, m.incarnation, m.condition) for m in protocol._node.members],
+    )
 
 
 def keyed(**options: Any) -> Protocol:
@@ -82,7 +86,7 @@ def test_a_session_is_of_no_use_to_another_key() -> None:
     (welcome,) = of_type(protocol.on_up(b"x", hello(1), 0.1, KEYS[1]), Welcome)
     before = state(protocol)
     messages: list[UpMessage] = [
-        Heartbeat(session=welcome.session, nonce=b"", condition=ALONE),
+        Heartbeat(session=welcome.session, run_id=b"", condition=ALONE),
         StateRequest(session=welcome.session),
     ]
     for message in messages:
@@ -113,7 +117,7 @@ def test_messages_of_a_keyed_peer_fill_neither_the_log_nor_the_memory() -> None:
         agreement = {"seed": "1", f"field {number}": "x"}
         said += warnings(protocol.on_up(b"%d" % number, hello(1, incarnation=9, agreement=agreement), 0.6, None))
         said += warnings(protocol.on_down(1, Reject(code=f"code {number}", fatal=True), None, 0.6))
-    assert len(said) == SAID_MAX
+    assert len(said) == WARNINGS_MAX
     assert protocol.metrics()["rejects_sent"] == 100
 
 

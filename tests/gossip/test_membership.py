@@ -15,10 +15,10 @@ def make(now: float = 0.0) -> tuple[Membership, Member]:
     membership = Membership([1, 2], SETTINGS, now)
     member = membership.get(1)
     assert member is not None
-    membership.renew(member, 7, now)
+    membership.reset_process(member, 7, now)
     membership.bind(member, b"link", 42)
     member.session_out = 5
-    membership.heard(member, now)
+    membership.record_message(member, now)
     return membership, member
 
 
@@ -31,8 +31,8 @@ def advance(membership: Membership, start: float, end: float) -> list[tuple[floa
     changes = []
     now = start
     while now <= end:
-        membership.observe(now)
-        changes += [(now, member.liveness) for member in membership.judge(now) if member.rank == 1]
+        membership.detect_pause(now)
+        changes += [(now, member.liveness) for member in membership.update_liveness(now) if member.rank == 1]
         now += 0.5
     return changes
 
@@ -40,7 +40,7 @@ def advance(membership: Membership, start: float, end: float) -> list[tuple[floa
 def test_silence_makes_suspect_then_dead_and_a_word_makes_alive() -> None:
     membership, member = make()
     assert advance(membership, 0.0, 8.0) == [(2.5, Liveness.SUSPECT), (5.5, Liveness.DEAD)]
-    assert membership.heard(member, 8.0) is Liveness.DEAD
+    assert membership.record_message(member, 8.0) is Liveness.DEAD
     assert member.liveness is Liveness.ALIVE
 
 
@@ -54,30 +54,30 @@ def test_an_unknown_peer_is_neither_suspect_nor_dead() -> None:
 
 def test_after_its_own_pause_a_node_resets_peer_timeouts() -> None:
     membership, member = make()
-    membership.learn(member, running(20), b"", 0.0)
-    assert membership.observe(0.9) is False
-    assert membership.observe(30.0) is True
-    assert membership.judge(30.0) == []
-    assert not membership.stalled(member, 30.0)
+    membership.record_progress(member, running(20), b"", 0.0)
+    assert membership.detect_pause(0.9) is False
+    assert membership.detect_pause(30.0) is True
+    assert membership.update_liveness(30.0) == []
+    assert not membership.is_stalled(member, 30.0)
 
 
 def test_a_node_that_left_returns_only_as_a_new_process() -> None:
     membership, member = make()
-    membership.left(member)
-    assert membership.heard(member, 1.0) is Liveness.LEFT
+    membership.record_leave(member)
+    assert membership.record_message(member, 1.0) is Liveness.LEFT
     assert not member.live
-    membership.renew(member, 8, 2.0)
-    assert membership.heard(member, 2.0) is Liveness.UNKNOWN
+    membership.reset_process(member, 8, 2.0)
+    assert membership.record_message(member, 2.0) is Liveness.UNKNOWN
     assert member.live
 
 
 def test_a_new_incarnation_forgets_the_old_one() -> None:
     membership, member = make()
-    membership.learn(member, running(50), b"n", 0.0)
+    membership.record_progress(member, running(50), b"n", 0.0)
     member.mixed_version, member.strikes, member.unanswered = 50, 2, 5
-    membership.renew(member, 8, 1.0)
-    assert (member.condition.updates, member.nonce, member.mixed_version, member.strikes, member.unanswered) == (0, b"", -1, 0, 0)
-    assert membership.of_link(b"link") is None
+    membership.reset_process(member, 8, 1.0)
+    assert (member.condition.updates, member.run_id, member.mixed_version, member.strikes, member.unanswered) == (0, b"", -1, 0, 0)
+    assert membership.by_link(b"link") is None
     assert not member.established
 
 
@@ -94,37 +94,37 @@ def test_the_same_link_keeps_its_session_and_another_gets_a_new_one() -> None:
     membership, member = make()
     assert membership.bind(member, b"link", 43) == 42
     assert membership.bind(member, b"other", 44) == 44
-    assert membership.of_link(b"link") is None
-    assert membership.of_link(b"other") is member
+    assert membership.by_link(b"link") is None
+    assert membership.by_link(b"other") is member
 
 
 def test_a_learner_that_counts_no_updates_stalls() -> None:
     membership, member = make()
     for k in range(1, 31):
-        membership.learn(member, running(k), b"", 0.1 * k)
-    membership.heard(member, 8.0)
-    assert not membership.stalled(member, 8.0)
-    assert membership.stalled(member, 8.1)
-    membership.learn(member, running(31), b"", 8.2)
-    assert not membership.stalled(member, 8.3)
+        membership.record_progress(member, running(k), b"", 0.1 * k)
+    membership.record_message(member, 8.0)
+    assert not membership.is_stalled(member, 8.0)
+    assert membership.is_stalled(member, 8.1)
+    membership.record_progress(member, running(31), b"", 8.2)
+    assert not membership.is_stalled(member, 8.3)
 
 
 def test_a_slow_learner_has_twenty_of_its_own_updates() -> None:
     membership, member = make()
     for k in range(1, 31):
-        membership.learn(member, running(k), b"", 2.0 * k)
+        membership.record_progress(member, running(k), b"", 2.0 * k)
     assert member.update_period_s == pytest.approx(2.0)
-    assert not membership.stalled(member, 60.0 + 39.0)
-    assert membership.stalled(member, 60.0 + 41.0)
+    assert not membership.is_stalled(member, 60.0 + 39.0)
+    assert membership.is_stalled(member, 60.0 + 41.0)
 
 
-def test_the_first_ten_updates_neither_stall_nor_hold_the_gate() -> None:
+def test_the_first_ten_updates_neither_stall_nor_are_waited_for() -> None:
     membership, member = make()
-    membership.learn(member, running(9), b"", 0.0)
-    assert not membership.stalled(member, 100.0)
-    assert not membership.holds_gate(member, 0.1)
-    membership.learn(member, running(10), b"", 1.0)
-    assert membership.holds_gate(member, 1.1)
+    membership.record_progress(member, running(9), b"", 0.0)
+    assert not membership.is_stalled(member, 100.0)
+    assert not membership.may_wait_for(member, 0.1)
+    membership.record_progress(member, running(10), b"", 1.0)
+    assert membership.may_wait_for(member, 1.1)
 
 
 @pytest.mark.parametrize(
@@ -137,34 +137,34 @@ def test_the_first_ten_updates_neither_stall_nor_hold_the_gate() -> None:
 )
 def test_no_learner_waits_for_a_node_that_does_not_learn(condition: Condition) -> None:
     membership, member = make()
-    membership.learn(member, condition, b"", 0.0)
-    assert not membership.holds_gate(member, 0.1)
+    membership.record_progress(member, condition, b"", 0.0)
+    assert not membership.may_wait_for(member, 0.1)
 
 
-def test_suspects_the_silent_and_the_quarantined_hold_no_gate() -> None:
+def test_suspects_the_silent_and_the_quarantined_are_not_waited_for() -> None:
     membership, member = make()
-    membership.learn(member, running(50), b"", 0.0)
-    assert membership.holds_gate(member, 0.1)
+    membership.record_progress(member, running(50), b"", 0.0)
+    assert membership.may_wait_for(member, 0.1)
     member.unanswered = 3
-    assert not membership.holds_gate(member, 0.1)
+    assert not membership.may_wait_for(member, 0.1)
     member.unanswered = 0
-    membership.strike(member, 1.0)
-    assert not membership.holds_gate(member, 1.9)
-    assert not membership.partner(member, 1.9)
-    assert membership.holds_gate(member, 2.0)
-    membership.judge(3.0)
-    assert not membership.holds_gate(member, 100.0)
+    membership.quarantine(member, 1.0)
+    assert not membership.may_wait_for(member, 1.9)
+    assert not membership.can_offer_to(member, 1.9)
+    assert membership.may_wait_for(member, 2.0)
+    membership.update_liveness(3.0)
+    assert not membership.may_wait_for(member, 100.0)
 
 
 def test_older_news_is_not_taken() -> None:
     membership, member = make()
-    membership.learn(member, running(10), b"n", 0.0)
-    membership.learn(member, Condition(phase=Phase.JOINING, updates=0), b"", 0.1)
-    assert (member.condition.phase, member.nonce) == (Phase.RUNNING, b"n")
+    membership.record_progress(member, running(10), b"n", 0.0)
+    membership.record_progress(member, Condition(phase=Phase.JOINING, updates=0), b"", 0.1)
+    assert (member.condition.phase, member.run_id) == (Phase.RUNNING, b"n")
 
 
 def test_quarantine_doubles() -> None:
     membership, member = make()
     for expected in (1.0, 2.0, 4.0):
-        membership.strike(member, 0.0)
+        membership.quarantine(member, 0.0)
         assert member.quarantined_until == expected

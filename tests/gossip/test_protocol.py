@@ -35,7 +35,7 @@ from zpala.gossip.messages import (
 )
 from zpala.gossip.partners import DEBT_S, Pacing
 from zpala.gossip.protocol import Protocol
-from zpala.gossip.sessions import SAID_MAX
+from zpala.gossip.sessions import WARNINGS_MAX
 from zpala.gossip.settings import GossipSettings
 
 AGREEMENT = {"seed": "1"}
@@ -53,14 +53,14 @@ def make(
     hosts: HostList | None = None,
     settings: GossipSettings | None = None,
     agreement: dict[str, str] = AGREEMENT,
-    nonce: bytes = b"",
+    run_id: bytes = b"",
     memory: ModelMemory | None = None,
     stoppable: bool = False,
 ) -> Protocol:
     hosts = hosts or parse_hosts("\n".join(f"n{i} 10.0.0.{i + 1}:5000" for i in range(size)), "hosts.txt")
-    nonce = nonce or (b"nonce..." if rank == 0 else b"another.")
+    run_id = run_id or (b"nonce..." if rank == 0 else b"another.")
     protocol = Protocol(
-        Identity(rank, incarnation=100, nonce=nonce),
+        Identity(rank, incarnation=100, run_id=run_id),
         Cluster(hosts, full(size), settings or GossipSettings(), agreement),
         Goal(budget=10**6),
         History(),
@@ -93,7 +93,7 @@ def test_hello_gives_a_session_and_is_answered_by_hello() -> None:
     protocol = make()
     actions = protocol.on_up(b"x", hello(), 0.2)
     (welcome,) = of_type(actions, Welcome)
-    assert (welcome.rank, welcome.incarnation, welcome.nonce) == (0, 100, b"")
+    assert (welcome.rank, welcome.incarnation, welcome.run_id) == (0, 100, b"")
     assert of_type(actions, Hello)
 
 
@@ -101,7 +101,7 @@ def test_the_same_hello_on_the_same_link_keeps_the_session_and_on_another_replac
     protocol = make()
     sessions = [of_type(protocol.on_up(link, hello(), 0.1 * i), Welcome)[0].session for i, link in enumerate([b"x", b"x", b"y"])]
     assert sessions[0] == sessions[1] != sessions[2]
-    old = protocol.on_up(b"x", Heartbeat(session=sessions[0], nonce=b"", condition=ALONE), 0.5)
+    old = protocol.on_up(b"x", Heartbeat(session=sessions[0], run_id=b"", condition=ALONE), 0.5)
     assert of_type(old, Reject) == [Reject(code="no_session")]
 
 
@@ -112,10 +112,10 @@ def test_log_lines_about_unknown_fields_are_limited() -> None:
     protocol._node.enter(Phase.RUNNING, 0.1)
     said = [
         [action for action in protocol.on_up(b"y", hello(agreement={**AGREEMENT, f"field {number}": "1"}), 0.2) if isinstance(action, Log)]
-        for number in range(SAID_MAX + 1)
+        for number in range(WARNINGS_MAX + 1)
     ]
-    assert [len(logs) for logs in said] == [1] * SAID_MAX + [0]
-    assert protocol.metrics()["rejects_sent"] == SAID_MAX + 1
+    assert [len(logs) for logs in said] == [1] * WARNINGS_MAX + [0]
+    assert protocol.metrics()["rejects_sent"] == WARNINGS_MAX + 1
 
 
 def test_a_phase_of_a_later_version_is_no_error() -> None:
@@ -134,7 +134,7 @@ def test_an_unknown_session_is_rejected() -> None:
 
 def test_an_unknown_session_leads_to_hello() -> None:
     protocol = make()
-    protocol.on_down(1, Welcome(session=5, node="n1", rank=1, incarnation=7, nonce=b"", condition=ALONE), None, 0.1)
+    protocol.on_down(1, Welcome(session=5, node="n1", rank=1, incarnation=7, run_id=b"", condition=ALONE), None, 0.1)
     assert of_type(protocol.on_down(1, Reject(code="no_session"), None, 0.5), Hello)
 
 
@@ -164,7 +164,7 @@ def test_a_restart_with_a_clock_that_went_back_raises_its_incarnation_once() -> 
 def test_a_restart_with_a_clock_that_went_back_is_no_twin_although_another_peer_took_it_in() -> None:
     """n1 is new and doesn't know the process before, n2 does."""
     protocol = make()
-    protocol.on_down(1, Welcome(session=5, node="n1", rank=1, incarnation=7, nonce=b"", condition=ALONE), None, 0.1)
+    protocol.on_down(1, Welcome(session=5, node="n1", rank=1, incarnation=7, run_id=b"", condition=ALONE), None, 0.1)
     reject = Reject(code="stale_incarnation", field="incarnation", mine="", yours="", fatal=False, known_incarnation=500)
     actions = protocol.on_down(2, reject, None, 0.2)
     assert not fatals(actions)
@@ -173,7 +173,7 @@ def test_a_restart_with_a_clock_that_went_back_is_no_twin_although_another_peer_
 
 def test_the_older_of_two_live_twins_stops() -> None:
     protocol = make()
-    protocol.on_down(1, Welcome(session=5, node="n1", rank=1, incarnation=7, nonce=b"", condition=ALONE), None, 0.1)
+    protocol.on_down(1, Welcome(session=5, node="n1", rank=1, incarnation=7, run_id=b"", condition=ALONE), None, 0.1)
     reject = Reject(code="stale_incarnation", field="incarnation", mine="", yours="", fatal=False, known_incarnation=500)
     (fatal,) = fatals(protocol.on_down(1, reject, None, 5.0))
     assert fatal.exit_code == 8
@@ -218,7 +218,7 @@ def test_a_disagreement_names_field_and_values_even_when_one_side_has_no_such_fi
 
 def test_an_answer_from_the_wrong_line_is_no_session() -> None:
     protocol = make()
-    welcome = Welcome(session=5, node="n2", rank=2, incarnation=7, nonce=b"", condition=ALONE)
+    welcome = Welcome(session=5, node="n2", rank=2, incarnation=7, run_id=b"", condition=ALONE)
     actions = protocol.on_down(1, welcome, None, 0.1)
     assert any(isinstance(action, Log) and "answers as rank 2" in action.text for action in actions)
     assert not next(iter(protocol._node.members)).established
@@ -242,9 +242,9 @@ def alone_with_a_session(**options: Any) -> tuple[Protocol, int]:
     protocol = make(2, **options)
     welcome = of_type(protocol.on_up(b"x", hello(), 0.1), Welcome)[0]
     waiting = Condition(phase="waiting")
-    protocol.on_down(1, Welcome(session=5, node="n1", rank=1, incarnation=7, nonce=b"", condition=waiting), None, 0.2)
+    protocol.on_down(1, Welcome(session=5, node="n1", rank=1, incarnation=7, run_id=b"", condition=waiting), None, 0.2)
     protocol.on_state_captured(StateCaptured(state_id=1, version=0, optimizer_steps=0), 0.3)
-    running = Heartbeat(session=welcome.session, nonce=b"nonce...", condition=Condition(phase="running", updates=20))
+    running = Heartbeat(session=welcome.session, run_id=b"nonce...", condition=Condition(phase="running", updates=20))
     protocol.on_up(b"x", running, 0.4)
     assert protocol.phase == "running"
     lent = min(protocol._lent)
@@ -268,7 +268,7 @@ def test_unrequested_payloads_are_ignored() -> None:
     before = protocol.metrics()
     assert [done.reason for done in of_type(protocol.on_down(1, data, payload, 0.7), Done)] == ["late"]
     protocol.on_down(
-        1, StateData(session=5, state_id=1, part=0, checksum=0, nonce=b"", version=1, optimizer_steps=0, processes=()), payload, 0.8
+        1, StateData(session=5, state_id=1, part=0, checksum=0, run_id=b"", version=1, optimizer_steps=0, processes=()), payload, 0.8
     )
     changed = {name: value for name, value in protocol.metrics().items() if value != before[name]}
     assert changed == {"late": 1}
@@ -285,7 +285,7 @@ def test_answers_to_an_older_session_are_ignored_and_counted() -> None:
 
 def test_a_peer_that_enters_another_run_loses_its_session() -> None:
     protocol, session = alone_with_a_session()
-    heartbeat = Heartbeat(session=session, nonce=b"younger.", condition=Condition(phase="running", updates=21))
+    heartbeat = Heartbeat(session=session, run_id=b"younger.", condition=Condition(phase="running", updates=21))
     protocol.on_up(b"x", heartbeat, 0.7)
     assert of_type(protocol.on_up(b"x", heartbeat, 0.8), Reject) == [Reject(code="no_session")]
     assert protocol.metrics()["foreign_run"] == 1
@@ -303,7 +303,7 @@ def test_a_bad_frame_is_counted_logged_sometimes_and_answered() -> None:
 
 def test_leave_of_an_older_process_is_ignored() -> None:
     protocol, _ = alone_with_a_session()
-    protocol.on_down(1, Welcome(session=6, node="n1", rank=1, incarnation=8, nonce=b"", condition=ALONE), None, 0.6)
+    protocol.on_down(1, Welcome(session=6, node="n1", rank=1, incarnation=8, run_id=b"", condition=ALONE), None, 0.6)
     protocol.on_down(1, Leave(session=5, reason="stop"), None, 0.7)
     assert protocol.metrics()["left"] == 0
     protocol.on_down(1, Leave(session=6, reason="stop"), None, 0.8)
@@ -372,7 +372,7 @@ def test_stop_is_rejected_for_another_node_and_by_other_programs() -> None:
 def test_stop_of_another_run_is_rejected() -> None:
     protocol, _ = alone_with_a_session(stoppable=True)
     assert "another run" in of_type(protocol.on_up(b"z", Stop(node="n0", run=b"another."), 0.6), Reject)[0].mine
-    assert Terminate() in protocol.on_up(b"z", Stop(node="n0", run=protocol.nonce), 0.6)
+    assert Terminate() in protocol.on_up(b"z", Stop(node="n0", run=protocol.run_id), 0.6)
 
 
 def test_slow_updates_are_averaged_less_often() -> None:
@@ -394,7 +394,7 @@ def test_counters_are_merged_by_maximum_and_end_the_run() -> None:
 
     def beat(steps: int, now: float) -> list[Any]:
         digest = (ProcessEntry(1, 7, steps), ProcessEntry(5, 3, 10))
-        heartbeat = Heartbeat(session=session, nonce=b"nonce...", condition=condition, processes=digest)
+        heartbeat = Heartbeat(session=session, run_id=b"nonce...", condition=condition, processes=digest)
         return protocol.on_up(b"x", heartbeat, now)
 
     beat(700_000, 0.6)
@@ -404,12 +404,12 @@ def test_counters_are_merged_by_maximum_and_end_the_run() -> None:
     assert views[-1].other_env_steps == 1_000_000
 
 
-@pytest.mark.parametrize(("nonce", "phase"), [(b"", "waiting"), (b"another.", "joining")])
-def test_steps_of_another_run_do_not_count(nonce: bytes, phase: str) -> None:
+@pytest.mark.parametrize(("run_id", "phase"), [(b"", "waiting"), (b"another.", "joining")])
+def test_steps_of_another_run_do_not_count(run_id: bytes, phase: str) -> None:
     """A newcomer has heard of yesterday's run and tells of it before it joins today's."""
     protocol, session = alone_with_a_session()
     digest = (ProcessEntry(5, 3, 10**9),)
-    foreign = Heartbeat(session=session, nonce=nonce, condition=Condition(phase=phase), processes=digest)
+    foreign = Heartbeat(session=session, run_id=run_id, condition=Condition(phase=phase), processes=digest)
     views = [
         action.event for action in protocol.on_up(b"x", foreign, 0.6) if isinstance(action, ToLearner) and isinstance(action.event, View)
     ]
@@ -421,16 +421,16 @@ def test_steps_of_another_run_do_not_count(nonce: bytes, phase: str) -> None:
 def test_what_was_heard_of_a_run_that_could_not_be_joined_is_forgotten() -> None:
     protocol, running = make(rank=1), Condition(phase="running", updates=30)
     protocol.start(0.0)
-    old: dict[str, Any] = {"rank": 0, "incarnation": 7, "nonce": b"old run."}
+    old: dict[str, Any] = {"rank": 0, "incarnation": 7, "run_id": b"old run."}
     (welcome,) = of_type(protocol.on_up(b"x", hello(**old, condition=running), 0.1), Welcome)
     protocol.on_down(0, Welcome(session=5, node="n0", condition=running, **old), None, 0.2)
-    assert protocol.nonce == b"old run."
-    heartbeat = Heartbeat(session=welcome.session, nonce=b"old run.", condition=running, processes=(ProcessEntry(0, 7, 999),))
+    assert protocol.run_id == b"old run."
+    heartbeat = Heartbeat(session=welcome.session, run_id=b"old run.", condition=running, processes=(ProcessEntry(0, 7, 999),))
     protocol.on_up(b"x", heartbeat, 0.4)
     assert protocol._known.total == 999
     protocol.on_down(0, Leave(session=5, reason="stop"), None, 0.5)
     protocol.on_timer(0.6)
-    assert protocol.nonce == b""
+    assert protocol.run_id == b""
     assert protocol._known.total == 0
 
 

@@ -17,18 +17,18 @@ from zpala.gossip.protocol import Protocol
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.topology import Topology
 
-NONCE = b"the run."
+RUN_ID = b"the run."
 COUNTS = ((0, 1, 1_000), (1, 1, 2_000), (2, 1, 4_000))  # of the processes before
 
 
-def resumed(versions: dict[int, int], nonce: bytes = NONCE, **options: Any) -> VirtualCluster:
+def resumed(versions: dict[int, int], run_id: bytes = RUN_ID, **options: Any) -> VirtualCluster:
     """Three nodes that start now; ``versions``: of the lines that have a checkpoint."""
 
     class Resumed(Protocol):
         def __init__(self, identity: Identity, history: History, **arguments: Any) -> None:
             if identity.rank in versions:
                 counts = COUNTS[: identity.rank + 1]  # nobody knows all of them
-                history = History(versions[identity.rank], resumed=RunRecord(nonce=nonce, rank=0, incarnation=1, counts=counts))
+                history = History(versions[identity.rank], resumed=RunRecord(run_id=run_id, rank=0, incarnation=1, counts=counts))
                 identity = replace(identity, incarnation=identity.incarnation + 10)
             super().__init__(identity=identity, history=history, **arguments)
 
@@ -43,7 +43,7 @@ def test_the_checkpoint_with_the_most_updates_gives_the_parameters_and_the_count
     best = cluster.nodes[1].learner.vector.copy()
     cluster.run(10.0)
     for node in cluster.nodes:
-        assert node.protocol.nonce == NONCE
+        assert node.protocol.run_id == RUN_ID
         assert node.learner.version >= 700
         np.testing.assert_array_equal(node.learner.vector, best)
         view = node.learner.view
@@ -56,13 +56,13 @@ def test_the_checkpoint_with_the_most_updates_gives_the_parameters_and_the_count
 
 def test_a_resumed_node_joins_its_own_run_and_no_other() -> None:
     """Joining another run would replace hours of learning by whatever that one has."""
-    for nonce, fatal in ((NONCE, None), (b"another.", ExitCode.NETWORK)):
-        late = resumed({2: 10**6}, nonce, settings=GossipSettings(wait_for=2), start_times=[0.0, 0.0, 5.0])
-        late.nodes[0].protocol._startup._own_nonce = NONCE
+    for run_id, fatal in ((RUN_ID, None), (b"another.", ExitCode.NETWORK)):
+        late = resumed({2: 10**6}, run_id, settings=GossipSettings(wait_for=2), start_times=[0.0, 0.0, 5.0])
+        late.nodes[0].protocol._startup._own_run_id = RUN_ID
         late.run(12.0)
         node = late.nodes[2]
         assert (None if node.fatal is None else node.fatal.exit_code) == fatal
-        assert late.nodes[0].protocol.nonce == NONCE
+        assert late.nodes[0].protocol.run_id == RUN_ID
         if node.fatal is not None:
             assert "--run-dir" in node.fatal.text
 
@@ -73,7 +73,7 @@ def test_a_node_does_not_join_a_run_that_it_has_finished() -> None:
     class Repeated(Protocol):
         def __init__(self, identity: Identity, history: History, **arguments: Any) -> None:
             if identity.rank == 2:
-                history = History(version=500, resumed=RunRecord(nonce=NONCE, rank=2, incarnation=1, counts=COUNTS))
+                history = History(version=500, resumed=RunRecord(run_id=RUN_ID, rank=2, incarnation=1, counts=COUNTS))
             else:
                 history = History(starts_anew=True)
                 identity = replace(identity, incarnation=identity.incarnation + 10)  # ``COUNTS`` has the processes before

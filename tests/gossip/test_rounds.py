@@ -7,10 +7,10 @@ import pytest
 
 from tests.sim.cluster import VirtualCluster, ring
 from tests.sim.round_learner import ROLLOUT_STEPS, RoundLearner
-from zpala.gossip.gate import affordable_staleness
 from zpala.gossip.messages import COUNT_MAX, Round
 from zpala.gossip.rounds import Rounds
 from zpala.gossip.settings import GossipSettings
+from zpala.gossip.staleness import affordable_staleness
 from zpala.gossip.topology import Topology
 
 PERIOD_S = 1.0
@@ -41,7 +41,7 @@ def collected_within(cluster: VirtualCluster, seconds: float) -> list[int]:
 def test_nodes_make_their_optimiser_steps_together(topology: Topology | None) -> None:
     cluster = running([PERIOD_S] * 6, topology)
     collected_within(cluster, 15.0)
-    numbers = [learner.rounds.own.number for learner in learners(cluster)]
+    numbers = [learner.rounds.current.number for learner in learners(cluster)]
     assert max(numbers) - min(numbers) <= 1
     for learner in learners(cluster):
         assert learner.shared_steps > 0.7 * learner.position
@@ -58,21 +58,21 @@ def test_a_slow_node_brings_fewer_steps_instead_of_holding_the_others() -> None:
 @pytest.mark.parametrize("slowdowns", [[1, 1, 1, 1], [1, 1, 1, 10], [1, 2, 2, 2]])
 def test_a_round_begins_when_the_cluster_has_its_batch(slowdowns: list[int]) -> None:
     cluster = running([PERIOD_S * slowdown for slowdown in slowdowns])
-    first = learners(cluster)[0].rounds.own.number
+    first = learners(cluster)[0].rounds.current.number
     collected = sum(collected_within(cluster, 40.0))
-    rounds = learners(cluster)[0].rounds.own.number - first
+    rounds = learners(cluster)[0].rounds.current.number - first
     assert collected / rounds == pytest.approx(4 * ROLLOUT_STEPS, rel=0.2)
 
 
 def test_a_partner_that_hangs_within_a_round_costs_one_wait() -> None:
     cluster = running([PERIOD_S] * 2)
     healthy, hanging = learners(cluster)
-    assert cluster.run(5.0, lambda: hanging.rounds.own.learning and hanging.rounds.own == healthy.rounds.own)
+    assert cluster.run(5.0, lambda: hanging.rounds.current.learning and hanging.rounds.current == healthy.rounds.current)
     hanging.hang()
     before = healthy.collected
     cluster.run(20.0)
     assert len(cluster.forced) == 1
-    assert healthy.collected - before > 0.8 * ROLLOUT_STEPS * (20.0 - cluster.settings.gate_limit_s) / PERIOD_S
+    assert healthy.collected - before > 0.8 * ROLLOUT_STEPS * (20.0 - cluster.settings.max_wait_s) / PERIOD_S
 
 
 def test_one_of_two_nodes_does_not_wait_for_a_batch_that_the_slow_one_cannot_fill() -> None:
@@ -83,9 +83,9 @@ def test_one_of_two_nodes_does_not_wait_for_a_batch_that_the_slow_one_cannot_fil
 
 def test_the_largest_round_number_of_a_peer_can_still_be_answered() -> None:
     rounds = Rounds()
-    rounds.view({1: Round(COUNT_MAX)}, 0.0)
+    rounds.set_peers({1: Round(COUNT_MAX)}, 0.0)
     rounds.begin(0.0)
-    assert msgpack.unpackb(msgpack.packb(rounds.own))[0] == COUNT_MAX
+    assert msgpack.unpackb(msgpack.packb(rounds.current))[0] == COUNT_MAX
 
 
 def test_slow_exchanges_are_made_less_often() -> None:

@@ -21,7 +21,7 @@ def test_all_start_at_once_know_the_totals_and_end_with_the_budget() -> None:
     budget = 80 * SIZE * 40
     cluster = VirtualCluster(SIZE, 1, topology=ring(SIZE), periods=PERIOD_S, budget=budget, start_times=[0.2 * i for i in range(SIZE)])
     assert cluster.run(0.2 * SIZE + 3.0, cluster.all_started), "as soon as the last one is there"
-    assert len({node.protocol.nonce for node in cluster.nodes}) == 1
+    assert len({node.protocol.run_id for node in cluster.nodes}) == 1
     assert sum("starting run" in log.text for node in cluster.nodes for log in node.logs) == 1
     cluster.run(10.0)
     done = sum(node.learner.updates for node in cluster.nodes) * cluster.steps_per_update
@@ -52,7 +52,7 @@ def test_the_target_is_that_of_all_nodes_and_not_of_the_luckiest_neighbours(targ
     set_means([1.0, 1.0, 1.0, 1.0, 1.0, 0.5, 0.0, 0.5])
     assert cluster.run(10.0, cluster.all_started)
     cluster.run(6.0)
-    assert {node.learner.state for node in cluster.nodes} <= {"learning", "gate"}
+    assert {node.learner.state for node in cluster.nodes} <= {"learning", "stale"}
     assert {node.learner.view.return_mean for node in cluster.nodes if node.learner.view} == {0.75}
     set_means([1.0, 1.0, 1.0, 1.0, 1.0, 1.0, 0.5, 1.0])
     assert cluster.run(20.0, lambda: not cluster.live())
@@ -79,5 +79,5 @@ def test_two_runs_that_form_at_the_same_time_become_one() -> None:
     cluster = VirtualCluster(size, 5, topology=topology, settings=GossipSettings(wait_for=2), periods=3.0, start_times=starts)
     assert cluster.run(15.0, cluster.all_started)
     assert sum(any("starting run" in log.text for log in node.logs) for node in cluster.nodes) > 1
-    assert len({node.protocol.nonce for node in cluster.nodes}) == 1
+    assert len({node.protocol.run_id for node in cluster.nodes}) == 1
     assert [node.fatal for node in cluster.nodes] == [None] * size

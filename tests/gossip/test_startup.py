@@ -15,33 +15,33 @@ from zpala.gossip.events import StateCaptured
 from zpala.gossip.membership import Phase
 from zpala.gossip.messages import Condition, Welcome
 from zpala.gossip.settings import GossipSettings
-from zpala.gossip.startup import Seen, leads, run_to_join
+from zpala.gossip.startup import LiveNode, leads, run_to_join
 
 A, B = b"aaaaaaaa", b"bbbbbbbb"
 WAITING, JOINING, RUNNING, FINISHED = Phase.WAITING, Phase.JOINING, Phase.RUNNING, Phase.FINISHED
 
 
 @pytest.mark.parametrize(
-    ("seen", "nonce"),
+    ("seen", "run_id"),
     [
         ([], b""),
-        ([Seen(1, WAITING, b""), Seen(2, JOINING, A)], b""),  # it can't give its state yet
-        ([Seen(1, RUNNING, A), Seen(2, WAITING, b"")], A),
-        ([Seen(1, FINISHED, A)], A),
-        ([Seen(1, RUNNING, B), Seen(2, RUNNING, A), Seen(3, RUNNING, B)], B),
-        ([Seen(1, RUNNING, B), Seen(2, RUNNING, A)], A),
+        ([LiveNode(1, WAITING, b""), LiveNode(2, JOINING, A)], b""),  # it can't give its state yet
+        ([LiveNode(1, RUNNING, A), LiveNode(2, WAITING, b"")], A),
+        ([LiveNode(1, FINISHED, A)], A),
+        ([LiveNode(1, RUNNING, B), LiveNode(2, RUNNING, A), LiveNode(3, RUNNING, B)], B),
+        ([LiveNode(1, RUNNING, B), LiveNode(2, RUNNING, A)], A),
     ],
 )
-def test_the_run_of_most_nodes_is_joined(seen: list[Seen], nonce: bytes) -> None:
-    assert run_to_join(seen) == nonce
+def test_the_run_of_most_nodes_is_joined(seen: list[LiveNode], run_id: bytes) -> None:
+    assert run_to_join(seen) == run_id
 
 
 def test_one_node_starts_the_run() -> None:
     versions = [0, 5, 5, 3]
-    nodes = [Seen(rank, WAITING, b"", version) for rank, version in enumerate(versions)]
+    nodes = [LiveNode(rank, WAITING, b"", version) for rank, version in enumerate(versions)]
     assert [leads(node.rank, node.version, nodes[:i] + nodes[i + 1 :]) for i, node in enumerate(nodes)] == [False, True, False, False]
     assert leads(0, 0, [])
-    assert not leads(0, 0, [Seen(1, JOINING, A)])  # a run has begun somewhere
+    assert not leads(0, 0, [LiveNode(1, JOINING, A)])  # a run has begun somewhere
 
 
 # ---- in a cluster ----------------------------------------------------------------------------------------------------------------------
@@ -52,7 +52,7 @@ def when_running(node: SimulatedNode) -> float:
 
 
 def one_run(cluster: VirtualCluster) -> None:
-    assert len({node.protocol.nonce for node in cluster.nodes}) == 1
+    assert len({node.protocol.run_id for node in cluster.nodes}) == 1
     assert {node.protocol.phase for node in cluster.nodes} == {RUNNING}
 
 
@@ -66,7 +66,7 @@ def test_all_nodes_start_together_with_the_lowest_lines_parameters(order: tuple[
     assert cluster.now < 1000.0 + 2.5 + 1.5
     cluster.run(0.3)
     one_run(cluster)
-    assert cluster.nodes[0].protocol.nonce[4] == 0  # that byte is the leader's line
+    assert cluster.nodes[0].protocol.run_id[4] == 0  # that byte is the leader's line
     assert max(map(when_running, cluster.nodes)) - min(map(when_running, cluster.nodes)) < 0.1
     assert sorted(rank for _, rank in cluster.adoptions) == [1, 2]
     for node in cluster.nodes:
@@ -78,12 +78,12 @@ def test_a_welcome_that_a_heartbeat_has_overtaken_does_not_take_a_peer_out_of_th
     assert cluster.run(5.0, cluster.all_started)
     node = cluster.nodes[1]
     peer = node.membership.get(0)
-    before = peer.nonce, peer.condition
+    before = peer.run_id, peer.condition
     late = Welcome(
-        session=peer.session_out, node="n0", rank=0, incarnation=peer.incarnation, nonce=b"", condition=Condition(phase=WAITING.value)
+        session=peer.session_out, node="n0", rank=0, incarnation=peer.incarnation, run_id=b"", condition=Condition(phase=WAITING.value)
     )
     node.do(node.protocol.on_down(0, late, None, cluster.now))
-    assert (peer.nonce, peer.condition) == before
+    assert (peer.run_id, peer.condition) == before
 
 
 def test_after_the_timeout_it_starts_with_the_connected_nodes_and_logs_it() -> None:
@@ -124,7 +124,7 @@ def test_a_leader_that_dies_during_the_start_is_replaced(dies_at: float) -> None
     cluster.run(dies_at)
     cluster.kill(0)
     assert cluster.run(20.0, lambda: all(node.learner.state == "learning" for node in cluster.nodes[1:]))
-    assert cluster.nodes[1].protocol.nonce == cluster.nodes[2].protocol.nonce != b""
+    assert cluster.nodes[1].protocol.run_id == cluster.nodes[2].protocol.run_id != b""
     np.testing.assert_allclose(cluster.nodes[1].learner.vector, cluster.nodes[2].learner.vector, atol=0.2)
 
 
@@ -168,7 +168,7 @@ def two_runs(left: int, right: int, periods: Iterable[float] | float = 0.1, apar
     cluster.network.partition(range(left), range(left, size))
     cluster.run(apart_s)
     assert {node.protocol.phase for node in cluster.nodes} == {RUNNING}
-    assert cluster.nodes[0].protocol.nonce != cluster.nodes[-1].protocol.nonce
+    assert cluster.nodes[0].protocol.run_id != cluster.nodes[-1].protocol.run_id
     cluster.network.heal()
     cluster.run(8.0)
     return cluster
@@ -177,7 +177,7 @@ def two_runs(left: int, right: int, periods: Iterable[float] | float = 0.1, apar
 def test_two_runs_that_began_at_the_same_time_become_one() -> None:
     cluster = two_runs(2, 2, apart_s=8.0)
     one_run(cluster)
-    assert cluster.nodes[0].protocol.nonce[4] == 0  # the older one
+    assert cluster.nodes[0].protocol.run_id[4] == 0  # the older one
     assert {node.learner.view.live for node in cluster.nodes if node.learner.view} == {3}
     assert cluster.distance() < 0.05
     assert cluster.problems() == []
@@ -186,13 +186,13 @@ def test_two_runs_that_began_at_the_same_time_become_one() -> None:
 @pytest.mark.parametrize(("older_s", "joins"), [(60, True), (1000, False)])
 def test_a_young_run_does_not_join_one_that_began_long_ago(older_s: int, joins: bool) -> None:
     began = 10_000
-    protocol = make(nonce=began.to_bytes(4) + b"mine")
+    protocol = make(run_id=began.to_bytes(4) + b"mine")
     protocol.on_timer(GossipSettings().start_timeout_s)
     protocol.on_state_captured(StateCaptured(state_id=1, version=0, optimizer_steps=0), 60.1)
     assert protocol.phase is RUNNING
     other = (began - older_s).to_bytes(4) + b"them"
-    protocol.on_up(b"x", hello(nonce=other, condition=Condition(phase="running", updates=500)), 61.0)
-    assert (protocol.nonce == other) is joins
+    protocol.on_up(b"x", hello(run_id=other, condition=Condition(phase="running", updates=500)), 61.0)
+    assert (protocol.run_id == other) is joins
 
 
 def test_a_lone_straggler_of_another_run_stops_and_names_both() -> None:
@@ -200,8 +200,8 @@ def test_a_lone_straggler_of_another_run_stops_and_names_both() -> None:
     straggler = cluster.nodes[3].fatal
     assert straggler is not None
     assert straggler.exit_code == 3
-    assert cluster.nodes[0].protocol.nonce.hex() in straggler.text
-    assert cluster.nodes[3].protocol._node.nonce.hex() in straggler.text
+    assert cluster.nodes[0].protocol.run_id.hex() in straggler.text
+    assert cluster.nodes[3].protocol._node.run_id.hex() in straggler.text
     assert [node.learner.state for node in cluster.nodes[:3]] == ["learning"] * 3
 
 
@@ -233,5 +233,5 @@ def test_without_gossip_nodes_form_the_run_and_never_average() -> None:
     assert cluster.run(20.0, lambda: all(node.drained for node in cluster.nodes))
     assert cluster.network.sent["Offer"] == 0
     assert cluster.forced == []
-    assert [node.learner.gate.waits for node in cluster.nodes] == [0, 0, 0]
+    assert [node.learner.staleness_limit.waits for node in cluster.nodes] == [0, 0, 0]
     assert sum(node.learner.updates for node in cluster.nodes) * 80 < cluster.budget * 1.3

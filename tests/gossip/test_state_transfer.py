@@ -32,11 +32,11 @@ def joined(cluster: VirtualCluster, rank: int, within_s: float = 10.0) -> float:
     node = cluster.nodes[rank]
     began = cluster.now
     node.run()
-    assert cluster.run(within_s, lambda: node.learner.state in ("learning", "gate"))
+    assert cluster.run(within_s, lambda: node.learner.state in ("learning", "stale"))
     return cluster.now - began
 
 
-def test_a_late_node_takes_parameters_optimizer_version_counters_and_nonce() -> None:
+def test_a_late_node_takes_parameters_optimizer_version_counters_and_run_id() -> None:
     cluster = running(2, late=1, drift=0.02)
     late = cluster.nodes[2]
     own = late.learner.vector.copy()
@@ -49,7 +49,7 @@ def test_a_late_node_takes_parameters_optimizer_version_counters_and_nonce() -> 
     distances = [np.abs(late.learner.vector - node.learner.vector).max() for node in donors]
     assert max(distances) < 0.5
     assert np.abs(own - donors[0].learner.vector).max() > 0.5
-    assert late.protocol.nonce == donors[0].protocol.nonce
+    assert late.protocol.run_id == donors[0].protocol.run_id
     cluster.run(1.0)
     assert late.learner.view is not None
     assert abs(late.learner.view.other_env_steps - sum(node.learner.updates for node in donors) * 80) < 0.5 / 0.05 * 3 * 80 * 1.5
@@ -140,7 +140,7 @@ def test_after_an_interrupted_transfer_a_node_gets_the_present_state() -> None:
     cluster.network.drop = lambda source, target, message: False
     cluster.run(100.0)
     late = cluster.restart(1)
-    assert cluster.run(10.0, lambda: late.learner.state in ("learning", "gate"))
+    assert cluster.run(10.0, lambda: late.learner.state in ("learning", "stale"))
     age_s = (donor.learner.version - late.learner.version) * 0.05
     assert age_s < 2.0 < cluster.now - captured_at
 
@@ -188,7 +188,7 @@ def test_a_state_of_another_run_is_rejected() -> None:
     original = joiner.on_data
 
     def on_data(member: Any, message: StateData, payload: memoryview | None, now: float) -> None:
-        original(member, dataclasses.replace(message, nonce=b"12345678"), payload, now)
+        original(member, dataclasses.replace(message, run_id=b"12345678"), payload, now)
 
     joiner.on_data = on_data  # type: ignore[method-assign]
     cluster.nodes[1].run()
@@ -247,4 +247,4 @@ def test_when_all_donors_are_gone_it_waits_at_the_barrier_again() -> None:
     cluster.run(7.0)
     assert any("waiting again" in log.text for log in late.logs)
     assert cluster.run(5.0, lambda: late.learner.state == "learning")  # alone, after its patience
-    assert late.protocol.nonce[4] == 1
+    assert late.protocol.run_id[4] == 1

@@ -137,7 +137,7 @@ class Pair:
         for rank in range(2):
             state, *buffers = [np.zeros(numel, dtype=np.float32) for _ in range(1 + BUFFERS_MIN)]
             protocol = Protocol(
-                Identity(rank, incarnation=time.time_ns(), nonce=bytes([rank + 1]) * 8),
+                Identity(rank, incarnation=time.time_ns(), run_id=bytes([rank + 1]) * 8),
                 Cluster(hosts, load_topology("full", len(hosts)), gossip, self.agreement),
                 Goal(BUDGET),
                 History(),

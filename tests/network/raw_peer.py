@@ -47,7 +47,7 @@ def raw_node(pair: Pair, server: RawServer) -> RawNode:
 
 def join(node: RawNode) -> None:
     """A session each way with node 0, as a running member of its run."""
-    node.nonce = node.hello().nonce
+    node.run_id = node.hello().run_id
     node.condition = m.Condition(phase="running", updates=1, version=1)
     node.serve(0)
     node.heartbeat()

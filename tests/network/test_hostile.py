@@ -172,7 +172,7 @@ def honest_frames(pair: Pair, session: int) -> list[bytes]:
     condition = m.Condition(phase="waiting")
     said: list[m.UpMessage] = [
         m.Hello(node="raw", rank=RAW, incarnation=5, agreement=pair.agreement, condition=condition),
-        m.Heartbeat(session=session, nonce=b"", condition=condition),
+        m.Heartbeat(session=session, run_id=b"", condition=condition),
         m.Offer(session=session, xid=XID, version=1),
         m.StateRequest(session=session, state_id=1, part=1),
         m.Query(),
@@ -270,11 +270,11 @@ def down_frames(session: int) -> list[bytes]:
     """One of every down message."""
     condition = m.Condition(phase="waiting")
     said: list[m.DownMessage] = [
-        m.Welcome(session=session, node="raw", rank=RAW, incarnation=5, nonce=b"", condition=condition),
+        m.Welcome(session=session, node="raw", rank=RAW, incarnation=5, run_id=b"", condition=condition),
         m.Reject(code="bad_message", mine="fuzz"),
         m.Data(session=session, xid=XID, version=1, checksum=7),
         m.Done(session=session, xid=XID, reason="busy"),
-        m.StateData(session=session, state_id=1, part=0, checksum=7, nonce=b"", version=1, optimizer_steps=0, processes=()),
+        m.StateData(session=session, state_id=1, part=0, checksum=7, run_id=b"", version=1, optimizer_steps=0, processes=()),
         m.Leave(session=session, reason="end"),
     ]
     return [codec.encode(message) for message in said]

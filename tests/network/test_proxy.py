@@ -96,8 +96,8 @@ class Script(Protocol):
     def on_published(self, published: events.Published, buffer: int, now: float) -> list[Action]:
         return self._note("published", published, buffer)
 
-    def on_gate(self, closed: bool, now: float) -> list[Action]:
-        return self._note("gate", closed)
+    def on_waiting(self, waiting: bool, now: float) -> list[Action]:
+        return self._note("waiting", waiting)
 
     def on_finished(self, reason: str, now: float) -> list[Action]:
         return self._note("finished", reason)
@@ -280,26 +280,26 @@ def test_other_peers_are_served_during_a_flood(stage: Stage) -> None:
     frame = codec.encode(REQUEST)
     for _ in range(count):
         flood.send(frame)
-    stage.proxy.call(stage.script.on_gate, True)
+    stage.proxy.call(stage.script.on_waiting, True)
     good.send(codec.encode(HELLO))
     place: dict[str, int] = {}
     for number in range(count + 2):
         name, *rest = stage.script.calls.get(timeout=LIMIT_S)
-        if name == "gate" or (name == "up" and rest[1] == HELLO):
+        if name == "waiting" or (name == "up" and rest[1] == HELLO):
             place[name] = number
         if len(place) == 2:
             break
-    assert set(place) == {"gate", "up"}
+    assert set(place) == {"waiting", "up"}
     assert max(place.values()) < count
 
 
 def test_a_peer_that_vanishes_is_a_lost_link(stage: Stage) -> None:
     stage.dial()
     stage.peer.close()
-    stage.script.answers["gate"] = lambda closed: [SendUp(1, REQUEST)]
+    stage.script.answers["waiting"] = lambda waiting: [SendUp(1, REQUEST)]
     deadline = time.monotonic() + LIMIT_S
     while time.monotonic() < deadline:  # the kernel tells libzmq, libzmq drops the pipe; sends until then vanish, as they may
-        stage.proxy.call(stage.script.on_gate, True)
+        stage.proxy.call(stage.script.on_waiting, True)
         stage.proxy.call(stage.script.on_finished, "probe")
         while (call := stage.script.calls.get(timeout=LIMIT_S))[0] not in ("link lost", "finished"):
             pass
@@ -324,9 +324,9 @@ def test_the_cost_of_gossip_is_printed(stage: Stage) -> None:
             pass
         return [Log("debug", "done")]
 
-    stage.script.answers["gate"] = busy
+    stage.script.answers["waiting"] = busy
     stage.start()
-    stage.proxy.call(stage.script.on_gate, True)
+    stage.proxy.call(stage.script.on_waiting, True)
     stage.proxy.call(stage.script.on_adopted)
     stage.script.expect("adopted")
     stage.script.due = time.monotonic()
@@ -399,9 +399,9 @@ def test_a_connection_that_cannot_be_opened_is_reported(
         monkeypatch.setattr(sockets, "monitor_socket", fail)
         return [Dial(1)]
 
-    stage.script.answers["gate"] = dial
+    stage.script.answers["waiting"] = dial
     stage.start()
-    stage.proxy.call(stage.script.on_gate, True)
+    stage.proxy.call(stage.script.on_waiting, True)
     stage.proxy.stop()
     with pytest.raises(Error, match="Too many open files"):
         supervisor.raise_if_failed()
@@ -413,9 +413,9 @@ def test_an_error_of_the_protocol_is_reported(supervisor: Supervisor, open_socke
     def fail(closed: bool) -> list[Action]:
         raise ValueError("this cannot be")
 
-    stage.script.answers["gate"] = fail
+    stage.script.answers["waiting"] = fail
     stage.start()
-    stage.proxy.call(stage.script.on_gate, True)
+    stage.proxy.call(stage.script.on_waiting, True)
     stage.proxy.stop()
     with pytest.raises(Error, match="proxy: ValueError: this cannot be"):
         supervisor.raise_if_failed()

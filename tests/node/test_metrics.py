@@ -124,7 +124,7 @@ def test_the_newest_episodes_are_this_nodes_share_of_the_clusters() -> None:
 
 def test_distance_duration_and_speed_are_missing_until_they_are_measured() -> None:
     measured = {"gossip/consensus_distance": 0.0, "gossip/exchange_ms_p50": 2.0, "charts/cluster_SPS": 50.0}
-    connection = mock.Mock(view=View(), gate=mock.Mock(waited_s=0.0, holders=()))
+    connection = mock.Mock(view=View(), staleness_limit=mock.Mock(waited_s=0.0, waited_for=()))
     assert not measured.keys() & gossip_row(connection, 1.0, 10).keys()
     connection.view = View(exchanges=1, exchange_p50_s=0.002, cluster_rate=50.0)
     assert measured.items() <= gossip_row(connection, 1.0, 10).items()

@@ -206,8 +206,8 @@ def test_nodes_whose_files_are_elsewhere_are_named(run: Path, caplog: pytest.Log
 
 
 def test_a_node_of_another_run_is_not_in_the_average(tmp_path: Path) -> None:
-    for node, steps, nonce in (("n0", 100, "01"), ("n1", 99, "02")):
-        state: dict[str, Any] = {"cluster_env_steps": steps, "run": {"nonce": nonce}}
+    for node, steps, run_id in (("n0", 100, "01"), ("n1", 99, "02")):
+        state: dict[str, Any] = {"cluster_env_steps": steps, "run": {"nonce": run_id}}
         save(tmp_path, node, configure(), parameters_of(configure(), 0), **state)
     checkpoints, (reason,) = load_agents([tmp_path])
     assert [checkpoint.node for checkpoint in checkpoints] == ["n0"]

@@ -101,7 +101,7 @@ class VirtualCluster:
         agreement = {"seed": "1", "hosts": self.hosts.agreed(size), "topology graph": self.topology.digest()}
         self.agreements = [agreement] * size
         self.violations: list[str] = []
-        self.forced: list[tuple[float, int, tuple[int, ...]]] = []  # gates opened by their limit: when, whose, the holders
+        self.forced: list[tuple[float, int, tuple[int, ...]]] = []  # waits that timed out: when, whose, for which ranks
         self.adoptions: list[tuple[float, int]] = []
         self._exchanged = 0  # since the sums were checked
         self.nodes: list[SimulatedNode] = []
@@ -224,7 +224,7 @@ class VirtualCluster:
         """Checks that no learner waits for peers longer than the limit, or stops for another reason."""
         for node in self.learning():
             learner = node.learner
-            if learner.state in ("learning", "gate") and not node.paused and self.now > learner.due_at + SLACK_S:
+            if learner.state in ("learning", "stale") and not node.paused and self.now > learner.due_at + SLACK_S:
                 self.violations.append(f"{self.now:.3f}: node {node.rank} ({learner.state}) should have gone on at {learner.due_at:.3f}")
                 learner.due_at = math.inf
 
@@ -247,7 +247,7 @@ class VirtualCluster:
         self.network.drop = lambda source, target, message: False
         for node in self.live():
             node.exchanges.__class__ = _no_new(node.exchanges.__class__)
-            if node.learner.state in ("learning", "gate"):
+            if node.learner.state in ("learning", "stale"):
                 node.learner.state = "finished"
                 node.learner.apply_and_publish(waiting=True)
         self.run(seconds)

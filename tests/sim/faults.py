@@ -21,7 +21,7 @@ Fault = Callable[[VirtualCluster, random.Random], str | None]
 
 def victim(cluster: VirtualCluster, rng: random.Random) -> SimulatedNode | None:
     """A random node without a fault; None if a third of the nodes has one."""
-    healthy = [node for node in cluster.learning() if not node.paused and node.learner.state in ("learning", "gate")]
+    healthy = [node for node in cluster.learning() if not node.paused and node.learner.state in ("learning", "stale")]
     return rng.choice(healthy) if len(healthy) > 2 * cluster.size / 3 else None
 
 

@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from zpala.gossip.events import AdoptState, CaptureState, DeltaQueued, Drained, Fatal, Published, SnapshotLent, Start, StateCaptured, View
-from zpala.gossip.gate import Gate
 from zpala.gossip.messages import RETURNS, MetricMean
 from zpala.gossip.snapshots import Vector
+from zpala.gossip.staleness import StalenessLimit
 
 if TYPE_CHECKING:
     from tests.sim.node import SimulatedNode
 
-IDLE = ("gate", "finished")  # states in which events are handled at once
+IDLE = ("stale", "finished")  # states in which events are handled at once
 
 
 class Learner:
@@ -33,18 +33,18 @@ class Learner:
         self.slot = np.full_like(start, 0.5)  # in place of optimiser state; never averaged
         self.period_s = period_s
         self.drift = drift
-        self.gate = Gate(settings.max_staleness, settings.gate_limit_s)
+        self.staleness_limit = StalenessLimit(settings.max_staleness, settings.max_wait_s)
         self.deltas: list[DeltaQueued] = []
         self.applied_through = 0  # number of the last delta that was applied or dropped
         self.updates = 0
-        self.position = 0  # what the gate counts
+        self.position = 0  # what the staleness limit counts
         self.version = 0
-        self.state = "waiting"  # waiting, learning, gate, finished, drained, hung
+        self.state = "waiting"  # waiting, learning, stale, finished, drained, hung
         self.view: View | None = None
         self.finish_reason = ""  # set by the proxy's ``View`` at the end of the run
         self.longest_wait_s = 0.0
         self.staleness_max = 0
-        self.due_at = math.inf  # when its next update ends, or its wait in the gate, at the latest
+        self.due_at = math.inf  # when its next update ends, or its wait at the staleness limit, at the latest
         self.news_wanted = False
         self.applied: list[DeltaQueued] = []
         self.dropped = 0  # deltas, with the parameters that they belonged to
@@ -90,7 +90,7 @@ class Learner:
             node.ended(event)
 
     def take_view(self, view: View) -> None:
-        self.gate.view(view.eligible)
+        self.staleness_limit.set_eligible(view.eligible)
 
     def adopt(self, event: AdoptState) -> None:
         """Copies another node's state, before its first update or after it has diverged."""
@@ -142,7 +142,7 @@ class Learner:
         cluster.ledger.moved(noise)
         self.position += 1
         self.version += 1
-        self.staleness_max = max(self.staleness_max, self.gate.staleness(self.position))
+        self.staleness_max = max(self.staleness_max, self.staleness_limit.staleness(self.position))
 
     def take_deltas(self) -> list[DeltaQueued]:
         taken, self.deltas = self.deltas, []
@@ -153,7 +153,7 @@ class Learner:
     def apply_and_publish(self, waiting: bool) -> None:
         for delta in self.take_deltas():
             self.vector += self.node.protocol.buffers[delta.buffer]
-            self.gate.mixed(delta.rank, delta.peer_version, self.position)
+            self.staleness_limit.record_delta(delta.rank, delta.peer_version, self.position)
             self.applied.append(delta)
         self.publish(waiting)
 
@@ -182,7 +182,7 @@ class Learner:
         node.do(node.protocol.on_published(published, buffer, cluster.now))
 
     def when_idle(self) -> None:
-        if self.state == "gate":
+        if self.state == "stale":
             self.apply_and_publish(waiting=True)
             self.proceed()
         elif self.state == "finished":
@@ -197,34 +197,34 @@ class Learner:
         if reason:
             self.finish(reason)
             return
-        forced = self.gate.forced
-        until = self.gate.ask(self.position, now)
+        forced = self.staleness_limit.forced
+        until = self.staleness_limit.ask(self.position, now)
         if until is not None:
             self.check_patience(forced=False)
-            if self.state != "gate" or self.due_at < until:
-                self.enter_gate(until)
+            if self.state != "stale" or self.due_at < until:
+                self.begin_wait(until)
             self.want_news(True)
             return
-        if self.gate.forced > forced:
-            node.cluster.forced.append((now, node.rank, self.gate.holders))
+        if self.staleness_limit.forced > forced:
+            node.cluster.forced.append((now, node.rank, self.staleness_limit.waited_for))
             self.check_patience(forced=True)
-        self.leave_gate()
+        self.end_wait()
         self.state = "learning"
         self.next_update()
 
-    def enter_gate(self, until: float) -> None:
-        self.state = "gate"
+    def begin_wait(self, until: float) -> None:
+        self.state = "stale"
         self._wait_began = self.node.cluster.now
         self.due_at = until
         self.node.cluster.at(until, self.when_idle, self.node)
 
     def check_patience(self, *, forced: bool) -> None:
         node = self.node
-        periods = {rank: node.period_of(rank) for rank in self.gate.holders}
+        periods = {rank: node.period_of(rank) for rank in self.staleness_limit.waited_for}
         node.cluster.patience.waits(node.process, periods, node.cluster.now, forced=forced)
 
     def finish(self, reason: str) -> None:
-        self.leave_gate()
+        self.end_wait()
         self.state = "finished"
         self._reason = reason
         self.apply_and_publish(waiting=True)
@@ -236,24 +236,24 @@ class Learner:
             reason, self._reason = self._reason, ""
             self.node.do(self.node.protocol.on_finished(reason, self.node.cluster.now))
 
-    def leave_gate(self) -> None:
-        if self.state == "gate":
+    def end_wait(self) -> None:
+        if self.state == "stale":
             now = self.node.cluster.now
             self.longest_wait_s = max(self.longest_wait_s, now - self._wait_began)
             self.want_news(False)
 
     def want_news(self, wanted: bool) -> None:
-        """Tells the proxy whether the gate waits for fresh parameters."""
+        """Tells the proxy whether the learner waits for fresh parameters."""
         if wanted is not self.news_wanted:
             self.news_wanted = wanted
-            self.node.do(self.node.protocol.on_gate(wanted, self.node.cluster.now))
+            self.node.do(self.node.protocol.on_waiting(wanted, self.node.cluster.now))
 
     # ---- faults -----------------------------------------------------------------------------------------------------------------------
 
     def hang(self) -> None:
         """Stops updates and answers; the proxy continues."""
-        if self.state in ("learning", "gate"):
-            self.leave_gate()
+        if self.state in ("learning", "stale"):
+            self.end_wait()
             self.state = "hung"
 
     def wake(self) -> None:

@@ -222,7 +222,7 @@ class Network:
     def _transmit(
         self, node: SimulatedNode, connection: Connection, message: DownMessage, payload: Payload, array: Vector, before: Vector, lost: bool
     ) -> None:
-        if payload.kind == "buffer" and node.alive and array.tobytes() != before.tobytes():
+        if payload.source == "buffer" and node.alive and array.tobytes() != before.tobytes():
             self._violations.append(f"{payload} of node {node.rank} was overwritten while it was being sent")
         content = self.corrupt(node.rank, connection.source.rank, message, before)
         self._sent(node, payload)

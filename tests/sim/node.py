@@ -52,9 +52,9 @@ class SimulatedNode:
         self.parts = {name: np.full(cluster.numel, np.nan, np.float32) for name in ("parameters", "slot")}
         learner_class = RoundLearner if cluster.rounds else Learner
         self.learner = learner_class(self, start, cluster.periods[rank], cluster.drift)
-        nonce = bytes([0, 0, 0, 0, rank % 256, incarnation % 256]) + cluster.rng.randbytes(6)[:2]
+        run_id = bytes([0, 0, 0, 0, rank % 256, incarnation % 256]) + cluster.rng.randbytes(6)[:2]
         self.protocol = cluster.protocol_class(
-            identity=Identity(rank, incarnation, nonce),
+            identity=Identity(rank, incarnation, run_id),
             cluster=Cluster(cluster.hosts, cluster.topology, cluster.settings, cluster.agreements[rank]),
             goal=Goal(cluster.budget, cluster.targets if cluster.target_return is None else [cluster.target_return, *cluster.targets]),
             history=History(),
@@ -160,15 +160,15 @@ class SimulatedNode:
     def _check_frozen(self, xid: ExchangeId) -> None:
         """Checks that a frozen snapshot is the last published one plus all deltas queued since."""
         exchange = self.exchanges.current
-        if xid in self._frozen or self._snapshot is None or exchange is None or exchange.xid != xid or exchange.own is None:
+        if xid in self._frozen or self._snapshot is None or exchange is None or exchange.xid != xid or exchange.snapshot is None:
             return
         self._frozen.add(xid)
         shadow = self._snapshot.astype(np.float64) + sum(self._deltas.values())
         expected = float(shadow @ shadow)
-        if abs(exchange.own.square_norm - expected) > NORM_TOLERANCE * expected or exchange.own.version != self._snapshot_version:
+        if abs(exchange.snapshot.square_norm - expected) > NORM_TOLERANCE * expected or exchange.snapshot.version != self._snapshot_version:
             self.cluster.violations.append(
-                f"{self.cluster.now:.3f}: for {xid} node {self.rank} froze version {exchange.own.version} of norm^2 "
-                f"{exchange.own.square_norm:.6g}, its shadow is version {self._snapshot_version} of norm^2 {expected:.6g}"
+                f"{self.cluster.now:.3f}: for {xid} node {self.rank} froze version {exchange.snapshot.version} of norm^2 "
+                f"{exchange.snapshot.square_norm:.6g}, its shadow is version {self._snapshot_version} of norm^2 {expected:.6g}"
             )
 
     def _watch_endings(self) -> None:
@@ -183,13 +183,13 @@ class SimulatedNode:
 
     def _watch_news(self) -> None:
         membership, patience = self.membership, self.cluster.patience
-        learn = membership.learn
+        learn = membership.record_progress
 
-        def watch(member: Member, condition: Condition, nonce: bytes, now: float) -> None:
-            learn(member, condition, nonce, now)
+        def watch(member: Member, condition: Condition, run_id: bytes, now: float) -> None:
+            learn(member, condition, run_id, now)
             patience.heard(self.process, member, now)
 
-        membership.learn = watch
+        membership.record_progress = watch
 
     def _on_ending(self, exchange: Exchange, now: float) -> None:
         ledger = self.cluster.ledger

@@ -1,7 +1,7 @@
-"""Checks how long nodes wait for a peer whose learner hangs (see ``gossip.gate``).
+"""Checks how long nodes wait for a peer whose learner hangs (see ``gossip.staleness``).
 
 If a peer's proxy is live but its learner makes no updates, other nodes must stop waiting for it after max(stall_s, 20 of its update
-periods) without progress, plus the time until the next ``View``. Otherwise every update would take ``gate_limit_s``.
+periods) without progress, plus the time until the next ``View``. Otherwise every update would take ``max_wait_s``.
 
 The time counts from the arrival of the last progress, which a partition can delay. After a pause, a node restarts all its timers.
 """
@@ -47,7 +47,7 @@ class Patience:
             allowed_s = max(self._settings.stall_s, STALL_PERIODS * period_s) + self._settings.heartbeat_s + MAIL_S
             if silence_s > allowed_s and (me, rank, news, forced) not in self._reported:
                 self._reported.add((me, rank, news, forced))
-                what = "was forced to open its gate, held by" if forced else "waits in its gate for"
+                what = "has reached the timeout of its wait for" if forced else "waits at its staleness limit for"
                 self._violations.append(
                     f"{now:.3f}: node {me[0]} {what} node {rank}, whose learner it has not heard of for {silence_s:.1f} s; "
                     f"{allowed_s:.1f} s are allowed"

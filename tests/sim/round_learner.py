@@ -40,8 +40,8 @@ class RoundLearner(Learner):
         return self.period_s / (ROLLOUT_STEPS + OPTIMIZER_STEPS)
 
     def take_view(self, view: View) -> None:
-        self.rounds.view(dict(view.rounds), self.node.cluster.now)
-        self._update_gate()
+        self.rounds.set_peers(dict(view.rounds), self.node.cluster.now)
+        self._update_eligible()
 
     def update(self) -> None:
         """Ends a step of the simulator or of the optimiser."""
@@ -62,8 +62,8 @@ class RoundLearner(Learner):
             self._begin_round()
         waits = self._rollout_steps == ROOM or self.rounds.late()
         if waits and now < self._waits_until:
-            if self.state != "gate" or self.due_at != self._waits_until:
-                self.enter_gate(self._waits_until)
+            if self.state != "stale" or self.due_at != self._waits_until:
+                self.begin_wait(self._waits_until)
             return
         self._waits_until = 0.0
         super().proceed()
@@ -77,9 +77,9 @@ class RoundLearner(Learner):
     def _simulate(self) -> None:
         self.collected += 1
         self._rollout_steps += 1
-        before = self.rounds.own
+        before = self.rounds.current
         self.rounds.collected(self._rollout_steps / ROLLOUT_STEPS)
-        if self.rounds.own != before:
+        if self.rounds.current != before:
             self._announce()
         if self._rollout_steps == ROOM:
             self._full_at = self.node.cluster.now
@@ -100,9 +100,9 @@ class RoundLearner(Learner):
             self.rounds.end(self.node.cluster.now)
             self._announce()
 
-    def _update_gate(self) -> None:
-        self.gate.view(self.rounds.partners() if self.rounds.own.learning else ())
+    def _update_eligible(self) -> None:
+        self.staleness_limit.set_eligible(self.rounds.partners() if self.rounds.current.learning else ())
 
     def _announce(self) -> None:
-        self._update_gate()
-        self.node.do(self.node.protocol.on_round(self.rounds.own, self.node.cluster.now))
+        self._update_eligible()
+        self.node.do(self.node.protocol.on_round(self.rounds.current, self.node.cluster.now))

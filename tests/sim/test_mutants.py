@@ -90,10 +90,10 @@ def test_blaming_others_for_the_own_pause(monkeypatch: pytest.MonkeyPatch) -> No
     honest = simulate(scenario)
     assert honest.faults["pause"] > 3
     assert honest.counts["pauses"] > 0
-    monkeypatch.setattr(Membership, "observe", lambda self, now: False)
+    monkeypatch.setattr(Membership, "detect_pause", lambda self, now: False)
     assert simulate(scenario).counts["dead"] > honest.counts["dead"]
 
 
 def test_waiting_for_a_learner_that_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Membership, "stalled", lambda self, member, now: False)
+    monkeypatch.setattr(Membership, "is_stalled", lambda self, member, now: False)
     caught("whose learner it has not heard of", faults=("hang",))

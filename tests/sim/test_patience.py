@@ -37,8 +37,8 @@ def test_a_learner_that_stands_still_is_waited_for_until_its_time_is_over(patien
         patience.waits(ME, {1: 0.1}, 100.1 + ALLOWED_S, forced=False)
         patience.waits(ME, {1: 0.1}, 100.1 + ALLOWED_S, forced=True)
     assert violations == [
-        "105.700: node 0 waits in its gate for node 1, whose learner it has not heard of for 5.7 s; 5.6 s are allowed",
-        "105.700: node 0 was forced to open its gate, held by node 1, whose learner it has not heard of for 5.7 s; 5.6 s are allowed",
+        "105.700: node 0 waits at its staleness limit for node 1, whose learner it has not heard of for 5.7 s; 5.6 s are allowed",
+        "105.700: node 0 has reached the timeout of its wait for node 1, whose learner it has not heard of for 5.7 s; 5.6 s are allowed",
     ]
 
 

@@ -66,7 +66,7 @@ class Raises(Protocol):
     def on_cost(self, seconds: float, now: float) -> Any:
         raise RuntimeError("never called")
 
-    def on_gate(self, closed: bool, now: float) -> Any:
+    def on_waiting(self, closed: bool, now: float) -> Any:
         raise RuntimeError("a broken proxy")
 
 
@@ -76,9 +76,9 @@ def test_an_exception_of_the_protocol_is_a_violation() -> None:
         outcome = simulate(Scenario(seed=seed, seconds=60.0, faults=("hang",)), Raises)
         if outcome.violations:
             assert "RuntimeError: a broken proxy" in outcome.violations[0]
-            assert any("on_gate" in rank for rank in outcome.trace)
+            assert any("on_waiting" in rank for rank in outcome.trace)
             return
-    pytest.fail("no gate was ever closed")
+    pytest.fail("no learner ever waited")
 
 
 @pytest.mark.slow

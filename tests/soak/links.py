@@ -8,7 +8,7 @@ and printed with what was measured as one JSON document; exit status 1 if anythi
 
 * nobody is called dead over a link that is only busy, or that has been reset;
 * both average within ``HEALED_S`` of the moment when the link is whole again;
-* env_steps grow all the while: no standstill is longer than the gate's limit and a second;
+* env_steps grow all the while: no standstill is longer than the longest wait and a second;
 * nobody ends, and nobody starts anew.
 """
 
@@ -41,7 +41,7 @@ BUSY_S = 20.0
 ONE_WAY_S = 20.0
 RESETS = 5
 HEALED_S = 8.0  # two exchanges of a second each, and the pauses between them
-STILL_S = GossipSettings().gate_limit_s + 1.0
+STILL_S = GossipSettings().max_wait_s + 1.0
 EXCHANGE_S = 0.2  # a link that exchanges keep busy: one takes at least that long
 STARTED_S = 60.0
 

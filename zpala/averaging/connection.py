@@ -33,11 +33,11 @@ import torch
 from zpala.errors import Error, Interrupted, NetworkError
 from zpala.gossip import events
 from zpala.gossip.arguments import BUFFERS_MIN, Cluster, Goal, History, Identity, ModelMemory
-from zpala.gossip.gate import AUTO_UPDATES, Gate, affordable_staleness
 from zpala.gossip.messages import NO_ROUND, UNDECIDED, Decision, MetricMean
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.rounds import Rounds
 from zpala.gossip.schema import Schema
+from zpala.gossip.staleness import AUTO_UPDATES, StalenessLimit, affordable_staleness
 from zpala.network.binding import Claim
 from zpala.network.hosts_watcher import POLL_INTERVAL_S, HostsFile
 from zpala.network.proxy import Proxy
@@ -145,7 +145,9 @@ class Connection:
         self._updates_since_leave = 0
         self.record: events.RunRecord | None = None  # the newest run record, for a checkpoint
         self.decision = UNDECIDED  # the newest environment arguments that callbacks have set
-        self.gate = Gate(cluster.settings.max_staleness, cluster.settings.gate_limit_s)
+        self.staleness_limit = StalenessLimit(
+            cluster.settings.max_staleness, cluster.settings.max_wait_s
+        )
         self.rounds = Rounds()
         self.version = history.version
         self.optimizer_steps = history.optimizer_steps
@@ -170,11 +172,11 @@ class Connection:
             name: torch.empty(vector.numel(), **tensor_options)
             for name, vector in model.vectors.items()
         }
-        nonce = (time.time_ns() // 10**9).to_bytes(4) + secrets.token_bytes(4)
+        run_id = (time.time_ns() // 10**9).to_bytes(4) + secrets.token_bytes(4)
         buffers = [buffer.numpy() for buffer in self._buffers]
         state_parts = {name: vector.numpy() for name, vector in self._state.items()}
         self.protocol = Protocol(
-            Identity(claim.rank, incarnation=time.time_ns(), nonce=nonce),
+            Identity(claim.rank, incarnation=time.time_ns(), run_id=run_id),
             cluster,
             goal,
             history,
@@ -206,7 +208,9 @@ class Connection:
         self._state_wanted: int | None = None
         self._adoption: events.AdoptState | None = None
         self._finished = False  # the proxy knows that the run is over for this learner
-        self._gate_closed = False  # whether the learner waits for a peer, as last told to the proxy
+        self._learner_waits = (
+            False  # whether the learner waits for a peer, as last told to the proxy
+        )
         self._changed = True  # the parameters have changed since the last snapshot
         self._published_at = float("-inf")
         self._published_through = 0  # number of the last delta that a snapshot contains
@@ -281,7 +285,7 @@ class Connection:
         while (until := self._check_staleness()) is not None and not self._is_over():
             self._wait(progress, until)
             self._apply_deltas()
-        return self.gate.staleness(self._position) if self.view.eligible else 0
+        return self.staleness_limit.staleness(self._position) if self.view.eligible else 0
 
     def add(self, delta: torch.Tensor) -> None:
         """Adds a ``delta`` from a peer, f32[numel], to the model's parameters."""
@@ -295,12 +299,12 @@ class Connection:
         it doesn't, because the peers may not be learning now. Raises the errors of ``boundary``.
         """
         self._changed = True
-        if self.rounds.own.learning or not self._staleness_is_auto:
+        if self.rounds.current.learning or not self._staleness_is_auto:
             self._count_step()
         self.poll(progress)
-        if not self.rounds.own.learning:
+        if not self.rounds.current.learning:
             return
-        timeouts_before = self.gate.forced
+        timeouts_before = self.staleness_limit.forced
         while (
             (until := self._check_staleness()) is not None
             and self._adoption is None
@@ -309,7 +313,7 @@ class Connection:
             self._wait(progress, until)
             self._add_deltas()
         # If the wait has timed out, the partners hang, and every further step would wait as long.
-        if self.gate.forced > timeouts_before:
+        if self.staleness_limit.forced > timeouts_before:
             self.rounds.end(self._clock())
             self._announce_round()
 
@@ -331,9 +335,9 @@ class Connection:
             shares: The size of the rollout so far, as a multiple of this node's share of the batch.
         """
         self.poll(progress)
-        before = self.rounds.own
+        before = self.rounds.current
         self.rounds.collected(shares)
-        if self.rounds.own != before:
+        if self.rounds.current != before:
             self._announce_round()
         return self.rounds.is_due()
 
@@ -365,7 +369,7 @@ class Connection:
             return
         exchange_s = self.view.exchange_min_s
         limit = affordable_staleness(steps, working_s, exchange_s)
-        self.gate.max_staleness = limit
+        self.staleness_limit.max_staleness = limit
         if limit > SLOW_STALENESS and not self._slow_exchanges_logged:
             self._slow_exchanges_logged = True
             text = (
@@ -376,12 +380,12 @@ class Connection:
 
     def leave_rounds(self) -> None:
         """Tells the peers not to wait for this node. Call it before a rollout outside of rounds."""
-        if self.rounds.own == NO_ROUND:
+        if self.rounds.current == NO_ROUND:
             return
         self.rounds.leave()
         self._announce_round()
         if self._staleness_is_auto:
-            self.gate.max_staleness = AUTO_UPDATES
+            self.staleness_limit.max_staleness = AUTO_UPDATES
 
     def decide(self, args: str) -> None:
         """Sends new arguments for the environments to all nodes. ``args`` is a JSON object."""
@@ -442,16 +446,16 @@ class Connection:
 
     def _announce_round(self) -> None:
         self._update_eligible()
-        self.proxy.call(self.protocol.on_round, self.rounds.own)
+        self.proxy.call(self.protocol.on_round, self.rounds.current)
 
     def _update_eligible(self) -> None:
         """Updates the set of neighbours that this node may wait for when it is too stale."""
-        if self.rounds.own == NO_ROUND:
-            self.gate.view(self.view.eligible)
-        elif self.rounds.own.learning:
-            self.gate.view(self.rounds.partners())
+        if self.rounds.current == NO_ROUND:
+            self.staleness_limit.set_eligible(self.view.eligible)
+        elif self.rounds.current.learning:
+            self.staleness_limit.set_eligible(self.rounds.partners())
         else:
-            self.gate.view(())
+            self.staleness_limit.set_eligible(())
 
     def _wait_until(
         self, condition: Callable[[], bool], progress: Progress, limit_s: Callable[[float], float]
@@ -479,11 +483,11 @@ class Connection:
 
         Also tells the proxy whether the learner waits, because exchanges are urgent then.
         """
-        until = self.gate.ask(self._position, self._clock())
+        until = self.staleness_limit.ask(self._position, self._clock())
         must_wait = until is not None
-        if must_wait != self._gate_closed:
-            self._gate_closed = must_wait
-            self.proxy.call(self.protocol.on_gate, must_wait)
+        if must_wait != self._learner_waits:
+            self._learner_waits = must_wait
+            self.proxy.call(self.protocol.on_waiting, must_wait)
         return until
 
     def _receive(self, limit_s: float = 0.0) -> None:
@@ -512,11 +516,11 @@ class Connection:
                 self.view = event
                 self.decision = max(event.decision, self.decision)
                 self._has_view = self._started
-                self.rounds.view(dict(event.rounds), self._clock())
+                self.rounds.set_peers(dict(event.rounds), self._clock())
                 self._update_eligible()
             case events.RunRecord():
                 # A new run id means that the node has given up its run for an older one.
-                if self.record is not None and event.nonce != self.record.nonce:
+                if self.record is not None and event.run_id != self.record.run_id:
                     self.decision = event.decision
                 self.record = event
             case events.CaptureState():
@@ -572,7 +576,7 @@ class Connection:
         for delta in self._deltas:
             self.add(self._buffers[delta.buffer].to(self._parameters.device, non_blocking=True))
             self._applied_through = delta.sequence
-            self.gate.mixed(delta.rank, delta.peer_version, self._position)
+            self.staleness_limit.record_delta(delta.rank, delta.peer_version, self._position)
             self.applied.append(delta)
             self.deltas_applied += 1
             self._changed = True

@@ -186,7 +186,7 @@ def compared(reports: Sequence[NodeReport]) -> list[NodeReport]:
     statuses = [report.answer.status for report in reports if report.answer.status is not None]
     if not statuses:
         return list(reports)
-    run_id = mode([status.nonce for status in statuses if status.nonce] or [b""])
+    run_id = mode([status.run_id for status in statuses if status.run_id] or [b""])
     settings = {
         name: mode(status.agreement.get(name, "") for status in statuses)
         for name in statuses[0].agreement
@@ -207,9 +207,9 @@ def _compared_with(report: NodeReport, run_id: bytes, settings: Mapping[str, str
                 "start it with the same settings"
             )
             return replace(report, state=State.OTHER_SETTING, advice=advice, setting=name)
-    if status.nonce and status.nonce != run_id:
+    if status.run_id and status.run_id != run_id:
         advice = (
-            f"it belongs to run {status.nonce.hex()}, most nodes to {run_id.hex()}; "
+            f"it belongs to run {status.run_id.hex()}, most nodes to {run_id.hex()}; "
             "stop it and repeat its command"
         )
         return replace(report, state=State.OTHER_RUN, advice=advice)
@@ -291,7 +291,7 @@ def _json_fields(report: NodeReport) -> Mapping[str, object]:
     if (status := answer.status) is not None:
         condition = status.condition
         facts |= {
-            "run": status.nonce.hex(),
+            "run": status.run_id.hex(),
             "phase": condition.phase,
             "env_steps": condition.env_steps,
             "updates": condition.updates,

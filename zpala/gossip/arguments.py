@@ -25,13 +25,13 @@ class Identity:
         rank: The node's index in ``Cluster.hosts``.
         incarnation: A number that grows with every restart of the node, at most 2**63 - 1. It is
             the wall-clock time of the start in nanoseconds.
-        nonce: The id that the run gets if this process starts it. Its eight bytes are the time
+        run_id: The id that the run gets if this process starts it. Its eight bytes are the time
             followed by random bytes, so the older of two runs has the smaller id.
     """
 
     rank: int
     incarnation: int
-    nonce: bytes
+    run_id: bytes
 
 
 @dataclass(frozen=True, slots=True)

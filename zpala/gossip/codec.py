@@ -58,8 +58,8 @@ def encode(message: m.Message) -> bytes:
     """
     cls = type(message)
     adapter = _ADAPTERS[cls]
-    checked = adapter.validate_python(adapter.dump_python(message, warnings=False))
-    frame: bytes = _PREFIXES[cls] + msgpack.packb(adapter.dump_python(checked))
+    checked = adapter.validate_python(adapter.dump_python(message, by_alias=True, warnings=False))
+    frame: bytes = _PREFIXES[cls] + msgpack.packb(adapter.dump_python(checked, by_alias=True))
     limit = UP_MAX if cls in _UP_TYPES.values() else DOWN_HEADER_MAX
     if len(frame) > limit:
         raise ValueError(f"{cls.__name__} takes {len(frame)} bytes, {limit} are allowed")

@@ -153,14 +153,14 @@ class RunRecord:
     The learner gets a record with every heartbeat.
 
     Attributes:
-        nonce: The id of the run.
+        run_id: The id of the run.
         rank: The rank of this node.
         incarnation: The restart number of this process; see ``arguments.Identity``.
         counts: The (rank, incarnation, env_steps) of every process of the run.
         decision: The newest decision of the callbacks.
     """
 
-    nonce: bytes
+    run_id: bytes
     rank: int
     incarnation: int
     counts: tuple[tuple[int, int, int], ...]
@@ -262,7 +262,7 @@ class Payload:
     until the actions of the event have been carried out.
     """
 
-    kind: Literal["buffer", "state"]
+    source: Literal["buffer", "state"]
     index: int  # The position in the buffer pool, or among the state parts.
 
 

@@ -62,7 +62,7 @@ class Exchange:
         link: The connection from the peer at the time when the exchange began.
         version: The number of updates in this node's parameters at that time.
         peer_version: The number of updates in the peer's parameters; -1 until it is known.
-        own: The frozen copy of this node's parameters.
+        snapshot: The frozen copy of this node's parameters.
         distance: The relative distance between the two copies.
         added: Whether this side has queued its delta for the learner.
         reason: The reason why the exchange ended without a delta.
@@ -80,7 +80,7 @@ class Exchange:
     link: bytes | None
     version: int
     peer_version: int = -1
-    own: Snapshot | None = None
+    snapshot: Snapshot | None = None
     distance: float = math.inf
     added: bool = False
     reason: str = ""
@@ -210,7 +210,7 @@ class Exchanges:
         if self._pool.free < needed or not self._shadow.ready:
             self._refuse(exchange, "buffers", now)
             return None
-        snapshot = exchange.own = self._snapshots.freeze()
+        snapshot = exchange.snapshot = self._snapshots.freeze()
         if snapshot.finite:
             return snapshot
         self._counters["own_nonfinite"] += 1
@@ -239,7 +239,7 @@ class Exchanges:
             self._expire(exchange, now)
             return
         self._counters["bytes_received"] += self._nbytes
-        snapshot = exchange.own or self._freeze(exchange, now)
+        snapshot = exchange.snapshot or self._freeze(exchange, now)
         if snapshot is None:
             return
         exchange.peer_version = message.version
@@ -287,12 +287,12 @@ class Exchanges:
         self._counters["timeouts"] += 1
         self._give_up(exchange, TIMEOUT, now)
 
-    def woke(self, now: float) -> None:
+    def on_pause_ended(self, now: float) -> None:
         """Extends the wait for DONE after this process was paused: DONE may be there, unread."""
         if self.current is not None and self.current.state is State.SENT:
             self.current.deadline = max(self.current.deadline, now + self._timeout_s)
 
-    def silent(self, member: Member, now: float) -> None:
+    def on_peer_silent(self, member: Member, now: float) -> None:
         """Ends the exchange with a silent peer early, so that this node can average with others.
 
         The exchange continues if the peer may already have added its delta.
@@ -304,7 +304,7 @@ class Exchanges:
         ):
             self._refuse(self.current, TIMEOUT, now)
 
-    def disconnected(self, member: Member, now: float) -> None:
+    def on_disconnected(self, member: Member, now: float) -> None:
         """Ends the exchange with ``member``, whose connection was lost or whose process ended."""
         if self.current is not None and self.current.peer is member:
             self._give_up(self.current, CONNECTION, now)
@@ -352,8 +352,8 @@ class Exchanges:
         self.current = None
         if not exchange.added:
             self._pool.release(exchange.delta)
-        if exchange.own is not None:
-            self._pool.release(exchange.own.buffer)
+        if exchange.snapshot is not None:
+            self._pool.release(exchange.snapshot.buffer)
         self.ended(exchange, now)
 
     # ---- sending ---------------------------------------------------------------------------------

@@ -102,7 +102,7 @@ class KnownProcesses:
         self.has_predecessor = False
         self._node = node
         self._resumed = resumed
-        self._nonce = node.nonce  # The id of the run that the counts belong to.
+        self._run_id = node.run_id  # The id of the run that the counts belong to.
         self._processes: dict[tuple[int, int], Process] = {}
         self._newest_incarnations: dict[int, int] = {}  # The keys are ranks.
         self._cursor = 0  # The next heartbeat reports the processes from this position on.
@@ -123,17 +123,17 @@ class KnownProcesses:
         They start from 0, or from this node's checkpoint of that run. The nodes that this node
         heard of while it was waiting for a run stay known.
         """
-        if self._node.nonce == self._nonce:
+        if self._node.run_id == self._run_id:
             return
-        if self._nonce:
+        if self._run_id:
             self._processes.clear()
             self._newest_incarnations.clear()
             self._samples.clear()
             self.total = self._growth = 0
             self.decision = UNDECIDED
             self.has_predecessor = False
-        self._nonce = self._node.nonce
-        if self._resumed is not None and self._resumed.nonce == self._nonce:
+        self._run_id = self._node.run_id
+        if self._resumed is not None and self._resumed.run_id == self._run_id:
             self.decide(self._resumed.decision)
             for rank, incarnation, env_steps in self._resumed.counts:
                 self._record_env_steps((rank, incarnation), env_steps)
@@ -149,7 +149,7 @@ class KnownProcesses:
         """Keeps a decision of the callbacks if it is newer than the current one."""
         self.decision = max(self.decision, decision)
 
-    def merge(self, entries: Iterable[ProcessEntry], nonce: bytes, now: float) -> None:
+    def merge(self, entries: Iterable[ProcessEntry], run_id: bytes, now: float) -> None:
         """Merges a peer's entries into the table.
 
         Entries don't name their run, so env_steps and progress count only if the peer is in this
@@ -158,12 +158,12 @@ class KnownProcesses:
 
         Args:
             entries: The processes that the peer reports.
-            nonce: The id of the peer's run; empty while the peer waits for a run.
+            run_id: The id of the peer's run; empty while the peer waits for a run.
             now: The time in monotonic seconds.
         """
-        if nonce != self._nonce and nonce and self._nonce:
+        if run_id != self._run_id and run_id and self._run_id:
             return
-        same_run = bool(nonce) and nonce == self._nonce
+        same_run = bool(run_id) and run_id == self._run_id
         own_key = self._own_key
         for entry in entries:
             key = entry.rank, entry.incarnation
@@ -179,13 +179,13 @@ class KnownProcesses:
             ):
                 self._record_sign_of_life(entry, now - entry.age / _TENTHS_PER_S)
 
-    def met(self, member: Member, now: float, phase: Phase | None = None) -> None:
+    def record_peer(self, member: Member, now: float, phase: Phase | None = None) -> None:
         """Records the progress that ``member`` has last reported about itself.
 
         ``phase`` replaces the reported phase; the caller passes it when the peer has left.
         """
         condition = member.condition
-        version = condition.version if not member.nonce else 0
+        version = condition.version if not member.run_id else 0
         entry = ProcessEntry(
             rank=member.rank,
             incarnation=member.incarnation,
@@ -195,7 +195,7 @@ class KnownProcesses:
             version=version,
             episodes=condition.episodes,
         )
-        self.merge([entry], member.nonce, now)
+        self.merge([entry], member.run_id, now)
 
     def _get_or_add(self, key: tuple[int, int]) -> Process | None:
         """Returns the entry of a process, or None if it is new and the table is full."""
@@ -369,14 +369,14 @@ class Heartbeats:
         for member in node.members:
             heartbeat = Heartbeat(
                 session=member.session_out,
-                nonce=node.nonce,
+                run_id=node.run_id,
                 condition=condition,
                 processes=entries,
                 decision=known.decision,
             )
             node.send(member, heartbeat)
         record = RunRecord(
-            nonce=node.nonce,
+            run_id=node.run_id,
             rank=node.rank,
             incarnation=node.incarnation,
             counts=known.counts(),

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 from zpala.errors import ConfigError
 
-LINES_MAX = 2**16
+NODES_MAX = 2**16
 DIGEST_BYTES = 16
 LOOPBACK = ("127.0.0.1", "::1")
 _COMMENT = re.compile(r"(?:^|\s)#.*")
@@ -88,7 +88,7 @@ class HostList:
     def agreed(self, count: int) -> str:
         """Returns a string by which two nodes check that their lists begin with the same hosts.
 
-        It contains ``count`` and a digest of the first ``count`` hosts; see ``agreed_lines``.
+        It contains ``count`` and a digest of the first ``count`` hosts; see ``agreed_node_count``.
         """
         canonical = "".join(f"{host.identity}\n" for host in self.hosts[:count])
         digest = hashlib.blake2b(canonical.encode(), digest_size=DIGEST_BYTES).hexdigest()
@@ -169,15 +169,15 @@ def parse_hosts(text: str, source: str) -> HostList:
             f"{source}:1: no node in the file; write one 'host:port' per line, for example "
             "'127.0.0.1:5670'"
         )
-    if len(hosts) > LINES_MAX:
+    if len(hosts) > NODES_MAX:
         raise ConfigError(
-            f"{source}:{hosts[LINES_MAX].source_line}: too many nodes; a run has at most "
-            f"{LINES_MAX} nodes"
+            f"{source}:{hosts[NODES_MAX].source_line}: too many nodes; a run has at most "
+            f"{NODES_MAX} nodes"
         )
     return HostList(tuple(hosts))
 
 
-def agreed_lines(text: str) -> int:
+def agreed_node_count(text: str) -> int:
     """Returns the number of nodes in a result of ``HostList.agreed``, or 0 if it is invalid."""
     match = _AGREED.fullmatch(text)
     return int(match[1]) if match else 0

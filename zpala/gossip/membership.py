@@ -72,7 +72,7 @@ class ProcessState:
     Attributes:
         liveness: Whether the process is alive.
         condition: The progress that it has last reported.
-        nonce: The id of its run; empty while it waits for one.
+        run_id: The id of its run; empty while it waits for one.
         heard_at: The time of its last message.
         progress_at: The time at which it last reported a new update or phase.
         update_period_s: The running mean of the time between its updates; 0.0 until it is known.
@@ -86,7 +86,7 @@ class ProcessState:
 
     liveness: Liveness = Liveness.UNKNOWN
     condition: Condition = field(default_factory=lambda: Condition(phase=Phase.WAITING))
-    nonce: bytes = b""
+    run_id: bytes = b""
     heard_at: float = 0.0
     progress_at: float = 0.0
     update_period_s: float = 0.0
@@ -167,7 +167,7 @@ class Membership:
 
     # ---- sessions --------------------------------------------------------------------------------
 
-    def of_link(self, link: bytes) -> Member | None:
+    def by_link(self, link: bytes) -> Member | None:
         """Returns the peer whose DEALER has the routing id ``link``, if it has a session."""
         return self._links.get(link)
 
@@ -194,7 +194,7 @@ class Membership:
             del self._links[member.link]
             member.link = None
 
-    def renew(self, member: Member, incarnation: int, now: float) -> None:
+    def reset_process(self, member: Member, incarnation: int, now: float) -> None:
         """Forgets everything about the peer's old process, because a new one has its rank."""
         self.unbind(member)
         member.session_out = 0
@@ -206,7 +206,7 @@ class Membership:
 
     # ---- messages from peers ---------------------------------------------------------------------
 
-    def heard(self, member: Member, now: float) -> Liveness:
+    def record_message(self, member: Member, now: float) -> Liveness:
         """Records a valid message of the peer's current process; returns its previous liveness."""
         before = member.liveness
         member.heard_at = now
@@ -214,7 +214,9 @@ class Membership:
             member.liveness = Liveness.ALIVE
         return before
 
-    def learn(self, member: Member, condition: Condition, nonce: bytes, now: float) -> None:
+    def record_progress(
+        self, member: Member, condition: Condition, run_id: bytes, now: float
+    ) -> None:
         """Records the progress that ``member`` reports. A report with fewer updates is ignored."""
         before = member.condition
         if condition.updates < before.updates:
@@ -231,16 +233,16 @@ class Membership:
                 member.update_period_s += weight * (period - member.update_period_s)
             member.progress_at = now
         member.condition = condition
-        member.nonce = nonce
+        member.run_id = run_id
 
-    def left(self, member: Member) -> None:
+    def record_leave(self, member: Member) -> None:
         """Records that the peer has sent LEAVE."""
         member.liveness = Liveness.LEFT
         member.session_out = 0
 
     # ---- liveness --------------------------------------------------------------------------------
 
-    def observe(self, now: float) -> bool:
+    def detect_pause(self, now: float) -> bool:
         """Restarts the timeouts of all peers if this process was paused.
 
         Call it at every event. A gap of more than two heartbeats between calls means that *this*
@@ -259,7 +261,7 @@ class Membership:
             member.progress_at = now
         return True
 
-    def judge(self, now: float) -> list[Member]:
+    def update_liveness(self, now: float) -> list[Member]:
         """Marks silent peers as SUSPECT or DEAD; returns the members that changed."""
         changed = []
         for member in self:
@@ -271,7 +273,7 @@ class Membership:
                     changed.append(member)
         return changed
 
-    def stalled(self, member: Member, now: float) -> bool:
+    def is_stalled(self, member: Member, now: float) -> bool:
         """Returns whether the peer's learner has made no update for too long.
 
         The peer may still send heartbeats, because they come from its proxy thread.
@@ -279,12 +281,12 @@ class Membership:
         limit_s = max(self._settings.stall_s, STALL_PERIODS * member.update_period_s)
         return member.condition.updates >= WARM_UPDATES and now - member.progress_at > limit_s
 
-    def strike(self, member: Member, now: float) -> None:
+    def quarantine(self, member: Member, now: float) -> None:
         """Stops exchanges with a peer for a while, because it has sent a bad snapshot."""
         member.quarantined_until = now + QUARANTINE_S * 2 ** min(member.strikes, 10)
         member.strikes += 1
 
-    def partner(self, member: Member, now: float) -> bool:
+    def can_offer_to(self, member: Member, now: float) -> bool:
         """Returns whether this node can offer an exchange to the peer.
 
         The caller checks that both are in the same run, and that no exchange is in progress.
@@ -295,7 +297,7 @@ class Membership:
             and now >= member.avoid_until
         )
 
-    def holds_gate(self, member: Member, now: float) -> bool:
+    def may_wait_for(self, member: Member, now: float) -> bool:
         """Returns whether this node's learner may wait for the peer outside of rounds.
 
         The caller checks that both are in the same run.
@@ -309,7 +311,7 @@ class Membership:
             and member.condition.phase == Phase.RUNNING
             and not member.condition.finish_reason
             and member.unanswered < UNANSWERED_MAX
-            and not self.stalled(member, now)
+            and not self.is_stalled(member, now)
         )
 
     def _is_reachable(self, member: Member, now: float) -> bool:
@@ -336,12 +338,12 @@ class NodeState:
         rng: The protocol's only source of randomness.
         out: The actions that the current event has caused so far.
         phase: The phase of this node in its run.
-        nonce: The id of the run; empty in the phase WAITING.
+        run_id: The id of the run; empty in the phase WAITING.
         since: The time at which the phase began.
         version: The number of updates in this node's parameters.
         published: The learner's report that came with its last snapshot.
         finish_reason: The reason why the run ends; empty until then.
-        gate_closed: Whether the learner waits for new parameters at its staleness limit.
+        learner_waits: Whether the learner waits for new parameters at its staleness limit.
         round: The learner's newest round.
         unknown_until: The time before which this node starts no run, because a peer's hosts.txt
             doesn't list it.
@@ -362,12 +364,12 @@ class NodeState:
     rng: random.Random
     out: Outbox = field(default_factory=Outbox)
     phase: Phase = Phase.WAITING
-    nonce: bytes = b""
+    run_id: bytes = b""
     since: float = 0.0
     version: int = 0
     published: Published | None = None
     finish_reason: str = ""
-    gate_closed: bool = False
+    learner_waits: bool = False
     round: Round = NO_ROUND
     unknown_until: float = float("-inf")
     rejoining: bool = False
@@ -440,23 +442,23 @@ class NodeState:
 
     def live(self) -> list[Member]:
         """Returns the live peers in this run that learn or have finished."""
-        nonce = self.nonce
+        run_id = self.run_id
         return [
             member
             for member in self.members
-            if member.nonce == nonce and member.live and member.condition.phase in ACTIVE
+            if member.run_id == run_id and member.live and member.condition.phase in ACTIVE
         ]
 
     def eligible(self, now: float) -> tuple[int, ...]:
         """Returns the ranks of the peers that this node's learner may wait for."""
         if self.phase is not Phase.RUNNING or not self.settings.enabled:
             return ()
-        nonce = self.nonce
-        holds_gate = self.members.holds_gate
+        run_id = self.run_id
+        may_wait_for = self.members.may_wait_for
         ranks = [
             member.rank
             for member in self.members
-            if member.nonce == nonce and holds_gate(member, now)
+            if member.run_id == run_id and may_wait_for(member, now)
         ]
         return tuple(ranks)
 
@@ -467,7 +469,7 @@ class NodeState:
         in_rounds = [
             member
             for member in self.members
-            if member.condition.round != NO_ROUND and member.nonce == self.nonce
+            if member.condition.round != NO_ROUND and member.run_id == self.run_id
         ]
         healthy = [member for member in in_rounds if self.members.is_healthy(member, now)]
         return tuple([(member.rank, member.condition.round) for member in healthy])

@@ -82,7 +82,9 @@ Count = Annotated[int, Field(ge=0, le=COUNT_MAX)]
 Rank = Annotated[int, Field(ge=0, lt=2**16)]  # A node's position in hosts.txt.
 Part = Annotated[int, Field(ge=0, lt=16)]  # The index of one vector of a node's state.
 Finite = Annotated[float, Field(allow_inf_nan=False)]
-Nonce = Annotated[bytes, Field(max_length=8)]
+RunId = Annotated[bytes, Field(max_length=8)]
+# Messages call this field "nonce" on the wire.
+RunIdField = Annotated[RunId, Field(alias="nonce")]
 Text = Annotated[str, Field(max_length=TEXT_MAX_BYTES), AfterValidator(_check_printable)]
 Word = Annotated[str, Field(max_length=WORD_MAX), AfterValidator(_check_printable)]
 
@@ -240,7 +242,7 @@ class Hello:
         node: The name of the sender.
         rank: The rank of the sender.
         incarnation: The restart number of the sender's process.
-        nonce: The id of the sender's run (8 bytes); empty while the sender waits for the start.
+        run_id: The id of the sender's run (8 bytes); empty while the sender waits for the start.
         agreement: The settings that must be equal on both nodes, by name.
         versions: The versions of Python and packages. A difference causes a warning.
         condition: The progress of the sender.
@@ -249,7 +251,7 @@ class Hello:
     node: Text
     rank: Rank
     incarnation: Count
-    nonce: Nonce = b""
+    run_id: RunIdField = b""
     agreement: dict[Word, Text] = field(default_factory=dict)
     versions: Text = ""
     condition: Condition
@@ -263,7 +265,7 @@ class Welcome:
     node: Text
     rank: Rank
     incarnation: Count
-    nonce: Nonce
+    run_id: RunIdField
     condition: Condition
 
 
@@ -299,7 +301,7 @@ class Heartbeat:
     """Reports the progress of the sender, and of the other processes that it knows."""
 
     session: Count
-    nonce: Nonce
+    run_id: RunIdField
     condition: Condition
     processes: ProcessEntries = ()  # The sender's own entry comes first.
     decision: Decision = UNDECIDED
@@ -368,7 +370,7 @@ class StateData:
     state_id: Count
     part: Part
     checksum: Count
-    nonce: Nonce
+    run_id: RunIdField
     version: Count
     optimizer_steps: Count
     processes: ProcessEntries
@@ -397,7 +399,7 @@ class Stop:
     """
 
     node: Text
-    run: Nonce = b""
+    run: RunId = b""
 
 
 class PeerStatus(NamedTuple):
@@ -423,7 +425,7 @@ class Status:
 
     node: Text
     rank: Rank
-    nonce: Nonce
+    run_id: RunIdField
     agreement: dict[Word, Text]
     condition: Condition
     peers: Annotated[tuple[PeerStatus, ...], Field(max_length=ENTRIES_SENT_MAX)]

@@ -188,10 +188,10 @@ class Partners:
         draining = node.phase in ENDED
         if draining and self.drain.close(node.live()):
             return  # Another exchange would only delay the end.
-        if node.round.learning and not node.gate_closed:
+        if node.round.learning and not node.learner_waits:
             return  # In a round, the staleness limit alone decides how much averaging costs.
-        same_run = [member for member in node.members if member.nonce == node.nonce]
-        possible = [member for member in same_run if node.members.partner(member, now)]
+        same_run = [member for member in node.members if member.run_id == node.run_id]
+        possible = [member for member in same_run if node.members.can_offer_to(member, now)]
         urgent = self._urgent_peers(possible, draining)
         candidates = urgent or possible
         if not candidates:
@@ -214,7 +214,7 @@ class Partners:
                 for member in possible
                 if member.rank in far and member.condition.phase in ENDED
             ]
-        if not self._node.gate_closed:
+        if not self._node.learner_waits:
             return []
         if self._node.round.learning:
             return [member for member in possible if member.condition.round == self._node.round]
@@ -235,7 +235,7 @@ class Partners:
             member.avoid_until = now + AVOID_S
             self.divergence.too_far(exchange, now)
         elif reason in BAD_DATA and not exchange.refused_by_peer:
-            node.members.strike(member, now)
+            node.members.quarantine(member, now)
             ignored_s = member.quarantined_until - now
             node.out.log(
                 "warning",
@@ -267,7 +267,7 @@ class Partners:
         if exchange.peer_version > member.mixed_version:
             member.mixed_version = exchange.peer_version
             member.no_news_wait_s = 0.0
-        elif started_here and self._node.gate_closed:
+        elif started_here and self._node.learner_waits:
             back_off_s = max(2 * member.no_news_wait_s, NO_NEWS_FIRST_S)
             member.no_news_wait_s = min(back_off_s, NO_NEWS_MAX_S)
             member.avoid_until = now + member.no_news_wait_s

@@ -111,7 +111,7 @@ class Protocol:
             cluster.versions,
             self._name,
             self._on_renewed,
-            lambda nonce, now: self._startup.gives_way(nonce, now),
+            lambda run_id, now: self._startup.gives_way(run_id, now),
         )
         self._pool = BufferPool(memory.buffers)
         self._shadow = Shadow(self._pool)
@@ -122,13 +122,13 @@ class Protocol:
         self._joiner = Joiner(self._node, memory.state_parts)
         self._donor = Donor(self._node, memory.state_parts, self._known.entries)
         resumed = history.resumed
-        own_nonce = identity.nonce if resumed is None else resumed.nonce
+        own_run_id = identity.run_id if resumed is None else resumed.run_id
         self._startup = Startup(
             self._node,
             self._known,
             self._joiner,
             self._donor,
-            own_nonce,
+            own_run_id,
             resumed is not None,
             history.starts_anew,
         )
@@ -149,13 +149,13 @@ class Protocol:
         return self._node.phase
 
     @property
-    def nonce(self) -> bytes:
+    def run_id(self) -> bytes:
         """The id of the run; empty while this node waits for the start."""
-        return self._node.nonce
+        return self._node.run_id
 
     def payload_array(self, payload: Payload) -> Vector:
         """Returns the array that ``payload`` names."""
-        if payload.kind == "buffer":
+        if payload.source == "buffer":
             return self._pool[payload.index]
         return self._donor.array(payload.index)
 
@@ -205,8 +205,8 @@ class Protocol:
         self._now = now
         if self._node.halted:
             return False
-        if self._node.members.observe(now):
-            self._exchanges.woke(now)
+        if self._node.members.detect_pause(now):
+            self._exchanges.on_pause_ended(now)
             self._counters["pauses"] += 1
             # An environment that doesn't release the GIL pauses the proxy at every step.
             if _should_log(self._counters["pauses"]):
@@ -248,7 +248,7 @@ class Protocol:
 
     def _send_heartbeats(self, now: float) -> None:
         """Updates the liveness of peers and sends heartbeats."""
-        for member in self._node.members.judge(now):
+        for member in self._node.members.update_liveness(now):
             self._node.changed = True
             name = self._node.name(member)
             if member.liveness is Liveness.DEAD:
@@ -257,11 +257,11 @@ class Protocol:
                     "warning", f"{name} is dead: nothing heard for {self._node.settings.dead_s:g} s"
                 )
                 self._sessions.redial(member, now)
-                self._exchanges.disconnected(member, now)
+                self._exchanges.on_disconnected(member, now)
             else:
                 self._counters["suspects"] += 1
                 self._node.out.log("info", f"{name} is silent")
-                self._exchanges.silent(member, now)
+                self._exchanges.on_peer_silent(member, now)
         self._heartbeats.send(now)
         self._warn_if_isolated(now)
 
@@ -313,13 +313,13 @@ class Protocol:
                 member = self._sessions.on_hello(link, message, key, now)
                 if member is not None:
                     self._record_message(member, now)
-                    self._record_progress(member, message.condition, message.nonce, now)
+                    self._record_progress(member, message.condition, message.run_id, now)
             elif isinstance(message, m.Query):
                 self._node.out.append(SendDown(link, self._status(now)))
             elif isinstance(message, m.Stop):
                 self._on_stop_message(link, message, key, now)
             else:
-                member = self._node.members.of_link(link)
+                member = self._node.members.by_link(link)
                 if (
                     member is None
                     or member.session_in != message.session
@@ -334,13 +334,13 @@ class Protocol:
 
     def _on_stop_message(self, link: bytes, stop: m.Stop, key: str | None, now: float) -> None:
         """Stops this node for ``zpala stop``. A node that has finished training exits by itself."""
-        sender = self._sessions.speaker(key)
+        sender = self._sessions.name_of_key(key)
         reason = ""
         if sender is None:
             reason = "hosts.txt doesn't contain the sender's key"
         elif stop.node != self._name:
             reason = f"this is {self._name}, not {stop.node}; use the hosts.txt of its run"
-        elif stop.run and self._node.nonce and stop.run != self._node.nonce:
+        elif stop.run and self._node.run_id and stop.run != self._node.run_id:
             reason = "it is in another run now; name that run, or its hosts.txt"
         elif not self._stoppable:
             reason = "it is part of another program; end that on its machine"
@@ -364,7 +364,7 @@ class Protocol:
         return m.Status(
             node=self._name,
             rank=node.rank,
-            nonce=node.nonce,
+            run_id=node.run_id,
             agreement=self._sessions.agreement,
             condition=node.condition(),
             peers=tuple(peers[: m.ENTRIES_SENT_MAX]),
@@ -385,22 +385,22 @@ class Protocol:
                     self._donor.on_request(member, message, now)
 
     def _on_heartbeat(self, member: Member, message: m.Heartbeat, now: float) -> None:
-        if self._sessions.of_another_run(message.condition.phase, message.nonce, now):
+        if self._sessions.is_in_another_run(message.condition.phase, message.run_id, now):
             # The peer must repeat HELLO, and the rejection of that names both runs.
             self._node.members.unbind(member)
             self._counters["foreign_run"] += 1
             return
-        self._known.merge(message.processes, message.nonce, now)
-        if message.nonce and message.nonce == self._node.nonce:
+        self._known.merge(message.processes, message.run_id, now)
+        if message.run_id and message.run_id == self._node.run_id:
             self._known.decide(message.decision)
-        self._record_progress(member, message.condition, message.nonce, now)
+        self._record_progress(member, message.condition, message.run_id, now)
 
     def _on_leave(self, member: Member, reason: str, now: float) -> None:
         self._counters["left"] += 1
         self._node.out.log("info", f"{self._node.name(member)} leaves ({reason})")
-        self._exchanges.disconnected(member, now)
-        self._node.members.left(member)
-        self._known.met(member, now, Phase.LEAVING)
+        self._exchanges.on_disconnected(member, now)
+        self._node.members.record_leave(member)
+        self._known.record_peer(member, now, Phase.LEAVING)
         self._node.out.append(Hangup(member.rank))
         self._node.changed = True
 
@@ -409,7 +409,7 @@ class Protocol:
         if self._node.phase is Phase.LEAVING or self._shutdown.stopping:
             return "leaving"
         same_run = (
-            self._node.active and member.nonce == self._node.nonce and self._node.settings.enabled
+            self._node.active and member.run_id == self._node.run_id and self._node.settings.enabled
         )
         return None if same_run and now >= member.quarantined_until else "not_running"
 
@@ -427,13 +427,13 @@ class Protocol:
                     self._record_message(member, now)
                     # A WELCOME without a run id is outdated if the peer is known to be in a run: a
                     # newer HEARTBEAT has overtaken it on the other connection.
-                    if message.nonce or not member.nonce:
-                        self._record_progress(member, message.condition, message.nonce, now)
+                    if message.run_id or not member.run_id:
+                        self._record_progress(member, message.condition, message.run_id, now)
             elif isinstance(message, m.Reject):
                 self._sessions.on_reject(member, message, now)
                 # The connection has been replaced, so the messages in transit are lost.
                 if not member.session_out:
-                    self._exchanges.disconnected(member, now)
+                    self._exchanges.on_disconnected(member, now)
             elif (
                 isinstance(message, m.Status)
                 or not member.session_out
@@ -485,7 +485,7 @@ class Protocol:
         Sending fails if the peer is not connected or doesn't read.
         """
         if self._begin_event(now):
-            inbound = self._node.members.of_link(link) if link is not None else None
+            inbound = self._node.members.by_link(link) if link is not None else None
             outbound = self._node.members.get(rank) if rank is not None else None
             if inbound is not None:
                 self._counters["links_lost"] += 1
@@ -494,13 +494,13 @@ class Protocol:
                 if outbound.session_out > 0:
                     self._counters["links_lost"] += 1
                 self._sessions.lost(outbound, now)
-                self._exchanges.disconnected(outbound, now)
+                self._exchanges.on_disconnected(outbound, now)
             self._node.changed = True
         return self._advance(now)
 
     def on_sent(self, payload: Payload, now: float) -> list[Action]:
         """Releases a payload. Call it exactly once for every ``SendDown`` with a payload."""
-        if payload.kind == "buffer":
+        if payload.source == "buffer":
             self._pool.release(payload.index)
         self._begin_event(now)
         return self._advance(now)
@@ -521,7 +521,7 @@ class Protocol:
         return []
 
     def _record_message(self, member: Member, now: float) -> None:
-        before = self._node.members.heard(member, now)
+        before = self._node.members.record_message(member, now)
         if before is Liveness.SUSPECT or before is Liveness.DEAD or before is Liveness.UNKNOWN:
             self._node.changed = True
             if before is not Liveness.SUSPECT:
@@ -529,17 +529,17 @@ class Protocol:
                 self._node.out.log("info", f"{self._node.name(member)} connected")
 
     def _record_progress(
-        self, member: Member, condition: m.Condition, nonce: bytes, now: float
+        self, member: Member, condition: m.Condition, run_id: bytes, now: float
     ) -> None:
-        self._node.members.learn(member, condition, nonce, now)
-        self._known.met(member, now)
+        self._node.members.record_progress(member, condition, run_id, now)
+        self._known.record_peer(member, now)
         self._node.changed = True
 
     # ---- callbacks between parts -----------------------------------------------------------------
 
     def _on_renewed(self, member: Member, now: float) -> None:
         self._node.out.log("info", f"{self._node.name(member)} has restarted")
-        self._exchanges.disconnected(member, now)
+        self._exchanges.on_disconnected(member, now)
         self._partners.drain.forget(member.rank)
         self._partners.divergence.near(member.rank)
         self._node.changed = True
@@ -612,9 +612,9 @@ class Protocol:
         self._lent.add(buffer)
         self._node.out.learner(SnapshotLent(buffer=buffer))
 
-    def on_gate(self, waiting: bool, now: float) -> list[Action]:
+    def on_waiting(self, waiting: bool, now: float) -> list[Action]:
         """Records whether the learner waits for new parameters, which makes offers urgent."""
-        self._node.gate_closed = waiting
+        self._node.learner_waits = waiting
         self._begin_event(now)
         return self._advance(now)
 
@@ -654,7 +654,7 @@ class Protocol:
             self._startup.stay(now)
             if node.phase is Phase.RUNNING:
                 node.finish_reason = node.finish_reason or reason
-                node.gate_closed = False
+                node.learner_waits = False
                 self._shutdown.finish(now)
             elif not node.active and node.phase is not Phase.LEAVING:
                 self._shutdown.leave(reason, now)  # There was no run yet.
@@ -678,7 +678,7 @@ class Protocol:
                 state_id=0, version=state.version, optimizer_steps=state.optimizer_steps
             )
             self._donor.hold(held, now)
-            self._known.merge(state.processes, state.nonce, now)
+            self._known.merge(state.processes, state.run_id, now)
             self._startup.adopted(state.version, now)
         return self._advance(now)
 

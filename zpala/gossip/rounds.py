@@ -39,18 +39,18 @@ class Rounds:
     """The rounds of one node, and those of its neighbours. Times are monotonic seconds.
 
     Attributes:
-        own: The newest round of this node.
+        current: The newest round of this node.
     """
 
     def __init__(self) -> None:
-        self.own = NO_ROUND
+        self.current = NO_ROUND
         self._peers: Mapping[int, Round] = {}
         self._began = 0.0
         self._ended = 0.0
         # The last time at which neighbours were known to learn in this node's round.
         self._partners_seen = 0.0
 
-    def view(self, peers: Mapping[int, Round], now: float) -> None:
+    def set_peers(self, peers: Mapping[int, Round], now: float) -> None:
         """Sets the rounds of the healthy neighbours, by rank."""
         if self.partners():
             self._partners_seen = now
@@ -58,16 +58,16 @@ class Rounds:
 
     def collected(self, shares: float) -> None:
         """Records that this node has collected ``shares`` times its share of the next batch."""
-        self.own = self.own._replace(collected=math.floor(shares * SHARE_PARTS))
+        self.current = self.current._replace(collected=math.floor(shares * SHARE_PARTS))
 
     def is_due(self) -> bool:
         """Returns whether this node should end its rollout and learn.
 
         It should if a neighbour has begun a round, or if the nodes have a whole batch together.
         """
-        if self.own.collected < JOINING_PARTS:
+        if self.current.collected < JOINING_PARTS:
             return False
-        parts = [state.collected for state in (self.own, *self._peers.values())]
+        parts = [state.collected for state in (self.current, *self._peers.values())]
         return bool(self._newer_rounds()) or sum(parts) >= SHARE_PARTS * len(parts)
 
     def patience_s(self, now: float) -> float:
@@ -81,8 +81,8 @@ class Rounds:
 
     def begin(self, now: float) -> None:
         """Joins the round that neighbours have begun, or begins the next one."""
-        newest = max(state.number for state in (self.own, *self._peers.values()))
-        self.own = Round(
+        newest = max(state.number for state in (self.current, *self._peers.values()))
+        self.current = Round(
             max(self._newer_rounds(), default=min(newest + 1, COUNT_MAX)), learning=True
         )
         self._began = now
@@ -90,14 +90,14 @@ class Rounds:
     def end(self, now: float) -> None:
         """Ends the round, after this node's optimiser steps or when it gives up on its partners."""
         # The wait for partners that hang must not count as part of the round's duration.
-        if not self.own.learning:
+        if not self.current.learning:
             self._began = self._ended
-        self.own = self.own._replace(learning=False)
+        self.current = self.current._replace(learning=False)
         self._ended = now
 
     def leave(self) -> None:
         """Makes this node learn without rounds, so that its neighbours don't wait for it."""
-        self.own = NO_ROUND
+        self.current = NO_ROUND
 
     def late(self) -> list[int]:
         """Returns the ranks of the neighbours from the last round that have yet to join this one.
@@ -107,7 +107,7 @@ class Rounds:
         behind = {
             rank: state
             for rank, state in self._peers.items()
-            if state.number == self.own.number - 1
+            if state.number == self.current.number - 1
         }
         return [rank for rank, state in behind.items() if state.collected >= JOINING_PARTS]
 
@@ -116,7 +116,7 @@ class Rounds:
         return [
             rank
             for rank, state in self._peers.items()
-            if state.learning and state.number == self.own.number
+            if state.learning and state.number == self.current.number
         ]
 
     def _newer_rounds(self) -> list[int]:
@@ -124,5 +124,5 @@ class Rounds:
         return [
             state.number
             for state in self._peers.values()
-            if state.learning and state.number > self.own.number
+            if state.learning and state.number > self.current.number
         ]

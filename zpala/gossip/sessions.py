@@ -19,7 +19,7 @@ from collections.abc import Callable, Mapping
 from zpala.errors import ExitCode
 from zpala.gossip.codec import clip
 from zpala.gossip.events import Dial, Hangup, SendDown, SendUp
-from zpala.gossip.hosts import HostList, agreed_lines
+from zpala.gossip.hosts import HostList, agreed_node_count
 from zpala.gossip.membership import ACTIVE, Liveness, Member, NodeState
 from zpala.gossip.messages import Hello, Reject, Welcome
 from zpala.gossip.settings import HELLO_S
@@ -33,7 +33,7 @@ INCARNATION_MAX = 2**63 - 1
 # between HELLOs without an answer.
 UNKNOWN_HELLOS = 3
 # A peer can cause warnings, so at most this many different ones are logged per rank.
-SAID_MAX = 16
+WARNINGS_MAX = 16
 HOSTS = "hosts"  # The field of the agreement that holds ``HostList.agreed``.
 # The field of the agreement that holds the topology's digest, which depends on the number of nodes.
 GRAPH = "topology graph"
@@ -131,7 +131,7 @@ class Sessions:
             node=self._name,
             rank=self._node.rank,
             incarnation=self._node.incarnation,
-            nonce=self._node.nonce,
+            run_id=self._node.run_id,
             agreement=self.agreement,
             versions=self._versions,
             condition=self._node.condition(),
@@ -185,7 +185,7 @@ class Sessions:
             return True
         return key is not None and self._rank_of_key.get(key) == rank
 
-    def speaker(self, key: str | None) -> str | None:
+    def name_of_key(self, key: str | None) -> str | None:
         """Returns the name of the node that has ``key``, or None if no node has it.
 
         If hosts.txt has no keys, every sender is accepted, and the result is an empty string.
@@ -233,13 +233,13 @@ class Sessions:
                 member.rank, "versions", f"{text}, so its environments may behave differently"
             )
         self._warn_of_longer_list(hello)
-        if self.of_another_run(hello.condition.phase, hello.nonce, now):
-            mine = self._node.nonce.hex()
-            theirs = hello.nonce.hex()
+        if self.is_in_another_run(hello.condition.phase, hello.run_id, now):
+            mine = self._node.run_id.hex()
+            theirs = hello.run_id.hex()
             self._reject(link, "nonce", "run", mine, theirs, fatal=self._has_live_peers())
             self._warn_once(
                 member.rank,
-                "nonce",
+                "another run",
                 f"rejected {self._label(member.rank)}: it belongs to another run ({theirs}) than "
                 f"this node ({mine})",
             )
@@ -253,7 +253,7 @@ class Sessions:
             node=self._name,
             rank=self._node.rank,
             incarnation=self._node.incarnation,
-            nonce=self._node.nonce,
+            run_id=self._node.run_id,
             condition=self._node.condition(),
         )
         self._node.out.append(SendDown(link, welcome))
@@ -265,14 +265,14 @@ class Sessions:
                 self._send_hello(member, now)
         return member
 
-    def of_another_run(self, phase: str, nonce: bytes, now: float) -> bool:
+    def is_in_another_run(self, phase: str, run_id: bytes, now: float) -> bool:
         """Returns whether a peer learns in another run than this node, so that they can't average.
 
         If this node's run is new, it may join the peer's run instead (see ``Startup.gives_way``).
         The result is then False.
         """
-        different = self._node.committed and phase in ACTIVE and nonce != self._node.nonce
-        return different and not self._gives_way(nonce.hex(), now)
+        different = self._node.committed and phase in ACTIVE and run_id != self._node.run_id
+        return different and not self._gives_way(run_id.hex(), now)
 
     def _refuse_rank(self, link: bytes, hello: Hello) -> None:
         """Rejects a HELLO for this node's own rank, or for a rank that its list doesn't have."""
@@ -280,7 +280,7 @@ class Sessions:
         if hello.rank == self._node.rank:
             code = "self" if hello.incarnation == self._node.incarnation else "duplicate"
             self._reject(link, code, "rank", str(self._node.rank), str(hello.rank), fatal=True)
-        elif hello.rank < agreed_lines(theirs):
+        elif hello.rank < agreed_node_count(theirs):
             self._reject(
                 link, "unknown_line", HOSTS, self.agreement.get(HOSTS, ""), theirs, fatal=False
             )
@@ -291,7 +291,7 @@ class Sessions:
             )
 
     def _warn_of_longer_list(self, hello: Hello) -> None:
-        theirs = agreed_lines(hello.agreement.get(HOSTS, ""))
+        theirs = agreed_node_count(hello.agreement.get(HOSTS, ""))
         mine = len(self._node.hosts)
         if theirs > mine:
             text = (
@@ -332,7 +332,7 @@ class Sessions:
             if member.incarnation:
                 self._counters["renewed"] += 1
                 self._renewed(member, now)
-            self._members.renew(member, incarnation, now)
+            self._members.reset_process(member, incarnation, now)
 
     def _has_live_peers(self) -> bool:
         return any(member.live and member.established for member in self._members)
@@ -344,7 +344,7 @@ class Sessions:
         compared here: the peer does that with this node's HELLO.
         """
         mine = dict(self.agreement)
-        count = agreed_lines(theirs.get(HOSTS, "")) if HOSTS in mine else 0
+        count = agreed_node_count(theirs.get(HOSTS, "")) if HOSTS in mine else 0
         if count and count != len(self._node.hosts):
             if count < len(self._node.hosts):
                 mine[HOSTS] = self._node.hosts.agreed(count)
@@ -517,7 +517,7 @@ class Sessions:
 
         If that file is the beginning of this node's copy, this node waits for the peer's update.
         """
-        count = agreed_lines(reject.mine)
+        count = agreed_node_count(reject.mine)
         hosts = self._node.hosts
         if not 0 < count <= self._node.rank or reject.mine != hosts.agreed(count):
             mine = hosts.agreed(count) if 0 < count <= len(hosts) else reject.yours
@@ -546,7 +546,7 @@ class Sessions:
         )
         behind = self._node.condition().version < reject.version
         if self._node.committed and (self._has_live_peers() or (not reject.fatal and not behind)):
-            self._warn_once(member.rank, "nonce", text)
+            self._warn_once(member.rank, "another run", text)
         elif self._node.committed:
             self._node.fail(ExitCode.NETWORK, text)
 
@@ -564,7 +564,7 @@ class Sessions:
         if (rank, topic) in self._warned:
             return
         topics = [logged_topic for logged_rank, logged_topic in self._warned if logged_rank == rank]
-        if len(topics) < SAID_MAX:
+        if len(topics) < WARNINGS_MAX:
             self._warned.add((rank, topic))
             self._node.out.log("warning", text)
 

@@ -75,11 +75,11 @@ class GossipSettings(BaseModel):
     def stall_s(self) -> float:
         """The time without an update after which a peer's learner counts as hanging.
 
-        A peer whose updates are slow gets more time. The value is below ``gate_limit_s``.
+        A peer whose updates are slow gets more time. The value is below ``max_wait_s``.
         """
         return self.dead_s
 
     @property
-    def gate_limit_s(self) -> float:
+    def max_wait_s(self) -> float:
         """The longest wait for new parameters: a bit more than it takes to notice a dead peer."""
         return 1.2 * self.dead_s

@@ -34,25 +34,25 @@ RUN_ID_PATTERN = re.compile("[0-9a-f]{16}")
 YOUNG_S = 30.0  # A run that is older than this never joins another run.
 
 
-class Seen(NamedTuple):
+class LiveNode(NamedTuple):
     """A live node: a peer with a session in each direction, or a node known from heartbeats."""
 
     rank: int
     phase: str
-    nonce: bytes
+    run_id: bytes
     version: int = 0
 
 
-def run_to_join(seen: Sequence[Seen]) -> bytes:
+def run_to_join(seen: Sequence[LiveNode]) -> bytes:
     """Returns the id of the run with the most live nodes; empty if no node learns yet.
 
     In a tie, the smallest id wins.
     """
-    counts = Counter(node.nonce for node in seen if node.phase in ACTIVE)
-    return min(counts, key=lambda nonce: (-counts[nonce], nonce), default=b"")
+    counts = Counter(node.run_id for node in seen if node.phase in ACTIVE)
+    return min(counts, key=lambda run_id: (-counts[run_id], run_id), default=b"")
 
 
-def leads(rank: int, version: int, seen: Sequence[Seen]) -> bool:
+def leads(rank: int, version: int, seen: Sequence[LiveNode]) -> bool:
     """Returns whether the node with ``rank`` and ``version`` should start the run.
 
     It should if all others wait and it has the highest version. In a tie, the lowest rank wins.
@@ -71,7 +71,7 @@ class Startup:
         known: The table of the run's processes.
         joiner: The part that copies another node's state.
         donor: The part that sends this node's state.
-        nonce: The id that the run gets if this node starts it.
+        run_id: The id that the run gets if this node starts it.
         resumed: Whether this node has learned in that run before. It then joins no other.
         starts_anew: Whether this node is meant to start a new run; see ``History``.
     """
@@ -82,7 +82,7 @@ class Startup:
         known: KnownProcesses,
         joiner: Joiner,
         donor: Donor,
-        nonce: bytes,
+        run_id: bytes,
         resumed: bool,
         starts_anew: bool,
     ) -> None:
@@ -91,7 +91,7 @@ class Startup:
         self._known = known
         self._joiner = joiner
         self._donor = donor
-        self._own_nonce = nonce
+        self._own_run_id = run_id
         self._resumed = resumed
         self._starts_anew = starts_anew
         self._predecessor_noticed = False
@@ -126,18 +126,18 @@ class Startup:
     def _look_for_run(self, now: float) -> None:
         node = self._node
         seen = self._live_nodes(now)
-        nonce = run_to_join(seen)
-        if nonce and self._resumed and nonce != self._own_nonce:
+        run_id = run_to_join(seen)
+        if run_id and self._resumed and run_id != self._own_run_id:
             node.fail(
                 ExitCode.NETWORK,
-                f"the other nodes are in run {nonce.hex()}, and this node's checkpoint is of run "
-                f"{self._own_nonce.hex()}. Joining would replace what it has learned. "
+                f"the other nodes are in run {run_id.hex()}, and this node's checkpoint is of run "
+                f"{self._own_run_id.hex()}. Joining would replace what it has learned. "
                 "Stop the others and resume all together. Or, to join them, start this node with "
                 "--resume never, and another --run-dir if it has one.",
             )
-        elif nonce:
-            node.out.log("info", f"joining run {nonce.hex()}")
-            node.nonce = nonce
+        elif run_id:
+            node.out.log("info", f"joining run {run_id.hex()}")
+            node.run_id = run_id
             self._joiner.begin()
             node.enter(Phase.JOINING, now)
         elif self._has_enough_nodes(len(seen) + 1, now) and leads(node.rank, node.version, seen):
@@ -148,20 +148,20 @@ class Startup:
                 without += f" and {len(missing) - MISSING_SHOWN} more"
             node.out.log(
                 "warning" if missing and self._settings.wait_for == "all" else "info",
-                f"starting run {self._own_nonce.hex()}{without}",
+                f"starting run {self._own_run_id.hex()}{without}",
             )
             # The state is captured now, so that the others get it even if the first update is slow.
             self._donor.capture()
 
-    def _live_nodes(self, now: float) -> list[Seen]:
+    def _live_nodes(self, now: float) -> list[LiveNode]:
         """Returns the connected neighbours, and the waiting nodes known from heartbeats."""
         neighbours = [
-            Seen(peer.rank, peer.condition.phase, peer.nonce, peer.condition.version)
+            LiveNode(peer.rank, peer.condition.phase, peer.run_id, peer.condition.version)
             for peer in self._node.members
             if peer.live and peer.established
         ]
         others = [
-            Seen(rank, process.phase, b"", process.version)
+            LiveNode(rank, process.phase, b"", process.version)
             for rank, process in self._known.others(now)
             if process.phase == Phase.WAITING
         ]
@@ -184,7 +184,7 @@ class Startup:
         if self._node.rejoining:
             self._donor.withdraw()  # The state was requested before this node began to join again.
         elif self._node.phase is Phase.WAITING:
-            self._node.nonce = self._own_nonce
+            self._node.run_id = self._own_run_id
             self._node.version = version
             self._start_learning(now)
 
@@ -203,7 +203,7 @@ class Startup:
             return
         node.out.log("warning", "all other nodes of the run have left: waiting again")
         self._joiner.cancel()
-        node.nonce = b""
+        node.run_id = b""
         node.enter(Phase.WAITING, now)
 
     def _notice_predecessor(self) -> None:
@@ -212,14 +212,14 @@ class Startup:
         if (
             self._predecessor_noticed
             or not self._known.has_predecessor
-            or node.nonce in (b"", self._own_nonce)
+            or node.run_id in (b"", self._own_run_id)
         ):
             return
         self._predecessor_noticed = True
         donor_names = [node.name(member) for member in self._donors()[:MISSING_SHOWN]]
         names = ", ".join(donor_names) or "other nodes"
         fact = (
-            f"run {node.nonce.hex()}, in which this node has trained before, is still running on "
+            f"run {node.run_id.hex()}, in which this node has trained before, is still running on "
             f"{names}"
         )
         advice = (
@@ -241,11 +241,11 @@ class Startup:
 
     def _donors(self) -> list[Member]:
         """Returns the peers whose state this node can copy."""
-        nonce = self._node.nonce
+        run_id = self._node.run_id
         same_run = [
             member
             for member in self._node.members
-            if member.nonce == nonce and member.condition.phase in ACTIVE
+            if member.run_id == run_id and member.condition.phase in ACTIVE
         ]
         return [member for member in same_run if member.live and member.established]
 
@@ -291,13 +291,13 @@ class Startup:
         """
         node = self._node
         young = node.phase is Phase.RUNNING and now - node.since < YOUNG_S and not self._resumed
-        if not young or not RUN_ID_PATTERN.fullmatch(run) or run >= node.nonce.hex():
+        if not young or not RUN_ID_PATTERN.fullmatch(run) or run >= node.run_id.hex():
             return False
-        older_s = int.from_bytes(node.nonce[:4]) - int(run[:8], 16)
+        older_s = int.from_bytes(node.run_id[:4]) - int(run[:8], 16)
         if older_s > self._settings.start_timeout_s + YOUNG_S:
             return False
         node.out.log("info", f"two runs have begun at the same time: joining {run}")
-        node.nonce = bytes.fromhex(run)
+        node.run_id = bytes.fromhex(run)
         self.rejoin(None, now)
         return True
 

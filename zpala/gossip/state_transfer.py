@@ -164,7 +164,7 @@ class Joiner:
             or checksum(received) != message.checksum
             or not np.isfinite(received).all()
         )
-        if received is None or damaged or message.nonce != self._node.nonce:
+        if received is None or damaged or message.run_id != self._node.run_id:
             self._node.counters["adoption_rejected"] += 1
             problem = "damaged" if damaged else "of another run"
             self._fail(f"{name} of {self._node.name(member)} are {problem}", now)
@@ -280,7 +280,7 @@ class Donor:
             state_id=self._state_id,
             part=part,
             checksum=self._checksums[part],
-            nonce=self._node.nonce,
+            run_id=self._node.run_id,
             version=held.version,
             optimizer_steps=held.optimizer_steps,
             processes=self._known(now),

@@ -253,7 +253,7 @@ class Learner:
 
     def _working_time(self) -> float:
         """Returns the seconds on a clock that stands still while the learner waits for peers."""
-        return time.monotonic() - self._connection.gate.waited_s
+        return time.monotonic() - self._connection.staleness_limit.waited_s
 
     def _check_finite(self, finite: bool) -> None:
         if not finite:

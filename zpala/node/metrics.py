@@ -283,7 +283,7 @@ def gossip_row(connection: Connection, elapsed_s: float, env_steps: int) -> Row:
     ``env_steps`` is the count of this process.
     """
     view = connection.view
-    gate = connection.gate
+    staleness_limit = connection.staleness_limit
     row: Row = {
         "cluster_env_steps": view.other_env_steps + env_steps,
         "gossip/exchanges": view.exchanges,
@@ -291,10 +291,10 @@ def gossip_row(connection: Connection, elapsed_s: float, env_steps: int) -> Row:
         "gossip/rejected": view.rejected,
         "gossip/averaged": view.averaged,
         "gossip/live": view.neighbours_live,
-        "gossip/gate_wait_s": round(gate.waited_s, 3),
-        "gossip/gate_wait_fraction": round(gate.waited_s / max(elapsed_s, 1e-9), 5),
-        "gossip/gate_forced": gate.forced,
-        "gossip/gate_holder": ", ".join(str(rank) for rank in gate.holders),
+        "gossip/gate_wait_s": round(staleness_limit.waited_s, 3),
+        "gossip/gate_wait_fraction": round(staleness_limit.waited_s / max(elapsed_s, 1e-9), 5),
+        "gossip/gate_forced": staleness_limit.forced,
+        "gossip/gate_holder": ", ".join(str(rank) for rank in staleness_limit.waited_for),
         "gossip/deltas_applied": connection.deltas_applied,
         "gossip/keys_denied": connection.proxy.rejections.keys_denied,
         "gossip/handshakes_failed": connection.proxy.rejections.handshakes_failed,

@@ -204,7 +204,7 @@ def content_of(
         "drained": connection.drained or "",
         "report": report.state(time.monotonic()),
         "run": {
-            "nonce": "" if run is None else run.nonce.hex(),
+            "nonce": "" if run is None else run.run_id.hex(),
             "counts": counts,
             "decision": connection.decision,
         },
@@ -307,7 +307,7 @@ def restore(
         # needs no trust could pass some.
         decision = Decision(*run.get("decision", ())) if config.run.callbacks else Decision()
         resumed = RunRecord(
-            nonce=bytes.fromhex(run["nonce"]),
+            run_id=bytes.fromhex(run["nonce"]),
             rank=0,
             incarnation=0,
             counts=counts,

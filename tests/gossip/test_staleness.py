@@ -7,54 +7,54 @@ import random
 import pytest
 
 from tests.sim.cluster import VirtualCluster, full, ring
-from zpala.gossip.gate import Gate
 from zpala.gossip.settings import GossipSettings
+from zpala.gossip.staleness import StalenessLimit
 
 
 def test_opens_for_max_staleness_updates() -> None:
-    gate = Gate(4, 6.0)
-    gate.view([1])
-    assert [gate.ask(updates, 0.0) is None for updates in range(6)] == [True, True, True, True, False, False]
+    limit = StalenessLimit(4, 6.0)
+    limit.set_eligible([1])
+    assert [limit.ask(updates, 0.0) is None for updates in range(6)] == [True, True, True, True, False, False]
 
 
 def test_news_opens_and_an_old_version_does_not() -> None:
-    gate = Gate(4, 6.0)
-    gate.view([1])
-    assert gate.mixed(1, 10, updates=2)
-    assert gate.ask(5, 0.0) is None
-    assert not gate.mixed(1, 10, updates=5)
-    assert not gate.mixed(1, 9, updates=5)
-    assert (gate.ask(6, 0.0), gate.holders) == (6.0, (1,))
-    assert gate.mixed(1, 11, updates=6)
-    assert gate.ask(6, 0.0) is None
-    assert gate.staleness(9) == 3
+    limit = StalenessLimit(4, 6.0)
+    limit.set_eligible([1])
+    assert limit.record_delta(1, 10, updates=2)
+    assert limit.ask(5, 0.0) is None
+    assert not limit.record_delta(1, 10, updates=5)
+    assert not limit.record_delta(1, 9, updates=5)
+    assert (limit.ask(6, 0.0), limit.waited_for) == (6.0, (1,))
+    assert limit.record_delta(1, 11, updates=6)
+    assert limit.ask(6, 0.0) is None
+    assert limit.staleness(9) == 3
 
 
 def test_alone_runs_free() -> None:
-    gate = Gate(1, 6.0)
-    assert all(gate.ask(updates, 0.0) is None for updates in range(100))
-    gate.view([1])
-    assert gate.ask(100, 0.0) is not None
-    gate.view([])
-    assert gate.ask(100, 0.0) is None
+    limit = StalenessLimit(1, 6.0)
+    assert all(limit.ask(updates, 0.0) is None for updates in range(100))
+    limit.set_eligible([1])
+    assert limit.ask(100, 0.0) is not None
+    limit.set_eligible([])
+    assert limit.ask(100, 0.0) is None
 
 
 def test_a_wait_ends_after_the_limit_and_opens_once() -> None:
-    gate = Gate(2, 6.0)
-    gate.view([3, 1])
-    assert [gate.ask(2, now) for now in (100.0, 105.9, 106.0)] == [106.0, 106.0, None]
-    assert gate.ask(3, 107.0) == 113.0
-    assert (gate.waits, gate.forced, gate.holders) == (2, 1, (1, 3))
-    assert gate.waited_s == pytest.approx(6.0)
+    limit = StalenessLimit(2, 6.0)
+    limit.set_eligible([3, 1])
+    assert [limit.ask(2, now) for now in (100.0, 105.9, 106.0)] == [106.0, 106.0, None]
+    assert limit.ask(3, 107.0) == 113.0
+    assert (limit.waits, limit.forced, limit.waited_for) == (2, 1, (1, 3))
+    assert limit.waited_s == pytest.approx(6.0)
 
 
 def test_a_line_that_is_no_longer_eligible_may_come_back_with_smaller_versions() -> None:
-    gate = Gate(1, 6.0)
-    gate.view([1, 2])
-    assert gate.mixed(1, 100, updates=1)
-    gate.view([2])
-    gate.view([1, 2])
-    assert gate.mixed(1, 3, updates=2)
+    limit = StalenessLimit(1, 6.0)
+    limit.set_eligible([1, 2])
+    assert limit.record_delta(1, 100, updates=1)
+    limit.set_eligible([2])
+    limit.set_eligible([1, 2])
+    assert limit.record_delta(1, 3, updates=2)
 
 
 @pytest.mark.parametrize("staleness", [1, 2, 5])
@@ -62,9 +62,9 @@ def test_two_closed_nodes_always_have_news_for_each_other(staleness: int) -> Non
     """The lemma of the module: random updates and exchanges, some applied late, on a complete graph of five."""
     rng = random.Random(staleness)
     size = 5
-    gates = [Gate(staleness, 1e9) for _ in range(size)]
-    for i, gate in enumerate(gates):
-        gate.view([j for j in range(size) if j != i])
+    limits = [StalenessLimit(staleness, 1e9) for _ in range(size)]
+    for i, limit in enumerate(limits):
+        limit.set_eligible([j for j in range(size) if j != i])
     updates = [0] * size
     seen: dict[tuple[int, int], int] = {}
     open_exchange: dict[int, tuple[int, int, int, int]] = {}  # node -> (a, b, version of a, version of b): at most one per node
@@ -72,19 +72,19 @@ def test_two_closed_nodes_always_have_news_for_each_other(staleness: int) -> Non
     for _ in range(30_000):
         i = rng.randrange(size)
         if rng.random() < 0.6:
-            if gates[i].ask(updates[i], 0.0) is None:
+            if limits[i].ask(updates[i], 0.0) is None:
                 updates[i] += 1
         elif i in open_exchange:
             a, b, version_a, version_b = open_exchange[i]
             for mine, theirs, version in ((a, b, version_b), (b, a, version_a)):
-                gates[mine].mixed(theirs, version, updates[mine])
+                limits[mine].record_delta(theirs, version, updates[mine])
                 seen[mine, theirs] = max(seen.get((mine, theirs), -1), version)
             del open_exchange[a], open_exchange[b]
         else:
             j = rng.choice([j for j in range(size) if j != i])
             if j not in open_exchange:
                 open_exchange[i] = open_exchange[j] = (i, j, updates[i], updates[j])
-        closed = [k for k in range(size) if gates[k].staleness(updates[k]) >= staleness]
+        closed = [k for k in range(size) if limits[k].staleness(updates[k]) >= staleness]
         for a in closed:
             for b in closed:
                 if a < b and a not in open_exchange and b not in open_exchange:
@@ -104,7 +104,7 @@ def run(cluster: VirtualCluster, seconds: float) -> VirtualCluster:
 
 
 def waited_share(cluster: VirtualCluster, rank: int, seconds: float) -> float:
-    return cluster.nodes[rank].learner.gate.waited_s / seconds
+    return cluster.nodes[rank].learner.staleness_limit.waited_s / seconds
 
 
 @pytest.mark.parametrize(
@@ -133,11 +133,11 @@ def test_four_busy_nodes_on_one_slow_machine_hardly_wait() -> None:
     assert max(waited_share(cluster, rank, 15.0) for rank in range(4)) < 0.05
 
 
-def test_a_gate_of_one_update_still_moves() -> None:
+def test_a_limit_of_one_update_still_moves() -> None:
     settings = GossipSettings(max_staleness=1)
     cluster = run(VirtualCluster(4, 5, settings=settings, periods=0.03, topology=ring(4)), 1.0)
     for node in cluster.nodes:
-        node.learner.staleness_max = 0  # nobody holds the gate during its first ten updates
+        node.learner.staleness_max = 0  # no node is waited for during its first ten updates
     cluster.run(8.0)
     assert cluster.forced == []
     assert min(node.learner.updates for node in cluster.nodes) > 80
@@ -175,7 +175,7 @@ def test_a_hung_learner_releases_the_others() -> None:
     cluster.run(30.0)
     settings = cluster.settings
     others = cluster.nodes[1:]
-    assert max(node.learner.longest_wait_s for node in others) <= settings.gate_limit_s + 0.1
+    assert max(node.learner.longest_wait_s for node in others) <= settings.max_wait_s + 0.1
     before = [node.learner.updates for node in others]
     cluster.run(5.0)
     for node, updates in zip(others, before, strict=True):
@@ -190,17 +190,17 @@ def test_a_peer_that_answers_busy_for_ever_is_waited_for_no_longer_than_the_limi
     cluster.nodes[0].exchanges.__class__ = type("Silent", (type(cluster.nodes[0].exchanges),), {"can_start": False})
     cluster.run(20.0)
     assert 1 <= len(cluster.forced) <= 8
-    assert cluster.nodes[1].learner.longest_wait_s <= cluster.settings.gate_limit_s + 0.01
+    assert cluster.nodes[1].learner.longest_wait_s <= cluster.settings.max_wait_s + 0.01
     assert all(holders in ((0,), (1,)) for _, _, holders in cluster.forced)
 
 
 def test_alone_in_the_list_runs_free() -> None:
     cluster = run(VirtualCluster(1, 10, periods=0.05, topology=full(1)), 5.0)
-    assert cluster.nodes[0].learner.gate.waits == 0
+    assert cluster.nodes[0].learner.staleness_limit.waits == 0
     assert cluster.nodes[0].learner.updates > 90
 
 
-def test_a_peer_whose_exchanges_never_end_in_time_releases_the_gate() -> None:
+def test_a_peer_whose_exchanges_never_end_in_time_is_not_waited_for() -> None:
     cluster = run(VirtualCluster(2, 8, periods=0.05), 3.0)
     exchanges = cluster.counter("applied")
     cluster.network.bandwidth = cluster.numel * 4 / (2 * cluster.settings.exchange_timeout_s)  # every transfer takes twice the limit

@@ -6,7 +6,7 @@ all optimiser steps of one rollout. A neighbour is *eligible* if this node may w
 round, the eligible neighbours are those that learn in the same round.
 
 Update u+1 may start if u - u_fresh < max_staleness, if there is no eligible neighbour, or if the
-wait has lasted ``gate_limit_s``. u_fresh becomes u when the learner applies a delta whose peer
+wait has lasted ``max_wait_s``. u_fresh becomes u when the learner applies a delta whose peer
 version is newer than the last one that it applied from that peer.
 
 Why every wait ends
@@ -30,8 +30,8 @@ no set of healthy nodes can block one another forever, in any topology. A waits 
 update of its fastest eligible neighbour plus two exchanges. Nothing in an exchange waits for a
 learner, and every state of an exchange has a deadline, so the exchanges do happen.
 
-Failed neighbours stop being eligible after a local timeout (``Membership.holds_gate``), and
-``gate_limit_s`` limits every single wait. A restarted peer may come back with smaller versions, so
+Failed neighbours stop being eligible after a local timeout (``Membership.may_wait_for``), and
+``max_wait_s`` limits every single wait. A restarted peer may come back with smaller versions, so
 the version of a rank that is no longer eligible is forgotten. That version may then count as new
 once more. Each return of a peer thus allows at most ``max_staleness`` extra updates.
 """
@@ -63,39 +63,39 @@ def affordable_staleness(steps: int, working_s: float, exchange_s: float) -> int
     return max(ROUND_STEPS_MIN, math.ceil(steps * exchange_s / (EXCHANGE_SHARE * working_s)))
 
 
-class Gate:
+class StalenessLimit:
     """Decides whether the learner may make its next update, or must wait for a neighbour.
 
     Attributes:
         max_staleness: The number of updates (>= 1) that the learner may make without new
             parameters. With "auto", the caller may change it at any time.
-        gate_limit_s: The longest duration of one wait, in seconds (> 0).
+        max_wait_s: The longest duration of one wait, in seconds (> 0).
         waited_s: The total duration of all waits, up to the last call of ``ask``.
         waits: The number of waits so far.
-        forced: The number of waits that ended only because they had lasted ``gate_limit_s``.
-        holders: The ranks that the learner waited for in its last wait.
+        forced: The number of waits that ended only because they had lasted ``max_wait_s``.
+        waited_for: The ranks that the learner waited for in its last wait.
     """
 
-    def __init__(self, max_staleness: int | Literal["auto"], gate_limit_s: float) -> None:
+    def __init__(self, max_staleness: int | Literal["auto"], max_wait_s: float) -> None:
         self.max_staleness = AUTO_UPDATES if max_staleness == "auto" else max_staleness
-        self.gate_limit_s = gate_limit_s
+        self.max_wait_s = max_wait_s
         self.waited_s = 0.0
         self.waits = 0
         self.forced = 0
-        self.holders: tuple[int, ...] = ()
+        self.waited_for: tuple[int, ...] = ()
         self._eligible: frozenset[int] = frozenset()
         self._applied_versions: dict[int, int] = {}
         self._fresh_at_update = 0
         self._wait_since: float | None = None
         self._asked_at = 0.0
 
-    def view(self, eligible: Iterable[int]) -> None:
+    def set_eligible(self, eligible: Iterable[int]) -> None:
         """Sets the ranks that this node may wait for."""
         self._eligible = frozenset(eligible)
         for rank in self._applied_versions.keys() - self._eligible:
             del self._applied_versions[rank]
 
-    def mixed(self, rank: int, peer_version: int, updates: int) -> bool:
+    def record_delta(self, rank: int, peer_version: int, updates: int) -> bool:
         """Records that the learner has applied a delta from ``rank`` after ``updates`` updates.
 
         Returns:
@@ -131,8 +131,8 @@ class Gate:
         if self._wait_since is None:
             self._wait_since = now
             self.waits += 1
-        self.holders = tuple(sorted(self._eligible))
-        until = self._wait_since + self.gate_limit_s
+        self.waited_for = tuple(sorted(self._eligible))
+        until = self._wait_since + self.max_wait_s
         if now < until:
             return until
         self.forced += 1
