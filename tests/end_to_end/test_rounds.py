@@ -8,7 +8,7 @@ import pytest
 
 import zpala
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
 NODES = 3
 BATCH = 2 * 96
