@@ -8,7 +8,7 @@ Every node has one environment. The nodes divide the run as in ``zpala node``: e
 all nodes, with 1/N of the batch. They average in random pairs, and the learning rate grows with N; ``--factor 2`` fixes that growth.
 All nodes compute in one batch of matrices, so that eight of them cost less than eight processes.
 Time doesn't count here: with a slow simulator, it is the number of env_steps of one machine. Prints one JSON row per evaluation: env_steps
-per node, and the mean return of the nodes' mean policy. ``--picture curves.png rows.jsonl`` draws them.
+per node, and the mean return of the nodes' mean policy.
 """
 
 from __future__ import annotations
@@ -18,8 +18,6 @@ import itertools
 import json
 import math
 import time
-from collections.abc import Sequence
-from pathlib import Path
 from typing import Any
 
 import gymnasium
@@ -34,7 +32,6 @@ from zpala.system.tuning import prepare_process
 
 EPISODES = 5
 GAMMA = 0.99
-COLOURS = ("#0072B2", "#D55E00", "#009E73")
 FIRST_RANDOM = 1_000  # env_steps of all nodes with random actions
 
 Layers = list[tuple[Tensor, Tensor]]
@@ -150,34 +147,6 @@ class Nodes:
         return float(np.mean(returns))
 
 
-def plot(rows: Sequence[dict[str, Any]], env: str, picture: Path) -> None:
-    """One line per number of nodes: the median over the seeds; each seed is a thin line."""
-    import matplotlib
-
-    matplotlib.use("Agg")
-    from matplotlib import pyplot
-    from matplotlib.ticker import FuncFormatter
-
-    figure, axes = pyplot.subplots(figsize=(6.4, 3.6), dpi=110, layout="constrained")
-    for count, colour in zip(sorted({row["nodes"] for row in rows}), COLOURS, strict=False):
-        curves: dict[int, dict[int, float]] = {}
-        for row in rows:
-            if (row["env"], row["nodes"]) == (env, count):
-                curves.setdefault(row["seed"], {})[row["env_steps"]] = row["return"]
-        for curve in curves.values():
-            axes.plot(list(curve), list(curve.values()), color=colour, alpha=0.3, linewidth=0.8)
-        common = sorted(set.intersection(*map(set, curves.values())))
-        medians = [float(np.median([curve[steps] for curve in curves.values()])) for steps in common]
-        axes.plot(common, medians, color=colour, linewidth=2, label=f"{count} machine{'s' * (count > 1)}")
-    axes.set(title=f"SAC on {env}", xlabel="environment steps per machine", ylabel="mean return")
-    axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:,.0f}"))
-    axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:,.0f}"))
-    axes.grid(visible=True, linewidth=0.5, alpha=0.4)
-    axes.spines[["top", "right"]].set_visible(False)
-    axes.legend(frameon=False)
-    figure.savefig(picture, metadata={"Software": None})
-
-
 def make(env: str) -> gymnasium.Env[Any, Any]:
     """An environment with vectors as observations."""
     return gymnasium.wrappers.FlattenObservation(gymnasium.make(env))
@@ -185,8 +154,7 @@ def make(env: str) -> gymnasium.Env[Any, Any]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("nodes", help="their number; with --picture the file with rows")
-    parser.add_argument("--picture", type=Path, help="draw and end")
+    parser.add_argument("nodes", type=int, help="their number")
     parser.add_argument("--shared", action="store_true", help="learn from the transitions of all nodes, which zpala doesn't do")
     parser.add_argument("--ratio", type=int, default=1, help="optimiser steps per env_step of all nodes")
     parser.add_argument("--average-every", type=int, default=16, help="optimiser steps")
@@ -201,13 +169,10 @@ def main() -> None:
     parser.add_argument("--batch", type=int, default=128, help="of all nodes together")
     parser.add_argument("--factor", type=float, help="of the learning rate; by default what zpala chooses")
     options = parser.parse_args()
-    if options.picture is not None:
-        plot([json.loads(line) for line in Path(options.nodes).read_text(encoding="utf-8").splitlines()], options.env, options.picture)
-        return
     prepare_process(threads=1)
     torch.manual_seed(options.seed)
     rng = np.random.default_rng(options.seed)
-    count = int(options.nodes)
+    count = options.nodes
     environments = [make(options.env) for _ in range(count)]
     space: Any = environments[0].action_space
     width, action, scale = environments[0].observation_space.shape[0], space.shape[0], float(space.high[0])  # type: ignore[index]
