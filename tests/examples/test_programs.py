@@ -225,7 +225,7 @@ def test_a_slurm_job_trains_with_a_node_per_task(processes: Processes) -> None:
     path = f"{tools}:{Path(ZPALA[0]).parent}:{os.environ['PATH']}"
     job = str(free_ports(1)[0])
     small = ("--total-env-steps", "4000", "--set", "run.log_interval_s=0.5")
-    done = processes(EXAMPLES / "slurm.sbatch", *small, command=("bash",), PATH=path, SLURM_JOB_ID=job)
+    done = processes(EXAMPLES / "slurm.sbatch", *small, command=("bash",), PATH=path, SLURM_JOB_ID=job, SLURM_NTASKS="2")
     assert done.end(50.0) == 0, done.text
     for name in ("n0", "n1"):
         assert column(processes.folder / f"runs/slurm-{job}/nodes" / name, "env_steps")[-1] > 0
