@@ -149,4 +149,5 @@ def __getattr__(name: str) -> typing.Any:
 
 
 def __dir__() -> list[str]:
+    """Lists the public names, including those that are not imported yet."""
     return __all__

@@ -187,9 +187,11 @@ class Run(os.PathLike[str]):
         return f"zpala.Run({str(self.path)!r})"
 
     def __truediv__(self, name: AnyPath) -> Path:
+        """Returns the path of ``name`` inside the run directory."""
         return self.path / name
 
     def __eq__(self, other: object) -> bool:
+        """Compares the run directory's path with another ``Run`` or a ``Path``."""
         return self.path == (other.path if isinstance(other, Run) else other)
 
     def __hash__(self) -> int:
@@ -392,6 +394,7 @@ class TrainingFailed(Error):
         self.run = Run(run)
 
     def __reduce__(self) -> tuple[Any, ...]:
+        """Tells pickle to rebuild the error from the run's path and the exit status."""
         # The error must survive pickling, because ``train`` may run in a process pool.
         return type(self), (self.run.path, self.exit_code)
 
@@ -671,7 +674,7 @@ def video(
 
 
 def _options_as_settings(options: Mapping[str, object]) -> dict[str, object]:
-    """Returns the values of ``options`` by the dotted names of their settings.
+    """Renames keywords of ``train`` to dotted names of settings: ``lr`` to "algorithm.lr".
 
     Raises:
         ConfigError: An option is unknown.
@@ -692,7 +695,10 @@ def _overrides(
     network: Code | None,
     env_args: Mapping[str, object] | None = None,
 ) -> dict[str, object]:
-    """Returns the settings that replace a trained run's, by dotted name. None replaces nothing."""
+    """Returns the arguments as settings by dotted name, to replace those of a trained run.
+
+    An argument that is None is left out. Functions and classes become names that zpala can load.
+    """
     given = {"environment.id": env, "algorithm.name": algorithm, "network.name": network}
     replaced = {field: value for field, value in given.items() if value is not None}
     arguments = {f"environment.args.{name}": value for name, value in (env_args or {}).items()}

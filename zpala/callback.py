@@ -22,15 +22,29 @@ class FinishedEpisode(Protocol):
     """
 
     @property
-    def return_(self) -> float: ...
+    def return_(self) -> float:
+        """The sum of the episode's raw rewards."""
+        ...
+
     @property
-    def length(self) -> int: ...
+    def length(self) -> int:
+        """The length of the episode in env_steps."""
+        ...
+
     @property
-    def metrics(self) -> Mapping[str, float]: ...
+    def metrics(self) -> Mapping[str, float]:
+        """The environment's metrics for this episode, such as ``env/is_success``."""
+        ...
+
     @property
-    def env_args(self) -> Mapping[str, Any]: ...
+    def env_args(self) -> Mapping[str, Any]:
+        """The environment attributes that callbacks had set when the episode began."""
+        ...
+
     @property
-    def crashed(self) -> bool: ...
+    def crashed(self) -> bool:
+        """Whether a crash of the simulator ended the episode early."""
+        ...
 
 
 class TrainingRun(Protocol):
@@ -40,10 +54,24 @@ class TrainingRun(Protocol):
     progress: float
 
     @property
-    def env_args(self) -> dict[str, Any]: ...
-    def set_env_args(self, args: Mapping[str, Any]) -> None: ...
-    def log(self, name: str, value: float) -> None: ...
-    def stop(self) -> None: ...
+    def env_args(self) -> dict[str, Any]:
+        """The environment attributes that ``set_env_args`` has set in this run, on any node."""
+        ...
+
+    def set_env_args(self, args: Mapping[str, Any]) -> None:
+        """Sets attributes of all nodes' environments at their next reset.
+
+        Only the call on the live node with the lowest rank has an effect.
+        """
+        ...
+
+    def log(self, name: str, value: float) -> None:
+        """Adds the metric ``custom/NAME`` with this value to every row of metrics from now on."""
+        ...
+
+    def stop(self) -> None:
+        """Ends the run on all nodes after this update, if this live node has the lowest rank."""
+        ...
 
 
 class Callback:
@@ -167,6 +195,7 @@ class Callback:
         self._require_run().stop()
 
     def _require_run(self) -> TrainingRun:
+        """Returns the interface to the run, or raises RuntimeError if it has not started yet."""
         if self._run is None:
             raise RuntimeError("the run has not started: use on_run_start instead of __init__")
         return self._run

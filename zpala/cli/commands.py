@@ -753,5 +753,6 @@ def main() -> NoReturn:
 
 
 def _print_version() -> NoReturn:
+    """Prints zpala's version, and exits with status 0."""
     print_result(f"zpala {__version__}")
     raise typer.Exit(ExitCode.FINISHED)

@@ -24,9 +24,15 @@ class Commands(TyperGroup):
     """
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
+        """Prints the help in zpala's two-column layout, without using ``formatter``."""
         typer.echo(help_text(self, ctx))
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        """Finds the command that ``args[0]`` names.
+
+        For an unknown name, the error lists all commands unless one is similar. For a .toml file,
+        it suggests ``zpala launch``.
+        """
         name = args[0]
         if name not in self.commands and not ctx.resilient_parsing:
             if name.endswith(".toml") and ctx.parent is None:
@@ -44,6 +50,7 @@ class Command(TyperCommand):
     """
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
+        """Prints the help in zpala's two-column layout, without using ``formatter``."""
         typer.echo(help_text(self, ctx))
 
     def parse_args(self, ctx: Any, args: list[str]) -> Any:
@@ -69,6 +76,10 @@ class Command(TyperCommand):
         return super().parse_args(ctx, args)
 
     def invoke(self, ctx: typer.Context) -> Any:  # type: ignore[override]
+        """Runs the command, and turns an exception into a message on stderr and an exit status.
+
+        First it reserves stdout for results, and sets environment variables for PyTorch and pygame.
+        """
         from zpala.system.torch_variables import prepare_import
 
         separate_output()

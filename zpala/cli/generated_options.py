@@ -89,6 +89,7 @@ def with_settings(
     """
 
     def is_hidden(option: str) -> bool:
+        """Returns whether --help leaves out ``option``."""
         return shown is not None and option not in shown
 
     signature = inspect.signature(command, eval_str=True)
@@ -110,6 +111,7 @@ def with_settings(
 
     @functools.wraps(command)
     def wrapper(**values: Any) -> None:
+        """Calls the command with the generated options collected in its argument ``overrides``."""
         given = {parameter.name: values.pop(parameter.name) for parameter in generated}
         command(**values, overrides=_overrides(given))
 
@@ -127,6 +129,11 @@ def _setting_parameter(option: str, field: str, hidden: bool) -> inspect.Paramet
     """Returns the function parameter from which typer makes the option of one setting.
 
     The option accepts any string, because ``zpala.config`` validates the values of all sources.
+
+    Args:
+        option: The option's name with underscores, such as "num_envs".
+        field: The setting's dotted name, such as "environment.num_envs".
+        hidden: Whether --help leaves out the option.
     """
     field_info = dict(fields())[field]
     flag = _flag(option)
@@ -155,6 +162,10 @@ def _setting_parameter(option: str, field: str, hidden: bool) -> inspect.Paramet
 
 
 def _repeatable_parameter(option: _RepeatableOption, hidden: bool) -> inspect.Parameter:
+    """Returns the function parameter from which typer makes an option that may be repeated.
+
+    ``hidden`` leaves the option out of --help.
+    """
     declaration = typer.Option(
         _flag(option.name),
         metavar=option.metavar,
@@ -166,12 +177,14 @@ def _repeatable_parameter(option: _RepeatableOption, hidden: bool) -> inspect.Pa
 
 
 def _keyword_parameter(name: str, annotation: Any) -> inspect.Parameter:
+    """Returns a keyword-only function parameter whose default is None."""
     return inspect.Parameter(
         name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation
     )
 
 
 def _flag(option: str) -> str:
+    """Returns the command-line spelling of an option: "num_envs" gives "--num-envs"."""
     return "--" + option.replace("_", "-")
 
 

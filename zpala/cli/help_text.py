@@ -86,6 +86,7 @@ def help_text(command: Any, ctx: Any) -> str:
 
 
 def _usage(command: Any, ctx: Any, parameters: list[Any]) -> str:
+    """Returns the line "Usage: ..." of a command's help, with its positional arguments."""
     words = ["Usage:", ctx.command_path, "[OPTIONS]"]
     for parameter in parameters:
         if parameter.param_type_name == "argument":
@@ -96,6 +97,7 @@ def _usage(command: Any, ctx: Any, parameters: list[Any]) -> str:
 
 
 def _overview(overview: Overview, parameters: list[Any], width: int) -> list[str]:
+    """Returns the two blocks of text that open a long help: examples, and common options."""
     labels = {name: _label(parameter) for parameter in parameters for name in parameter.opts}
     examples = [f"  {example}" for example in overview.examples]
     rows = [_row(labels[name], summary, width) for name, summary in overview.summaries.items()]
@@ -106,6 +108,7 @@ def _overview(overview: Overview, parameters: list[Any], width: int) -> list[str
 
 
 def _heading(parameter: Any) -> str:
+    """Returns the heading under which --help lists an option or argument."""
     if parameter.param_type_name == "argument":
         return "Arguments"
     return parameter.rich_help_panel or "Options"
@@ -147,6 +150,7 @@ def _row(label: str, description: str, width: int) -> str:
 
 
 def _paragraphs(text: str | None, width: int) -> list[str]:
+    """Splits ``text`` at blank lines, and wraps each paragraph to ``width`` columns."""
     if not text:
         return []
     paragraphs = inspect.cleandoc(text).split("\n\n")

@@ -78,7 +78,7 @@ def parse_bound(bound: object) -> tuple[str, float]:
 
 
 def parse_target(name: str, bound: float | str, best_by: Measure) -> Target:
-    """Returns the target for the measure ``name``.
+    """Returns the goal that ends a run when the metric ``name`` reaches ``bound``, like "<= 10".
 
     Its direction comes from the comparison in ``bound``, else from ``best_by`` if that is the same
     measure, else from ``HIGHER_IS_BETTER``.

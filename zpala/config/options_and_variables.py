@@ -76,7 +76,10 @@ _KUBERNETES_VARIABLE = re.compile(r"\w*(_SERVICE_|_PORT_\d|_PORT=\w+://)")
 
 
 def command_line_source(overrides: Mapping[str, object]) -> Source:
-    """Returns ``overrides`` as a source whose error messages name the option of each setting."""
+    """Wraps the command line's settings, given by dotted name, in a ``Source``.
+
+    The ``Source`` records the option of each setting, so that error messages can name it.
+    """
     flags = {
         field: f"--{option.replace('_', '-')} (or --set {field})"
         for option, field in OPTION_FIELDS.items()
@@ -196,7 +199,10 @@ def parse_value(text: str) -> object:
 
 
 def table_of(key: str) -> str | None:
-    """Returns the table in ``TABLES`` that has the dotted name ``key`` as an entry, or None."""
+    """Returns the dict-valued setting of which ``key`` names an entry, or None.
+
+    For "environment.args.size", that is "environment.args".
+    """
     return next((table for table in TABLES if key.startswith(f"{table}.")), None)
 
 
@@ -220,6 +226,7 @@ def _is_string_setting(key: str) -> bool:
 
 
 def _toml_values(text: str) -> list[object]:
+    """Parses ``text`` as a TOML list, in which ``{ none = true }`` stands for None."""
     parsed: list[object] = restore_none(tomllib.loads(f"values = {text}")["values"])
     return parsed
 

@@ -93,7 +93,7 @@ def load_config(
 
 
 def _choose_algorithm(sources: Sequence[Source]) -> tuple[str, type[Algorithm]]:
-    """Returns the name and the class of the run's algorithm, which is A2C by default.
+    """Returns the name and the class of the first algorithm that ``sources`` name, or A2C's.
 
     If the name has the path of a file, the path is made absolute.
     """

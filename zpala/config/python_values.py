@@ -103,9 +103,11 @@ def _shipped_name(value: object) -> object:
 
 
 def _code_object(place: str, value: object) -> Any:
-    """Returns the function, class or other object that the setting ``place`` needs a name for.
+    """Returns the user's function, class or callback that ``value`` is or refers to.
 
-    The result is None if ``value`` is data, or is already a name that a node can load.
+    ``place`` is the setting's dotted name. The caller replaces the result with a name by which
+    nodes can load it. The result is None if ``value`` is data, or is already such a name. An
+    environment id that only this program has registered is returned unchanged.
     """
     if place in TABLES or table_of(place) is not None:
         return None

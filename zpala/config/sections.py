@@ -54,6 +54,7 @@ Patterns = Annotated[tuple[str, ...], BeforeValidator(_split_names)]
 
 
 def _check_metric_name(name: str) -> str:
+    """Returns the name of a target's metric, or raises ValueError unless it begins with "env/"."""
     if name == "return":
         raise ValueError("use target_return")
     if not name.startswith("env/"):
@@ -187,6 +188,7 @@ class RunConfig(Section):
     @field_validator("callbacks")
     @classmethod
     def _check_callbacks(cls, callbacks: tuple[str, ...]) -> tuple[str, ...]:
+        """Checks that each callback has the form ``file_or_module:Class``; makes paths absolute."""
         if callbacks:
             from zpala.system.user_code.imports import parse_call
 
@@ -199,6 +201,7 @@ class RunConfig(Section):
 
     @model_validator(mode="after")
     def _check_evaluation(self) -> RunConfig:
+        """Rejects settings for evaluations, such as ``best_by``, if ``eval_every`` is not set."""
         for name in ("eval_patience", "eval_args"):
             if getattr(self, name) and self.eval_every is None:
                 raise ValueError(
@@ -214,6 +217,7 @@ class RunConfig(Section):
 
     @model_validator(mode="after")
     def _check_directions(self) -> RunConfig:
+        """Rejects a target for which it is unknown whether lower or higher values are better."""
         _ = self.targets  # It raises if a target doesn't say whether lower or higher is better.
         return self
 
@@ -236,7 +240,7 @@ class RunConfig(Section):
 
     @property
     def targets(self) -> list[Target]:
-        """All targets of the run. The target for the return, if there is one, comes first."""
+        """The goals that end the run, such as a mean return. That of the return comes first."""
         targets = [
             parse_target(name, bound, self.measure)
             for name, bound in self.target.items()
@@ -315,6 +319,7 @@ class EnvironmentConfig(Section):
     @field_validator("wrappers")
     @classmethod
     def _check_wrappers(cls, wrappers: tuple[str, ...]) -> tuple[str, ...]:
+        """Checks the syntax and the Gymnasium names of wrappers, and makes file paths absolute."""
         if wrappers:
             from zpala.rl.environments.wrappers import parse_wrapper
 
@@ -329,7 +334,7 @@ class EnvironmentConfig(Section):
 
     @property
     def worker_count(self) -> int:
-        """The number of workers. "auto" counts as 0 until ``Config.with_workers`` replaces it."""
+        """The number of processes that step environments. An undecided "auto" counts as 0."""
         return 0 if self.workers == "auto" else self.workers
 
     def with_args(self, args: Mapping[str, Any]) -> EnvironmentConfig:
@@ -415,6 +420,7 @@ class NetworkConfig(Section):
     @field_validator("name")
     @classmethod
     def _check_name(cls, name: str) -> str:
+        """Accepts a built-in network or ``file_or_module:Class``, and makes a path absolute."""
         return _check_network_name(name)
 
     def values(self) -> dict[str, Any]:
@@ -513,6 +519,7 @@ def _check_network_name(network: str) -> str:
 
 
 def _default_algorithm() -> AlgorithmSettings:
+    """Returns the default settings of A2C, the default algorithm."""
     from zpala.rl.algorithms.a2c import A2CSettings
 
     return A2CSettings()
@@ -553,6 +560,7 @@ class Config(Section):
 
     @model_validator(mode="after")
     def _check_capacity(self) -> Config:
+        """Rejects a replay buffer that is smaller than one rollout."""
         rollout = self.algorithm.num_steps * self.environment.num_envs
         capacity = getattr(self.algorithm, "capacity", None)
         if capacity is not None and capacity < rollout:
@@ -563,7 +571,7 @@ class Config(Section):
         return self
 
     def with_workers(self, workers: int) -> Config:
-        """Returns a copy with this number of workers, for example once "auto" is decided."""
+        """Returns a copy in which ``workers`` processes step the environments, replacing "auto"."""
         return self.model_copy(
             update={"environment": self.environment.model_copy(update={"workers": workers})}
         )

@@ -22,7 +22,10 @@ class Source:
     places: Mapping[str, str]
 
     def place(self, key: str) -> str:
-        """Returns where ``key`` was set, or if that is unknown, where its table was set."""
+        """Returns where the setting ``key`` was set, such as "run.toml, line 3" or "--lr".
+
+        If that is unknown, it returns the place of the enclosing table, or the source's name.
+        """
         part = key
         while part:
             if part in self.places:

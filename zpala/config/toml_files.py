@@ -35,7 +35,10 @@ def file_source(path: Path) -> Source:
 
 
 def preset_source(name: object, asked_by: Source) -> Source:
-    """Reads the preset ``name``. If it is unknown, the error names its place in ``asked_by``."""
+    """Reads the preset ``name``, a built-in file of tuned settings.
+
+    ``asked_by`` is the source that names the preset. The ConfigError for an unknown name cites it.
+    """
     names = preset_names()
     if name not in names:
         raise ConfigError(
@@ -48,6 +51,7 @@ def preset_source(name: object, asked_by: Source) -> Source:
 
 
 def preset_names() -> list[str]:
+    """Returns the sorted names of the presets, which are the built-in files of tuned settings."""
     return sorted(
         entry.name.removesuffix(".toml")
         for entry in _presets().iterdir()
@@ -56,7 +60,7 @@ def preset_names() -> list[str]:
 
 
 def toml_source(text: str, name: str) -> Source:
-    """Returns the values of a TOML document by dotted name, such as ``run.seed``.
+    """Parses a TOML document into a ``Source`` called ``name``, with keys such as ``run.seed``.
 
     Only the top-level tables are flattened. Deeper tables stay dicts.
 
@@ -124,10 +128,12 @@ def restore_none(value: Any) -> Any:
 
 
 def _presets() -> Traversable:
+    """Returns the package's folder with the TOML files of the presets."""
     return resources.files("zpala.config").joinpath("presets")
 
 
 def _read_toml(text: str, name: str) -> Source:
+    """Parses ``text`` into the settings of the file or preset ``name``, or raises ConfigError."""
     try:
         return toml_source(text, name)
     except ValueError as error:  # The TOML is invalid, or a number has too many digits.
@@ -137,6 +143,7 @@ def _read_toml(text: str, name: str) -> Source:
 
 
 def _dotted(key: str) -> str:
+    """Returns a TOML key without quotes and spaces around its parts: ``a . "b"`` gives ``a.b``."""
     return ".".join(part.strip().strip("\"'") for part in key.split("."))
 
 

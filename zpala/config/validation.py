@@ -37,7 +37,10 @@ _LIMIT_ERRORS = {
 
 
 def check_keys(source: Source) -> None:
-    """Raises ConfigError for an unknown name in ``source``, and suggests the closest names."""
+    """Raises ConfigError for an unknown name in ``source``, and suggests the closest names.
+
+    The fields of ``[algorithm]`` are left to ``check_algorithm_keys``.
+    """
     for key in source.values:
         section, _, field = key.partition(".")
         place = source.place(key)
@@ -78,7 +81,10 @@ def check_keys(source: Source) -> None:
 
 
 def check_algorithm_keys(source: Source, name: str, algorithm: type[Algorithm]) -> None:
-    """Raises ConfigError for a setting in ``[algorithm]`` that this algorithm doesn't have."""
+    """Raises ConfigError for a setting in ``[algorithm]`` that this algorithm doesn't have.
+
+    ``name`` is the algorithm's name, for the message.
+    """
     for key in source.values:
         section, _, field = key.partition(".")
         if section == "algorithm" and field not in algorithm.Settings.model_fields:
@@ -184,7 +190,7 @@ def explain_invalid_value(
 def _explain_conflict(
     message: str, section: str, settings: Collection[str], origin: Mapping[str, Source]
 ) -> str:
-    """Returns the ``message`` of a check of several settings, after the places that set them.
+    """Prefixes an error about conflicting settings with the lines or options that set them.
 
     Args:
         message: The check's error message, which mentions the settings.

@@ -99,6 +99,6 @@ def refuse_combinations(
 
 
 def _algorithms_with(heads: str) -> str:
-    """Returns the names of the shipped algorithms with these ``HEADS``, such as "a2c or ppo"."""
+    """Names the built-in algorithms whose network has the outputs ``heads``, as "a2c or ppo"."""
     *others, last = [name for name, algorithm in ALGORITHMS.items() if heads == algorithm.HEADS]
     return f"{', '.join(others)} or {last}"

@@ -123,4 +123,5 @@ def build_algorithm(
 
 
 def _is_algorithm(value: object) -> bool:
+    """Returns whether ``value`` is a subclass of ``Algorithm``, other than ``Algorithm`` itself."""
     return inspect.isclass(value) and issubclass(value, Algorithm) and value is not Algorithm

@@ -21,7 +21,7 @@ _REPLACEMENT = 3
 def environment_seeds(
     seed: int, node_index: int, actor: int, count: int, updates: int = 0
 ) -> list[int]:
-    """Returns a seed for each environment of one actor.
+    """Returns a seed for each environment of one actor, a thread that steps environments.
 
     The seeds are in [0, 2**31), because every simulator accepts an integer of 31 bits.
 

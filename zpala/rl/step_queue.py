@@ -101,11 +101,16 @@ class StepQueue:
         return float(self._admitted.mean())
 
     def is_full(self) -> bool:
-        """Returns whether the complete segments fill a rollout."""
+        """Returns whether enough steps are admitted to fill the next rollout.
+
+        An environment's steps are admitted in segments, which are runs of consecutive steps.
+        """
         return bool(self._admitted.sum() == self._cells)
 
     def add(self, columns: range) -> None:
-        """Takes the finished step of ``columns`` from ``current``, and prepares their next step.
+        """Queues the step that the environments ``columns`` have just written into ``current``.
+
+        Its next observation becomes their current one.
 
         The queue must not be full.
         """
@@ -120,7 +125,10 @@ class StepQueue:
         self._admit(self._segment_steps)
 
     def fill_rollout(self) -> None:
-        """Moves the complete segments into the rollout. Cells that stay empty become invalid."""
+        """Moves the admitted steps from the queue into the rollout. Unfilled cells become invalid.
+
+        Steps of incomplete segments (runs of one environment's steps) stay for the next rollout.
+        """
         origins = self._origins[: self._size]
         by_origin = np.argsort(origins, kind="stable")
         sorted_origins = origins[by_origin]
@@ -137,9 +145,9 @@ class StepQueue:
         self._admit(self._segment_steps)
 
     def _admit(self, steps_min: int) -> None:
-        """Admits waiting steps to the next rollout, as far as it has room.
+        """Reserves room in the next rollout for queued steps, as far as there is room.
 
-        Only columns with at least ``steps_min`` waiting steps are admitted.
+        Only environments with at least ``steps_min`` waiting steps get room. No data is copied yet.
         """
         for column in np.flatnonzero(self._waiting >= steps_min):
             count = min(self._waiting[column], self._cells - self._admitted.sum())
@@ -164,6 +172,10 @@ class StepQueue:
         return cells
 
     def _copy_to_rollout(self, positions: NDArray[np.int64], cells: NDArray[np.int64]) -> None:
+        """Copies the queued steps at ``positions`` to the rollout's flat indices ``cells``.
+
+        All other cells of the rollout become invalid.
+        """
         rollout = self._rollout
         source = torch.from_numpy(positions)
         target = torch.from_numpy(cells)
@@ -183,6 +195,11 @@ class StepQueue:
         """Records the predecessor of every step in the rollout.
 
         It also truncates an episode where the next row of its column doesn't hold its next step.
+
+        Args:
+            positions: The index of each step in the queue.
+            cells: The index t * N + n of each step in the rollout.
+            step_numbers: The index of each step among those of its environment.
         """
         rollout = self._rollout
         origins = self._origins[positions]
@@ -212,4 +229,5 @@ class StepQueue:
 
 
 def _tensors(rollout: Rollout) -> list[Tensor]:
+    """Returns all tensors of ``rollout``, including the algorithm's ``extra`` ones."""
     return [*rollout.tensors().values(), *rollout.extra.values()]

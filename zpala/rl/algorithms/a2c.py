@@ -84,7 +84,11 @@ class A2C(PolicyGradient):
         return Statistics(finite, dict(zip(self.STATISTICS, (*numbers, grad_norm), strict=True)))
 
     def _gradient(self, batch: Batch, fixed: Fixed) -> Tensor:
-        """Computes the gradient of the loss. Returns the result of ``backward_and_clip``."""
+        """Computes the clipped gradient of the loss over the whole rollout, without a step.
+
+        ``fixed`` has the rollout's observations and extra tensors on the device. The result is a
+        vector: the loss, the gradient's norm, the three loss terms and the explained variance.
+        """
         settings = self.settings
         outputs, values = self._forward(fixed)
         evaluated = self.policy.evaluate(outputs, batch.actions.flatten(0, 1))

@@ -6,8 +6,16 @@ The agent acts epsilon-greedily, and every step goes into the replay buffer. Aft
 
 1. Sample a batch of transitions from the replay buffer.
 2. Compute the targets r + gamma Q_target(s', a'), where a' is the best next action.
-3. Make one optimiser step on the Huber or squared loss between Q(s, a) and the targets.
+3. Make one optimiser step on the loss between Q(s, a) and the targets, by default the Huber loss.
 4. Every ``target_update_steps`` optimiser steps, copy the network to the target network.
+
+One optimiser step is due per ``train_frequency`` env_steps of this node, by default 4. While slow
+environments step, the node makes more, up to one per ``min_train_frequency`` env_steps of all
+nodes. After every optimiser step, ``OffPolicy`` averages the parameters with other nodes, without
+waiting for them. The node can wait for a lagging peer only between two rollouts.
+
+Where an episode terminated, the target is r alone. Where it was truncated, the replay buffer gives
+its final observation as s', so the target still bootstraps.
 
 The source is Mnih et al. 2015 (doi 10.1038/nature14236). Double Q-learning (van Hasselt et al.
 2016, arXiv 1509.06461) is on by default. Prioritised replay (Schaul et al. 2016, arXiv 1511.05952)
@@ -120,6 +128,7 @@ class DQN(OffPolicy):
             return self.executor.act(self._act, (observations, explores, uniform), {})
 
     def _act(self, inputs: tuple[Tensor, Tensor, Tensor], fixed: Fixed) -> Tensor:
+        """Returns epsilon-greedy actions for ``inputs``: observations, then random numbers."""
         observations, explores, uniform = inputs
         q_values = self.network(observations)
         return epsilon_greedy_actions(q_values, (explores, uniform), self._has_action_masks)
@@ -149,7 +158,11 @@ class DQN(OffPolicy):
     def _learn(
         self, replay: Replay, learning_rate: float, progress: float
     ) -> tuple[bool, list[float]]:
-        """Makes one optimiser step. Returns whether it was finite, and its statistics."""
+        """Makes one optimiser step on a sampled batch, and updates target network and priorities.
+
+        Returns whether loss and gradient were finite, and the statistics that ``NUMBERS`` names.
+        ``progress``, the completed fraction of the run, anneals the importance weights.
+        """
         beta = PRIORITY_BETA + (1.0 - PRIORITY_BETA) * min(progress, 1.0)
         batch = self._sample_batch(replay, beta=beta, n_steps=self.settings.n_steps)
         # The loss is a weighted sum. Dividing the weights by the batch size makes it a mean.
@@ -165,10 +178,10 @@ class DQN(OffPolicy):
         return finite, statistics
 
     def _gradient(self, batch: Transitions, fixed: Fixed) -> tuple[Tensor, Tensor]:
-        """Computes the gradient of the temporal-difference (TD) loss.
+        """Computes the clipped gradient of the temporal-difference (TD) loss, without a step.
 
-        Returns:
-            The result of ``backward_and_clip``, and the TD errors f32[B].
+        Returns a vector of the loss, the gradient's norm and the mean Q-value, and the TD errors
+        f32[B]. ``fixed`` is unused.
         """
         # A transition of k steps has the discount gamma^k. After termination, no value follows.
         discounts = batch.discounts * ~batch.terminated
@@ -194,6 +207,7 @@ class DQN(OffPolicy):
 
     @staticmethod
     def _priority_alpha(settings: DQNSettings) -> float:
+        """Returns the exponent of prioritised replay, or 0 for uniform sampling."""
         return PRIORITY_ALPHA if settings.prioritized else 0.0
 
     # The target network when a node joins or resumes

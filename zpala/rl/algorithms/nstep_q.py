@@ -130,6 +130,7 @@ class NStepQ(Algorithm):
             return self.executor.act(self._act, (observations, explores, uniform), {})
 
     def _act(self, inputs: tuple[Tensor, Tensor, Tensor], fixed: Fixed) -> Tensor:
+        """Returns epsilon-greedy actions for ``inputs``: observations, then random numbers."""
         observations, explores, uniform = inputs
         q_values = self.network(observations)
         return epsilon_greedy_actions(q_values, (explores, uniform), self._has_action_masks)
@@ -187,7 +188,10 @@ class NStepQ(Algorithm):
         )
 
     def _bootstrap(self, inputs: tuple[Tensor], fixed: Fixed) -> Tensor:
-        """Calls ``_best_values``, with the signature that the executor needs."""
+        """Returns the target network's value of the best action for the observations ``inputs[0]``.
+
+        It only gives ``_best_values`` the signature that the executor needs. ``fixed`` is unused.
+        """
         return self._best_values(inputs[0])
 
     @torch.no_grad()
@@ -201,7 +205,11 @@ class NStepQ(Algorithm):
         return target_q_values.gather(-1, best_actions).squeeze(-1)
 
     def _gradient(self, batch: Batch, fixed: Fixed) -> Tensor:
-        """Computes the gradient of the loss. Returns the result of ``backward_and_clip``."""
+        """Computes the clipped gradient of the n-step loss over the rollout, without a step.
+
+        ``fixed`` has the rollout's observations on the device. The result is a vector: the loss,
+        the gradient's norm and the mean Q-value.
+        """
         valid = batch.valid.flatten()
         weights = mean_weights(valid)
         discount = discounts(batch.terminated, batch.truncated, self.settings.gamma)

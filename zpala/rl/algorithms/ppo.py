@@ -6,7 +6,16 @@ One update:
 the log-probability of every action and the value of every observation.
 2. Compute returns and advantages by generalised advantage estimation (GAE).
 3. For ``epochs`` passes, shuffle the rollout and split it into minibatches.
-4. For each minibatch, make one optimiser step on ``ppo_loss``.
+4. For each minibatch, make one optimiser step on ``ppo_loss``, with Adam by default. Then
+``average()`` averages the parameters with other nodes.
+
+Before each rollout, the node's ``BatchShare`` sets ``share``, the fraction of ``num_steps`` that
+this node collects. Below 1, the nodes learn at the same time, and ``average()`` may wait for a peer
+that lags behind. Otherwise it doesn't wait.
+
+``executor.run`` calls a function with its inputs on the device, on a GPU as a CUDA graph.
+``executor.learn`` does the same for a function that computes a gradient, and may compile it.
+``executor.hold`` puts a tensor on the device, at an address that a CUDA graph can rely on.
 
 The source is Schulman et al. 2017 (arXiv 1707.06347, equation 7). Details that the paper leaves
 open follow Huang et al. 2022, "The 37 implementation details of proximal policy optimization" (ICLR
@@ -285,7 +294,10 @@ class PPO(PolicyGradient):
         return max(1, round(num_steps * rollout.num_envs / self.settings.minibatch_size))
 
     def _gradient(self, minibatch: Minibatch, fixed: Fixed) -> Tensor:
-        """Runs the network on a minibatch of single steps, then calls ``_backward``."""
+        """Computes the clipped gradient of the loss on a minibatch, for a network without LSTM.
+
+        ``fixed`` has the whole rollout on the device. Returns the statistics of ``_backward``.
+        """
         indices = minibatch.indices
         # ``index_select`` copies whole rows, whereas indexing would copy images byte by byte.
         output = self.network(fixed[OBSERVATIONS].flatten(0, 1).index_select(0, indices))
@@ -293,7 +305,10 @@ class PPO(PolicyGradient):
         return self._backward(output, steps, minibatch)
 
     def _lstm_gradient(self, minibatch: Minibatch, fixed: Fixed) -> Tensor:
-        """Runs a recurrent network on a minibatch of sequences, then calls ``_backward``."""
+        """Computes the clipped gradient of the loss on a minibatch of sequences, with an LSTM.
+
+        ``fixed`` has the whole rollout on the device. Returns the statistics of ``_backward``.
+        """
         columns = minibatch.indices
         output = self.network.unroll(
             fixed[OBSERVATIONS][:, columns],
@@ -306,12 +321,15 @@ class PPO(PolicyGradient):
         return self._backward(output, steps, minibatch)
 
     def _backward(self, output: Output, steps: Fixed, minibatch: Minibatch) -> Tensor:
-        """Computes the loss and its gradient. Returns the result of ``backward_and_clip``.
+        """Computes the loss and its clipped gradient, without making an optimiser step.
 
         Args:
             output: The network's output for the minibatch.
             steps: The minibatch's tensors [B, ...], by the names in ``LOSS_INPUTS``.
             minibatch: The mask of valid steps, and the clip range.
+
+        Returns:
+            A vector with the loss, the gradient's norm, and the other fields of ``PPOLoss``.
         """
         settings = self.settings
         clip_range: float | Tensor | None = minibatch.clip_range

@@ -223,6 +223,7 @@ class SAC(OffPolicy):
             return self.executor.act(self._act, (observations, self._noise[t, start:stop]), {})
 
     def _act(self, inputs: tuple[Tensor, Tensor], fixed: Fixed) -> Tensor:
+        """Samples actions for ``inputs``: observations, then the random numbers for sampling."""
         observations, noise = inputs
         return self.policy.actions(self.policy.draw(self.network.policies(observations), noise))
 
@@ -239,7 +240,11 @@ class SAC(OffPolicy):
     def _learn(
         self, replay: Replay, learning_rate: float, progress: float
     ) -> tuple[bool, list[float]]:
-        """Makes one optimiser step. Returns whether it was finite, and its statistics."""
+        """Makes one optimiser step on a sampled batch, and moves the target critics.
+
+        Policy and temperature learn only in every ``policy_delay``-th step. Returns whether loss
+        and gradient were finite, and the statistics that ``NUMBERS`` names.
+        """
         learns_policy = self.optimizer.steps % self.settings.policy_delay == 0
         gradient = self._gradient if learns_policy else self._critic_gradient
         results: list[float] = self.executor.learn(gradient, self._step_inputs(replay), {}).tolist()
@@ -269,7 +274,10 @@ class SAC(OffPolicy):
         )
 
     def _gradient(self, inputs: StepInputs, fixed: Fixed) -> Tensor:
-        """Computes the gradient of all three losses. Returns ``backward_and_clip``'s result."""
+        """Computes the clipped gradient for critics, policy and temperature, without a step.
+
+        Returns a vector of the total loss and the statistics in ``NUMBERS``. ``fixed`` is unused.
+        """
         features = self.network.critics.features(self.network.critic_inputs(inputs.observations))
         critic_loss, mean_q = self._critic_loss(inputs, features)
         actor_loss, entropy = self._actor_loss(inputs, features.detach())
@@ -280,14 +288,21 @@ class SAC(OffPolicy):
         return backward_and_clip(self.flat, total, self.settings.max_grad_norm, statistics)
 
     def _critic_gradient(self, inputs: StepInputs, fixed: Fixed) -> Tensor:
-        """Computes the gradient of the critics alone. Returns ``backward_and_clip``'s result."""
+        """Computes the clipped gradient of the critics alone, for steps that skip the policy.
+
+        Returns a vector: total loss, gradient norm, critic loss and mean Q-value. ``fixed`` is
+        unused.
+        """
         features = self.network.critics.features(self.network.critic_inputs(inputs.observations))
         critic_loss, mean_q = self._critic_loss(inputs, features)
         statistics = (critic_loss, mean_q)
         return backward_and_clip(self.flat, critic_loss, self.settings.max_grad_norm, statistics)
 
     def _critic_loss(self, inputs: StepInputs, features: Tensor) -> tuple[Tensor, Tensor]:
-        """Returns the sum of both critics' losses, and their mean value of the actions taken."""
+        """Returns the sum of both critics' losses, and their mean value of the actions taken.
+
+        ``features`` are the critics' encoding of ``inputs.observations``.
+        """
         with torch.no_grad():
             next_actions, log_probabilities = self._sample_actions(
                 inputs.next_observations, inputs.noise[1]
@@ -305,7 +320,8 @@ class SAC(OffPolicy):
     def _actor_loss(self, inputs: StepInputs, features: Tensor) -> tuple[Tensor, Tensor]:
         """Returns the policy's loss and its entropy.
 
-        The gradient passes through the critics to the actions, but not to the critics' parameters.
+        ``features`` are the critics' encoding of ``inputs.observations``. The gradient passes
+        through the critics to the actions, but not to the critics' parameters.
         """
         actions, log_probabilities = self._sample_actions(inputs.observations, inputs.noise[0])
         critics = self.network.critics.mlp
@@ -322,6 +338,7 @@ class SAC(OffPolicy):
         return self.policy.sample_in_units(self.network.policies(observations), noise)
 
     def _temperature(self) -> Tensor:
+        """Returns the current weight of the entropy (alpha), as a scalar without gradient."""
         return self.network.log_temperature.detach().squeeze().exp()
 
     # The target network when a node joins or resumes

@@ -123,20 +123,23 @@ class Executor:
     def act(
         self, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed
     ) -> Outputs:
-        """Runs the function that chooses actions. It may be compiled, and must write no tensor."""
+        """Calls a function that chooses actions, as ``run`` does, and returns its result.
+
+        The function may be compiled, and must write no tensor.
+        """
         return self.run(function, inputs, fixed)
 
     def learn(
         self, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed
     ) -> Outputs:
-        """Runs a function that computes a gradient.
+        """Calls a function that computes a gradient, as ``run`` does, and returns its result.
 
         The function may be compiled, and must write no tensor but the gradient.
         """
         return self.run(function, inputs, fixed)
 
     def hold(self, name: str, tensor: Tensor) -> Tensor:
-        """Returns ``tensor`` on the device, for use in ``fixed``.
+        """Returns ``tensor`` on the device, for use in the argument ``fixed`` of ``run``.
 
         With CUDA graphs, the result always has the same address for the same name and shape.
         """
@@ -495,6 +498,7 @@ class Algorithm(ABC):
         return self.executor.hold("observations", rollout.observations[:-1])
 
     def _to_device(self, tensor: Tensor) -> Tensor:
+        """Returns ``tensor`` on the network's device, without waiting for the copy."""
         return tensor.to(self.device, non_blocking=True)
 
 

@@ -132,6 +132,11 @@ class Graphs(Executor):
     def run(
         self, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed
     ) -> Outputs:
+        """Runs ``function(inputs, fixed)`` by replaying its CUDA graph for these shapes.
+
+        The first calls warm up and record the graph. A function that can't be recorded runs
+        directly.
+        """
         name = function.__qualname__
         recording = None
         if name not in self.refused:
@@ -158,6 +163,7 @@ class Graphs(Executor):
         return replay_outputs
 
     def hold(self, name: str, tensor: Tensor) -> Tensor:
+        """Copies ``tensor`` into a device buffer that is reused for ``name``, and returns it."""
         held = self._held.get(name)
         if held is None or held.shape != tensor.shape or held.dtype != tensor.dtype:
             held = self._held[name] = _empty_like(tensor, self._device)
@@ -211,11 +217,12 @@ class _Recording:
                 buffer.copy_(tensor, non_blocking=True)
 
     def work(self) -> Any:
+        """Calls the function on the input buffers, without the graph, and returns its result."""
         return self._function(self._inputs, self._fixed)
 
 
 def _key(inputs: tuple[Tensor | None, ...], fixed: Fixed) -> _Key:
-    """Returns the key that identifies a recording.
+    """Returns the key under which a CUDA graph is cached: the shapes and types of its tensors.
 
     It contains the addresses of the ``fixed`` tensors, so that a moved tensor gets a new graph.
     """
@@ -229,5 +236,6 @@ def _key(inputs: tuple[Tensor | None, ...], fixed: Fixed) -> _Key:
 
 
 def _empty_like(tensor: Tensor, device: torch.device) -> Tensor:
+    """Allocates a tensor like ``tensor`` on ``device`` that autograd may use later."""
     with torch.inference_mode(False):  # autograd may need the tensor later
         return torch.empty(tensor.shape, dtype=tensor.dtype, device=device)

@@ -23,6 +23,12 @@ _log = logging.getLogger(__name__)
 def _check_schedule(
     schedule: float | tuple[float, ...] | str, may_start_at_zero: bool = False
 ) -> float | tuple[float, ...] | str:
+    """Validates a ``Schedule`` and returns it, with an absolute path if it names a function.
+
+    Raises:
+        ValueError: Its form is wrong or a number is out of range. The first value must exceed 0,
+            or with ``may_start_at_zero`` be at least 0.
+    """
     forms = "a number, [start, end], [start, end, fraction of the run] or path/to/mine.py:function"
     if isinstance(schedule, str):
         if ":" not in schedule:
@@ -44,6 +50,7 @@ def _check_schedule(
 
 
 def _check_weight(schedule: float | tuple[float, ...] | str) -> float | tuple[float, ...] | str:
+    """Validates and returns a schedule that may start at 0, such as the entropy's weight."""
     return _check_schedule(schedule, may_start_at_zero=True)
 
 

@@ -87,7 +87,7 @@ class SpareTime:
         self._logged: set[tuple[int, bool]] = set()
 
     def batch_size(self, nodes: int) -> int:
-        """Returns the size of this node's batches.
+        """Returns the size of this node's batches when ``nodes`` nodes are live.
 
         The batch is divided only as far as the node makes more optimiser steps in return.
         """
@@ -96,7 +96,11 @@ class SpareTime:
         return max(divided_size, min(BATCH_MIN, full_size))
 
     def count(self, env_steps: int, steps: int, nodes: int) -> None:
-        """Counts the env_steps and the optimiser steps of one update."""
+        """Counts the ``env_steps`` and the optimiser ``steps`` of one update.
+
+        Every ``SPARE_TIME_WINDOW`` env_steps, it decides from their ratio how far the ``nodes``
+        live nodes divide the batch size.
+        """
         self._env_steps += env_steps
         self._steps += steps
         if self._env_steps < SPARE_TIME_WINDOW:
@@ -113,6 +117,11 @@ class SpareTime:
             self._report(ratio, nodes, has_time)
 
     def _report(self, ratio: float, nodes: int, has_time: bool) -> None:
+        """Logs how many optimiser steps per env_step the node makes while its environments step.
+
+        ``ratio`` is the measured number, and ``has_time`` says whether it is near the allowed
+        maximum. A single node with enough time logs nothing.
+        """
         allowed = nodes / self._settings.densest_frequency
         if not has_time:
             _log.info(
@@ -220,7 +229,12 @@ class OffPolicy(Algorithm):
     def learn_meanwhile(
         self, env_steps: int, learning_rate: float, progress: float, time_left: Callable[[], float]
     ) -> bool:
-        """Makes the optimiser steps that are due, and further ones as long as there is time."""
+        """Makes optimiser steps while the environments step; returns False if one wasn't finite.
+
+        It makes those that ``train_frequency`` requires for the rollout's ``env_steps`` so far.
+        More follow, up to the limit of ``min_train_frequency``, while ``time_left()`` seconds
+        suffice.
+        """
         if self.replay is None or not self._can_learn(self.replay):
             return True
         settings = self.settings
@@ -323,10 +337,11 @@ class OffPolicy(Algorithm):
         return 0.0
 
     def _can_learn(self, replay: Replay) -> bool:
+        """Returns whether ``learning_starts`` was reached and the buffer has a transition."""
         return self._has_started and len(replay) > 0
 
     def _step_once(self, replay: Replay, learning_rate: float, progress: float) -> bool:
-        """Calls ``_learn``, records its duration and statistics, and averages with peers.
+        """Makes one optimiser step, records its duration and statistics, and averages with peers.
 
         Returns:
             False if the loss or the gradient was not finite.
@@ -346,6 +361,7 @@ class OffPolicy(Algorithm):
         return finite
 
     def _get_or_create_replay(self, rollout: Rollout) -> Replay:
+        """Returns the replay buffer. The first call creates it, and restores a saved one."""
         if self.replay is None:
             self.replay = Replay(
                 rollout.spec,

@@ -95,16 +95,18 @@ TrainableSlices = Callable[[], Sequence[slice]]
 
 
 def _whole_vector() -> Sequence[slice]:
+    """Returns one slice that covers all parameters, which means that none are frozen."""
     return [slice(0, sys.maxsize)]
 
 
 def _slices_to_update(
     parts: Sequence[slice], delay: Delay, steps: int
 ) -> Iterator[tuple[slice, int]]:
-    """Yields the pieces of ``parts`` that the next optimiser step changes.
+    """Yields the slices of the flat parameters that the next optimiser step changes.
 
-    ``steps`` is the number of optimiser steps so far. Each piece comes with the number of steps
-    that have changed it, which is smaller for delayed parameters.
+    ``parts`` are the slices that are not frozen, and ``steps`` is the number of optimiser steps so
+    far. Each result comes with the number of steps that have changed it, which is smaller for the
+    parameters that ``delay`` updates less often.
     """
     for part in parts:
         if delay.period == 1 or part.start >= delay.stop:
@@ -125,6 +127,9 @@ class RMSprop:
 
     PyTorch puts epsilon outside the root and starts v at 0. TensorFlow 1 puts it inside and starts
     v at 1, which makes the first steps small.
+
+    ``numel`` is the number of parameters, and ``learning()`` returns their slices that aren't
+    frozen.
     """
 
     def __init__(
@@ -166,6 +171,9 @@ class Adam:
     """The Adam optimiser (Kingma & Ba 2015, arXiv 1412.6980), using PyTorch's fused kernel.
 
     It has bias correction and no weight decay.
+
+    ``numel`` is the number of parameters, and ``learning()`` returns their slices that aren't
+    frozen.
     """
 
     def __init__(

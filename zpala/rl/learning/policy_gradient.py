@@ -161,7 +161,11 @@ class PolicyGradient(Algorithm):
         self.max_grad_norm.fill_(factor * self.settings.max_grad_norm)
 
     def _act(self, inputs: ActInputs, fixed: Fixed) -> tuple[Tensor, ...]:
-        """Samples an action for each row. Returns the actions, then the tensors to store."""
+        """Samples an action for each environment.
+
+        Returns the actions, then the tensors that ``per_step`` lists, such as values and
+        log-probabilities. ``fixed`` is unused.
+        """
         results: dict[str, Tensor] = {}
         if inputs.begins is not None and inputs.state is not None:
             outputs, results[VALUES], results[STATES] = self.network.step(
@@ -195,6 +199,7 @@ class PolicyGradient(Algorithm):
             return Batch(*steps, None, self.executor.run(self._values, inputs, {}))
 
         def values(observations: Tensor, truncated_cells: tuple[Tensor, ...]) -> Tensor:
+            """Returns the values after the last step, then at each truncation."""
             all_states = None
             if states is not None:
                 all_states = torch.cat([states, rollout.extra[STATES][truncated_cells]])
@@ -220,7 +225,10 @@ class PolicyGradient(Algorithm):
         return fixed
 
     def _forward(self, fixed: Fixed) -> Output:
-        """Returns the policy outputs f32[T * N, P] and values f32[T * N] of the whole rollout."""
+        """Returns the policy outputs f32[T * N, P] and values f32[T * N] of the whole rollout.
+
+        ``fixed`` has the rollout's tensors on the device, as ``_fixed`` returns them.
+        """
         observations = fixed[OBSERVATIONS]
         with self._learning():
             if not self.network.state_size:
@@ -255,6 +263,7 @@ def explained_variance(values: Tensor, returns: Tensor, valid: Tensor) -> Tensor
     count = valid.sum().clamp(min=1)
 
     def variance(x: Tensor) -> Tensor:
+        """Returns the population variance of ``x`` over the valid steps."""
         mean = torch.where(valid, x, 0.0).sum() / count
         return torch.where(valid, (x - mean).square(), 0.0).sum() / count
 

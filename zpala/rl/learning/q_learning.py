@@ -40,6 +40,7 @@ class QLearningSettings(AlgorithmSettings):
     @field_validator("epsilon")
     @classmethod
     def _check_epsilon(cls, epsilon: Schedule) -> Schedule:
+        """Rejects a schedule of epsilon that starts or ends above 1."""
         if not isinstance(epsilon, str) and max(schedule_points(epsilon)[:2]) > 1.0:
             raise ValueError("a probability is at most 1")
         return epsilon

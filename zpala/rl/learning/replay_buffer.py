@@ -333,14 +333,14 @@ class Replay:
     # Writing
 
     def _as_frames(self, observations: NDArray[Any]) -> NDArray[Any]:
-        """Returns observations [T, N, ...] as a view [T, N, C, W] of frames."""
+        """Returns observations [T, N, ...] as a view [T, N, C, W]: C frames of W integers each."""
         words = observations.view(np.uint8).reshape(
             *observations.shape[:2], self._layout.stack, self._layout.frame_bytes
         )
         return words.view(self._layout.word)
 
     def _first_stacks(self, first: NDArray[Any]) -> NDArray[np.int64]:
-        """Returns the stacks i64[N, C] of the rollout's first observations.
+        """Returns the frame numbers i64[N, C] of ``first``, the rollout's first observations.
 
         It stores those observations with which the previous rollout didn't end.
         """
@@ -402,7 +402,7 @@ class Replay:
         return numbers
 
     def _store(self, frames: NDArray[Any]) -> NDArray[np.int64]:
-        """Writes ``frames`` [k, W] into the ring, and returns their numbers i64[k].
+        """Writes ``frames`` [k, W] into the ring buffer; returns their running numbers i64[k].
 
         Steps whose frames are overwritten are removed from the buffer.
         """
@@ -418,6 +418,7 @@ class Replay:
         return numbers
 
     def _drop_oldest(self) -> None:
+        """Removes the oldest row from the buffer, which is one step of every environment."""
         self._size -= int(np.count_nonzero(self._valid[self._oldest % self._layout.rows]))
         self._oldest += 1
 
@@ -441,7 +442,7 @@ class Replay:
     def _sum_rewards(
         self, cells: NDArray[np.int64], n_steps: int, gamma: float
     ) -> tuple[NDArray[np.float32], NDArray[np.int64], NDArray[np.float64]]:
-        """Follows the transitions that begin at ``cells`` for up to ``n_steps`` steps.
+        """Sums up to ``n_steps`` discounted rewards from each step in ``cells`` (flat indices).
 
         Returns:
             For each transition, the discounted sum of its rewards, the cell of its last step, and
@@ -469,7 +470,11 @@ class Replay:
         return sums.astype(np.float32), last, steps
 
     def _weights(self, cells: NDArray[np.int64], beta: float) -> NDArray[np.float32]:
-        """Returns the importance sampling weights of ``cells``."""
+        """Returns the importance sampling weights of the steps at the flat indices ``cells``.
+
+        They are divided by the largest one, which is kept in ``largest_weight``. ``beta`` is their
+        exponent. Uniform sampling gives 1.
+        """
         if self._priorities is None:
             return np.ones(len(cells), dtype=np.float32)
         weights = (self._size * self._priorities.get(cells) / self._priorities.total) ** -beta
@@ -477,7 +482,10 @@ class Replay:
         return np.asarray(weights / self.largest_weight, dtype=np.float32)
 
     def _observations(self, stacks: NDArray[np.int64], cells: NDArray[np.int64]) -> Tensor:
-        """Assembles the observations of ``cells`` from their frames."""
+        """Assembles a batch of observations for the steps at the flat indices ``cells``.
+
+        ``stacks`` has the frame numbers of every step's observation, or of its next observation.
+        """
         positions = stacks.reshape(self.capacity, -1)[cells] % self._layout.frames
         batch = torch.empty((len(cells), *self._shape), dtype=self._dtype, pin_memory=self._pinned)
         out = self._as_frames(batch.numpy()[np.newaxis])[0]
@@ -486,6 +494,7 @@ class Replay:
         return batch
 
     def _as_tensor(self, values: NDArray[Any]) -> Tensor:
+        """Converts ``values`` to a tensor, in page-locked memory if the buffer is ``pinned``."""
         tensor = torch.from_numpy(values)
         return tensor.pin_memory() if self._pinned else tensor
 
@@ -505,6 +514,7 @@ def bytes_needed(
 
 
 def _action_dtype(spec: EnvironmentSpec) -> np.dtype[Any]:
+    """Returns the NumPy type in which the environment's actions are stored."""
     return torch.empty(0, dtype=spec.actions.dtype).numpy().dtype
 
 
@@ -519,6 +529,7 @@ class _Layout(NamedTuple):
 
 
 def _layout(spec: EnvironmentSpec, capacity: int, num_envs: int) -> _Layout:
+    """Computes the sizes of a replay buffer's arrays, including spare room for frames."""
     rows = capacity // num_envs
     stack = spec.observation_shape[0] if spec.atari else 1
     frame_size = math.prod(spec.observation_shape) // stack

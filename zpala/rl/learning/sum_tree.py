@@ -27,6 +27,7 @@ class Priorities:
 
     @property
     def total(self) -> float:
+        """The sum of all priorities."""
         return float(self._sums[1])
 
     def get(self, slots: NDArray[np.int64]) -> NDArray[np.float64]:

@@ -126,6 +126,7 @@ class Trace:
         """
 
         def function(inputs: Arguments, fixed: Fixed) -> Any:
+            """Calls ``run`` with the given tensors and the others that the traced function used."""
             outputs = run(_arguments(inputs, fixed) + self._captured)
             return tuple(outputs) if self._returns_tuple else outputs[0]
 
@@ -151,10 +152,12 @@ def build_library(program: Program, path: Path) -> None:
 
 
 def _arguments(inputs: Arguments, fixed: Fixed) -> list[Tensor]:
+    """Lists the tensors of ``inputs``, then of ``fixed``, made contiguous and without None."""
     return [tensor.contiguous() for tensor in (*inputs, *fixed.values()) if tensor is not None]
 
 
 def _copy(tensor: Tensor) -> Tensor:
+    """Returns a contiguous copy of ``tensor`` that autograd may use, even in inference mode."""
     with torch.inference_mode(False):  # autograd may need the copy
         return tensor.clone(memory_format=torch.contiguous_format)
 
@@ -179,11 +182,17 @@ class _Recorder(TorchDispatchMode):
 
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
+        """Tells PyTorch not to wrap this mode for Dynamo, which would import the compiler."""
         return False  # otherwise PyTorch imports Dynamo
 
     def __torch_dispatch__(
         self, operation: Any, types: Any, args: Any = (), kwargs: Any = None
     ) -> Any:
+        """Runs one tensor operation, adds it to the graph, and returns its result.
+
+        Raises:
+            ValueError: It reads a tensor's value or draws random numbers, or the graph is too long.
+        """
         if not _UNTRACEABLE.isdisjoint(operation.tags):
             raise ValueError(f"{operation} reads the value of a tensor or draws random numbers")
         if len(self._graph.nodes) > OPERATIONS_MAX:
@@ -208,6 +217,7 @@ class _Recorder(TorchDispatchMode):
         return Program(torch.fx.GraphModule({}, self._graph), layouts)
 
     def _node_of(self, tensor: Tensor) -> torch.fx.Node:
+        """Returns the graph node of ``tensor``. An unknown tensor becomes a new argument."""
         if tensor not in self._nodes:
             with self._graph.inserting_after(self._last_argument):
                 self._last_argument = self._graph.placeholder(f"argument_{len(self.arguments)}")
