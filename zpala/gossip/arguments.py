@@ -112,6 +112,7 @@ class ModelMemory:
     state_parts: Mapping[str, Vector]
 
     def __post_init__(self) -> None:
+        """Raises ValueError if there are too few buffers, or one has the wrong size."""
         if len(self.buffers) < BUFFERS_MIN:
             raise ValueError(f"{len(self.buffers)} buffers are too few: {BUFFERS_MIN} are needed")
         if any(buffer.nbytes != self.schema.nbytes for buffer in self.buffers):

@@ -85,6 +85,10 @@ def decode_down(frame: bytes | memoryview) -> m.DownMessage:
 
 
 def _decode(frame: bytes | memoryview, limit: int, types: dict[int, type]) -> Any:
+    """Parses and validates a header frame; raises ProtocolError if it is invalid.
+
+    ``limit`` is the largest size in bytes. ``types`` maps the allowed type numbers to classes.
+    """
     if not HEADER_BYTES < len(frame) <= limit:
         raise ProtocolError(
             "limit", f"a header of {len(frame)} bytes; it has {HEADER_BYTES + 1} to {limit}"

@@ -42,7 +42,9 @@ class Start:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AdoptState:
-    """Tells the learner to install the state of another node, which is now in the state parts.
+    """Tells the learner to install another node's parameters and optimiser state.
+
+    They are now in the arrays ``ModelMemory.state_parts``.
 
     The learner also takes the state's version, and then calls ``Protocol.on_adopted``. A learner
     that is already learning does this between two updates. It drops the deltas that it has not
@@ -56,7 +58,7 @@ class AdoptState:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SnapshotLent:
-    """Lends a pool buffer (f32[numel]) to the learner, which writes its next snapshot into it."""
+    """Lends a pool buffer (f32[numel]) to the learner, for the next copy of its parameters."""
 
     buffer: int
 
@@ -169,7 +171,9 @@ class RunRecord:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CaptureState:
-    """Tells the learner to copy its parameters and optimiser state into the state parts.
+    """Tells the learner to copy its parameters and optimiser state, for nodes that join.
+
+    The target is the arrays ``ModelMemory.state_parts``. ``state_id`` identifies this request.
 
     The learner does so between two updates, and answers with ``StateCaptured``.
     """
@@ -182,6 +186,8 @@ class Drained:
     """Tells the learner that the run is over for this node, which has sent LEAVE to all peers.
 
     After a finished run, all deltas have been applied, unless the final averaging timed out.
+
+    A delta is the change to the parameters that results from averaging with a peer.
     """
 
     reason: str
@@ -230,7 +236,10 @@ class Published:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StateCaptured:
-    """The learner's answer to ``CaptureState``: the state parts now hold its state."""
+    """The learner's reply to ``CaptureState``: it has copied its parameters and optimiser state.
+
+    The copy is in ``ModelMemory.state_parts``. ``state_id`` repeats that of the request.
+    """
 
     state_id: int
     version: int
@@ -327,10 +336,11 @@ class Outbox(list[Action]):
     """The actions of one event. The parts of the protocol add them, and ``Protocol`` takes them."""
 
     def learner(self, event: ToLearnerEvent) -> None:
-        """Adds an event for the learner."""
+        """Adds an action that passes ``event`` to the learner thread."""
         self.append(ToLearner(event))
 
     def log(self, level: Literal["debug", "info", "warning", "error"], text: str) -> None:
+        """Adds an action that makes the proxy thread log ``text``."""
         self.append(Log(level, text))
 
     def take(self) -> list[Action]:

@@ -49,7 +49,7 @@ class State(Enum):
 
 @dataclass(slots=True, eq=False)
 class Exchange:
-    """This node's side of one exchange.
+    """This node's side of one exchange, in which two nodes average their parameters.
 
     Attributes:
         xid: The id of the exchange.
@@ -89,7 +89,7 @@ class Exchange:
 
 
 class Exchanges:
-    """Carries out the exchanges of one node, one at a time.
+    """Averages this node's parameters with those of peers, in one exchange at a time.
 
     Attributes:
         current: The exchange in progress, if there is one.
@@ -118,6 +118,7 @@ class Exchanges:
 
     @property
     def can_start(self) -> bool:
+        """Whether no exchange is in progress, and parameters and buffers are ready for one."""
         return self.current is None and self._unready_reason is None
 
     @property
@@ -139,7 +140,11 @@ class Exchanges:
     # ---- the side that starts (A) ----------------------------------------------------------------
 
     def offer(self, member: Member, final: bool, now: float) -> None:
-        """Starts an exchange with ``member``. The caller must have checked ``can_start``."""
+        """Asks ``member`` to average parameters. The caller must have checked ``can_start``.
+
+        ``final`` says that both nodes have finished training, so the exchange is part of the final
+        averaging.
+        """
         self._number += 1
         self._counters["offers"] += 1
         xid = ExchangeId(self._node.rank, self._node.incarnation, self._number)
@@ -151,6 +156,10 @@ class Exchanges:
     def _begin(
         self, xid: ExchangeId, member: Member, state: State, final: bool, now: float
     ) -> Exchange:
+        """Creates the current exchange, and reserves a buffer for its result. Sends nothing.
+
+        ``state`` is its first state, and ``final`` says that both nodes have finished training.
+        """
         delta = self._pool.take()
         if delta is None:
             raise ValueError("no buffers: can_start was not asked")
@@ -172,7 +181,7 @@ class Exchanges:
     def on_offer(
         self, member: Member, message: Offer, refusal: str | None, final: bool, now: float
     ) -> None:
-        """Answers an offer with this node's parameters, or declines it.
+        """Answers a peer's offer to average with this node's parameters, or declines it.
 
         Args:
             member: The peer that has sent the offer.
@@ -202,7 +211,7 @@ class Exchanges:
             self._send_data(exchange, snapshot)
 
     def _freeze(self, exchange: Exchange, now: float) -> Snapshot | None:
-        """Freezes a copy of this node's parameters and returns it.
+        """Takes a read-only copy of this node's parameters for the exchange, and returns it.
 
         If the copy is not finite, or no buffer is free, this ends the exchange and returns None.
         """
@@ -226,7 +235,10 @@ class Exchanges:
     def on_data(
         self, member: Member, message: Data, payload: memoryview | None, now: float
     ) -> None:
-        """Checks the peer's parameters in ``payload``, computes the delta, and answers.
+        """Checks the peer's parameters in ``payload``, and computes this node's step towards them.
+
+        The node that started the exchange then sends its own parameters. The other node sends DONE,
+        and queues the step for its learner. Bad or late parameters end the exchange.
 
         The bytes of ``payload`` are not used after the call.
         """
@@ -261,7 +273,7 @@ class Exchanges:
             self._add(exchange, now)
 
     def on_done(self, member: Member, message: Done, now: float) -> None:
-        """Ends the exchange, and queues the delta if the peer has queued its own."""
+        """Ends the exchange on the peer's DONE; if it succeeded, queues this node's result."""
         exchange = self._find(member, message.xid)
         if exchange is None:
             return
@@ -272,6 +284,7 @@ class Exchanges:
             self._add(exchange, now)
 
     def _find(self, member: Member, xid: ExchangeId) -> Exchange | None:
+        """Returns the current exchange if it has this peer and this id, otherwise None."""
         current = self.current
         if current is not None and current.xid == xid and current.peer is member:
             return current
@@ -280,10 +293,12 @@ class Exchanges:
     # ---- time and loss ---------------------------------------------------------------------------
 
     def on_timer(self, now: float) -> None:
+        """Gives up on the current exchange if its deadline has passed."""
         if self.current is not None and now >= self.current.deadline:
             self._expire(self.current, now)
 
     def _expire(self, exchange: Exchange, now: float) -> None:
+        """Counts a timeout, ends the exchange without averaging, and tells the peer."""
         self._counters["timeouts"] += 1
         self._give_up(exchange, TIMEOUT, now)
 
@@ -296,6 +311,8 @@ class Exchanges:
         """Ends the exchange with a silent peer early, so that this node can average with others.
 
         The exchange continues if the peer may already have added its delta.
+
+        A delta is the change to a node's parameters that results from the exchange.
         """
         if (
             self.current is not None
@@ -315,6 +332,10 @@ class Exchanges:
             self._give_up(self.current, "leaving", now)
 
     def _give_up(self, exchange: Exchange, reason: str, now: float) -> None:
+        """Aborts the exchange and tells the peer.
+
+        The exchange counts as unconfirmed if the peer may have averaged already.
+        """
         exchange.unconfirmed = exchange.state is State.SENT
         if exchange.unconfirmed:
             self._counters["unconfirmed"] += 1
@@ -323,12 +344,12 @@ class Exchanges:
     # ---- endings ---------------------------------------------------------------------------------
 
     def _refuse(self, exchange: Exchange, reason: str, now: float) -> None:
-        """Ends the exchange without a delta, and tells the peer the reason."""
+        """Ends the exchange without changing the parameters, and tells the peer the reason."""
         self._send_done(exchange.peer, exchange.xid, reason)
         self._end(exchange, reason, now)
 
     def _add(self, exchange: Exchange, now: float) -> None:
-        """Queues the delta for the learner, and ends the exchange."""
+        """Queues the learner's parameter change, updates statistics, and ends the exchange."""
         exchange.added = True
         self._counters["applied"] += 1
         self.last_distance = exchange.distance
@@ -347,6 +368,7 @@ class Exchanges:
         self._end(exchange, "", now)
 
     def _end(self, exchange: Exchange, reason: str, now: float) -> None:
+        """Releases the exchange's buffers and calls ``ended``. ``reason`` is empty on success."""
         exchange.state = State.ENDED
         exchange.reason = reason
         self.current = None
@@ -359,9 +381,11 @@ class Exchanges:
     # ---- sending ---------------------------------------------------------------------------------
 
     def _send_done(self, member: Member, xid: ExchangeId, reason: str) -> None:
+        """Tells the peer that exchange ``xid`` is over. An empty ``reason`` means success."""
         self._node.answer(member, Done(session=member.session_in, xid=xid, reason=reason))
 
     def _send_data(self, exchange: Exchange, snapshot: Snapshot) -> None:
+        """Sends this node's frozen parameters to the peer, and holds their buffer until sent."""
         data = Data(
             session=exchange.peer.session_in,
             xid=exchange.xid,

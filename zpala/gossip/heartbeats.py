@@ -84,6 +84,8 @@ class Process:
 class KnownProcesses:
     """This node's table of all processes of its run, by (rank, incarnation).
 
+    An incarnation is a number that grows with every restart of a node.
+
     Args:
         node: The state of this node.
         budget: The number of env_steps that the whole cluster may make, >= 1.
@@ -115,10 +117,11 @@ class KnownProcesses:
 
     @property
     def _own_key(self) -> tuple[int, int]:
+        """The (rank, incarnation) under which the table lists this process."""
         return self._node.rank, self._node.incarnation
 
     def follow_run(self) -> None:
-        """Restarts the counts if this node has entered another run.
+        """Restarts the table's counts of env_steps if this node has entered another run.
 
         They start from 0, or from this node's checkpoint of that run. The nodes that this node
         heard of while it was waiting for a run stay known.
@@ -141,16 +144,16 @@ class KnownProcesses:
     # ---- from other nodes ------------------------------------------------------------------------
 
     def set_own(self, env_steps: int) -> None:
-        """Sets the env_steps of this process."""
+        """Raises this process's count of env_steps to ``env_steps``; it never falls."""
         self._processes.setdefault(self._own_key, Process(counted=True))
         self._record_env_steps(self._own_key, env_steps)
 
     def decide(self, decision: Decision) -> None:
-        """Keeps a decision of the callbacks if it is newer than the current one."""
+        """Keeps the environment arguments that a callback has set, if they are the newest."""
         self.decision = max(self.decision, decision)
 
     def merge(self, entries: Iterable[ProcessEntry], run_id: bytes, now: float) -> None:
-        """Merges a peer's entries into the table.
+        """Merges the env_steps and signs of life that a peer reports into the table.
 
         Entries don't name their run, so env_steps and progress count only if the peer is in this
         node's run. Otherwise two runs that form at the same time would each count the other's
@@ -205,9 +208,15 @@ class KnownProcesses:
         return self._processes.setdefault(key, Process())
 
     def _capacity(self) -> int:
+        """Returns the largest number of processes that the table may hold."""
         return max(ENTRIES_MAX, 2 * len(self._node.hosts))
 
     def _record_env_steps(self, key: tuple[int, int], env_steps: int) -> None:
+        """Raises the count of process ``key`` (rank, incarnation) and the cluster's total.
+
+        Lower or impossibly large counts are ignored. Steps of an earlier process of this node's
+        rank set ``has_predecessor``.
+        """
         if env_steps > ENV_STEPS_MAX:
             self._node.counters["counters_refused"] += 1
             return
@@ -223,6 +232,11 @@ class KnownProcesses:
                 self.has_predecessor = True
 
     def _record_sign_of_life(self, entry: ProcessEntry, heard_at: float) -> None:
+        """Stores a process's phase, version and episodes, unless newer ones are known.
+
+        ``heard_at`` is the time at which the process was last known to be alive. A process that has
+        been replaced by a restart is ignored.
+        """
         process = self._get_or_add((entry.rank, entry.incarnation))
         if (
             process is None
@@ -239,7 +253,7 @@ class KnownProcesses:
     # ---- to other nodes --------------------------------------------------------------------------
 
     def entries(self, now: float) -> tuple[ProcessEntry, ...]:
-        """Returns the entries for one heartbeat, beginning with that of this process.
+        """Returns the reports on processes for one heartbeat, beginning with this process.
 
         If the other processes don't fit into one message, they take turns from call to call.
         """
@@ -261,6 +275,7 @@ class KnownProcesses:
         return own_entry, *(self._entry(key, now) for key in reported)
 
     def _entry(self, key: tuple[int, int], now: float) -> ProcessEntry:
+        """Returns the heartbeat's report on the process ``key`` (rank, incarnation)."""
         process = self._processes[key]
         age = min(now - process.heard_at, AGE_UNKNOWN / _TENTHS_PER_S)
         return ProcessEntry(
@@ -311,7 +326,10 @@ class KnownProcesses:
         )
 
     def decides(self, now: float) -> bool:
-        """Returns whether no live node, not even one about to join, has a lower rank."""
+        """Returns whether this node's callbacks set the environment arguments for all nodes.
+
+        They do if no live node, not even one about to join, has a lower rank.
+        """
         ranks = [member.rank for member in self._node.members if member.live]
         ranks += [rank for rank, _ in self.others(now)]
         return self._node.rank < min(ranks, default=math.inf)
@@ -357,7 +375,10 @@ class Heartbeats:
         self._exchanges = exchanges
 
     def send(self, now: float) -> None:
-        """Sends a heartbeat to every peer, and a ``RunRecord`` and a ``View`` to the learner."""
+        """Sends a heartbeat to every peer, and a ``RunRecord`` and a ``View`` to the learner.
+
+        It also schedules the next heartbeat, which comes sooner near the end of the budget.
+        """
         node = self._node
         known = self._known
         near_end = node.active and known.budget - known.total < END_IS_NEAR_S * known.rate(now)
@@ -387,7 +408,7 @@ class Heartbeats:
         self.send_view(now)
 
     def send_view(self, now: float) -> None:
-        """Sends a ``View`` to the learner."""
+        """Sends the learner a ``View``: the live nodes, and the cluster's steps and returns."""
         node = self._node
         known = self._known
         counters = node.counters

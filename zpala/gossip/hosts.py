@@ -236,6 +236,7 @@ def _parse_line(words: list[str], rank: int, source_line: int) -> Host:
 
 
 def _parse_address(word: str) -> tuple[str, int]:
+    """Splits ``host:port`` into a canonical host and a port; raises ConfigError if invalid."""
     host, colon, digits = word.rpartition(":")
     if not colon or not host or (word.startswith("[") and word.endswith("]")):
         missing = "host" if colon and not host else "port"
@@ -285,4 +286,5 @@ def _canonical_address(host: str) -> str:
 
 
 def _shortened(word: str) -> str:
+    """Cuts ``word`` to at most 40 characters, for an error message."""
     return word if len(word) <= 40 else word[:37] + "..."

@@ -128,7 +128,7 @@ class Member(ProcessState):
 
     @property
     def established(self) -> bool:
-        """Whether there is a session in each direction."""
+        """Whether this node and the peer have each accepted the other's HELLO."""
         return self.link is not None and self.session_out > 0
 
     def averaged(self, now: float) -> bool:
@@ -137,6 +137,7 @@ class Member(ProcessState):
 
     @property
     def live(self) -> bool:
+        """Whether the peer has been heard from, and has neither left nor been declared dead."""
         return self.liveness is Liveness.ALIVE or self.liveness is Liveness.SUSPECT
 
 
@@ -172,7 +173,9 @@ class Membership:
         return self._links.get(link)
 
     def bind(self, member: Member, link: bytes, session: int) -> int:
-        """Gives ``session`` to the peer whose DEALER has the routing id ``link``.
+        """Assigns the session number ``session`` to the peer's incoming connection ``link``.
+
+        ``link`` is a ZeroMQ routing id. Older sessions of this peer or of this link end.
 
         Returns:
             The session that is valid now. A peer that already has one on this link keeps it.
@@ -189,7 +192,7 @@ class Membership:
         return session
 
     def unbind(self, member: Member) -> None:
-        """Ends the session that this node has given to the peer."""
+        """Forgets the peer's incoming connection, so that it must send HELLO again."""
         if member.link is not None:
             del self._links[member.link]
             member.link = None
@@ -287,7 +290,9 @@ class Membership:
         member.strikes += 1
 
     def can_offer_to(self, member: Member, now: float) -> bool:
-        """Returns whether this node can offer an exchange to the peer.
+        """Returns whether this node can ask the peer to average parameters now.
+
+        The peer must be alive, connected, learning or finished, and in no quarantine or back-off.
 
         The caller checks that both are in the same run, and that no exchange is in progress.
         """
@@ -298,14 +303,20 @@ class Membership:
         )
 
     def may_wait_for(self, member: Member, now: float) -> bool:
-        """Returns whether this node's learner may wait for the peer outside of rounds.
+        """Returns whether the learner may wait for this peer's parameters, outside of rounds.
+
+        The peer must be healthy and have made ``WARM_UPDATES`` updates. In rounds, nodes make their
+        optimiser steps at the same time, and other rules apply.
 
         The caller checks that both are in the same run.
         """
         return member.condition.updates >= WARM_UPDATES and self.is_healthy(member, now)
 
     def is_healthy(self, member: Member, now: float) -> bool:
-        """Returns whether the peer trains and answers offers, in whichever run."""
+        """Returns whether the peer is reachable, still makes updates, and answers offers.
+
+        An offer is a request to average. The peer's run is not compared with this node's.
+        """
         return (
             self._is_reachable(member, now)
             and member.condition.phase == Phase.RUNNING
@@ -315,6 +326,7 @@ class Membership:
         )
 
     def _is_reachable(self, member: Member, now: float) -> bool:
+        """Returns whether the peer is alive, connected both ways, and not in quarantine."""
         return (
             member.liveness is Liveness.ALIVE
             and member.established
@@ -389,20 +401,25 @@ class NodeState:
         return self.active or self.rejoining
 
     def enter(self, phase: Phase, now: float) -> None:
+        """Switches to ``phase``, and requests an immediate heartbeat to announce it."""
         self.phase = phase
         self.since = now
         self.announce = True
 
     def name(self, member: Member) -> str:
+        """Returns the peer's name in hosts.txt."""
         return self.hosts[member.rank].name
 
     def send(self, member: Member, message: UpMessage) -> None:
-        """Sends a message on this node's DEALER to the peer. Without a session, nothing is sent."""
+        """Queues a request or heartbeat for the peer, if it has accepted this node's HELLO."""
         if member.session_out:
             self.out.append(SendUp(member.rank, message))
 
     def answer(self, member: Member, message: DownMessage, payload: Payload | None = None) -> bool:
-        """Sends a message on this node's ROUTER to the peer; returns False if it has no session."""
+        """Queues a reply on the peer's incoming connection; returns False if there is none.
+
+        ``payload`` names an array to send with the message.
+        """
         if member.link is not None:
             self.out.append(SendDown(member.link, message, payload))
         return member.link is not None
@@ -450,7 +467,11 @@ class NodeState:
         ]
 
     def eligible(self, now: float) -> tuple[int, ...]:
-        """Returns the ranks of the peers that this node's learner may wait for."""
+        """Returns the ranks whose new parameters the learner may wait for at its staleness limit.
+
+        These are the healthy peers in this run that are past their first updates. There are none
+        unless this node trains with gossip enabled.
+        """
         if self.phase is not Phase.RUNNING or not self.settings.enabled:
             return ()
         run_id = self.run_id
@@ -463,7 +484,11 @@ class NodeState:
         return tuple(ranks)
 
     def peer_rounds(self, now: float) -> tuple[tuple[int, Round], ...]:
-        """Returns the rank and round of every healthy peer in this run that learns in rounds."""
+        """Returns the rank and round of every healthy peer in this run that learns in rounds.
+
+        In a round, neighbours make their optimiser steps at the same time. The result is empty
+        unless this node is RUNNING.
+        """
         if self.phase is not Phase.RUNNING:
             return ()
         in_rounds = [

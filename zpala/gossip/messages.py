@@ -64,7 +64,7 @@ FINISH_REASONS = frozenset({EndReason.BUDGET, EndReason.TARGET, EndReason.PATIEN
 
 
 def _check_finish_reason(word: str) -> str:
-    """Rejects all words but "" and those of ``FINISH_REASONS``."""
+    """Returns ``word`` if it is empty or in ``FINISH_REASONS``; else raises ValueError."""
     if word and word not in FINISH_REASONS:
         raise ValueError("unknown reason")
     return word
@@ -105,7 +105,7 @@ Arguments = Annotated[
 
 
 class ExchangeId(NamedTuple):
-    """Identifies an exchange by the process that started it, and that process's offer count."""
+    """Identifies one averaging of two nodes by the process that started it, and a counter."""
 
     rank: Rank
     incarnation: Count
@@ -172,7 +172,7 @@ UNDECIDED = Decision()
 
 
 class Round(NamedTuple):
-    """A node's state in the rounds of learning; see ``rounds``.
+    """A node's state in the rounds, in which neighbours make optimiser steps at the same time.
 
     Attributes:
         number: The newest round that the node has joined.
@@ -226,6 +226,7 @@ class Condition:
 
     @property
     def episodes(self) -> EpisodeMeans:
+        """The mean return, metric means and crash count of the node's last episodes."""
         return EpisodeMeans(self.return_mean, self.return_count, self.metrics, self.crashes)
 
     @property
@@ -236,7 +237,7 @@ class Condition:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Hello:
-    """Asks a peer for a session.
+    """Introduces a node to a peer, and asks for a session number for its later messages.
 
     Attributes:
         node: The name of the sender.
@@ -259,7 +260,10 @@ class Hello:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Welcome:
-    """Accepts a HELLO and gives its sender ``session``. The other fields are as in ``Hello``."""
+    """Accepts a HELLO. Its sender must put the number ``session`` into its later messages.
+
+    The other fields describe the accepting node, as in ``Hello``.
+    """
 
     session: Count
     node: Text
@@ -309,7 +313,7 @@ class Heartbeat:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Offer:
-    """Starts an exchange. ``version`` is the number of updates in the sender's parameters."""
+    """Asks a peer to average parameters. ``version`` counts the updates in the sender's."""
 
     session: Count
     xid: ExchangeId
@@ -335,7 +339,7 @@ class Data:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Done:
-    """Ends an exchange.
+    """Ends an exchange (the averaging of two nodes' parameters), or declines an offer of one.
 
     Attributes:
         session: The session of the receiver.
@@ -352,7 +356,7 @@ class Done:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StateRequest:
-    """Asks a peer for one vector of its state, so that the sender can join the run."""
+    """Asks a peer for its parameters (part 0) or an optimiser vector, to join the run."""
 
     session: Count
     state_id: Count = 0  # With 0, the sender asks for the beginning of a recent state.
@@ -386,7 +390,7 @@ class Leave:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Query:
-    """Asks a node for its ``Status``."""
+    """Asks a node for its ``Status``; ``zpala status`` sends it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

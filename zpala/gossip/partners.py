@@ -27,7 +27,7 @@ BAD_DATA = frozenset({"size", "checksum", "nonfinite", "norm"})
 
 
 class Pacing:
-    """Limits how often this node offers an exchange.
+    """Limits how often this node offers a peer to average parameters.
 
     An offer is allowed when the learner has published since the last one, and gossip has used less
     than ``max_share`` of a core. Answers to peers never wait. Urgent offers wait only for the
@@ -46,17 +46,22 @@ class Pacing:
         self._saved_at = now
 
     def cost(self, seconds: float, now: float) -> None:
-        """Adds ``seconds`` of CPU time that gossip has used."""
+        """Deducts ``seconds`` of CPU time from the allowance for gossip, which may go negative."""
         self._refill(now)
         self._saved_s = max(self._saved_s - seconds, -self._max_share * DEBT_S)
 
     def _refill(self, now: float) -> None:
+        """Adds the CPU time that gossip has earned since the last call, up to a limit."""
         earned_s = self._max_share * (now - self._saved_at)
         self._saved_s = min(self._max_share * BURST_S, self._saved_s + earned_s)
         self._saved_at = now
 
     def allows(self, urgent: bool, now: float) -> bool:
-        """Updates the saved CPU time, and returns whether this node may make an offer now."""
+        """Updates the CPU allowance, and returns whether this node may offer to average now.
+
+        No offer is allowed during the back-off after a declined one. Unless it is ``urgent``, an
+        offer also needs newly published parameters and a positive allowance.
+        """
         if now < self.not_before:
             return False
         if urgent:
@@ -65,7 +70,10 @@ class Pacing:
         return self.news and self._saved_s > 0
 
     def wake_at(self, urgent: bool) -> float:
-        """Returns the time at which ``allows`` may become true without an event, or inf."""
+        """Returns the time at which ``allows`` may become true without an event, or inf.
+
+        ``urgent`` offers wait only for the back-off after a declined offer, not for CPU time.
+        """
         if urgent:
             return self.not_before
         if not self.news:
@@ -77,7 +85,7 @@ class Pacing:
 
 
 class Divergence:
-    """Brings a node back whose parameters are too far from those of the others.
+    """Makes this node copy a peer's state if its parameters are too far from the others'.
 
     The node that started an exchange notices that the two copies are too far apart, and tells its
     peer by DONE.
@@ -93,7 +101,7 @@ class Divergence:
         self._far: set[int] = set()  # The ranks that were too far in the last exchange with them.
 
     def near(self, rank: int) -> None:
-        """Forgets that ``rank`` was too far, after a successful exchange or its restart."""
+        """Forgets that the parameters of ``rank`` were too far from this node's to average."""
         self._far.discard(rank)
 
     def too_far(self, exchange: Exchange, now: float) -> None:
@@ -142,22 +150,22 @@ class Drain:
             self._close.clear()
 
     def forget(self, rank: int) -> None:
-        """Forgets that ``rank`` was close, because it has restarted."""
+        """Forgets that the parameters of ``rank`` were near this node's, as it has restarted."""
         self._close.discard(rank)
 
     def far(self, neighbours: Collection[int]) -> set[int]:
-        """Returns those of the given ranks that are not known to be close."""
+        """Returns the given ranks whose parameters are not known to be near this node's."""
         return set(neighbours) - self._close
 
     def close(self, neighbours: Collection[Member]) -> bool:
-        """Returns whether all the given neighbours have finished and are known to be close."""
+        """Returns whether these neighbours have finished, with nearly this node's parameters."""
         if not all(member.condition.phase in ENDED for member in neighbours):
             return False
         return not self.far({member.rank for member in neighbours})
 
 
 class Partners:
-    """Chooses peers and offers them exchanges.
+    """Chooses when and with which peer this node averages its parameters.
 
     An *urgent* offer ignores the limit on CPU time. Offers are urgent while the learner waits for
     new parameters. At the end of the run, offers to neighbours that are not close yet are urgent.
@@ -179,7 +187,10 @@ class Partners:
         exchanges.ended = self._on_ended
 
     def offer(self, now: float) -> None:
-        """Starts an exchange if it is time for one; otherwise sets ``due_at``."""
+        """Asks a random available peer to average if it is time; otherwise sets ``due_at``.
+
+        Peers whose parameters are urgently needed come first.
+        """
         node = self._node
         pacing = self.pacing
         self.due_at = math.inf
@@ -206,7 +217,12 @@ class Partners:
         self._exchanges.offer(member, draining and member.condition.phase in ENDED, now)
 
     def _urgent_peers(self, possible: list[Member], draining: bool) -> list[Member]:
-        """Returns the members of ``possible`` to which an offer is urgent."""
+        """Returns the peers in ``possible`` to average with at once, regardless of CPU cost.
+
+        During the final averaging (``draining``), these are finished peers whose parameters may
+        still differ. Otherwise there are some only while the learner waits: the peers in its round,
+        or outside of rounds those with newer parameters, or else all.
+        """
         if draining:
             far = self.drain.far({member.rank for member in possible})
             return [
@@ -224,7 +240,11 @@ class Partners:
     # ---- after an exchange -----------------------------------------------------------------------
 
     def _on_ended(self, exchange: Exchange, now: float) -> None:
-        """Updates the peer's record and the back-offs after an exchange."""
+        """Reacts to the outcome of an exchange: success, divergence, bad data or a refusal.
+
+        It updates the peer's record, and may delay further offers, quarantine the peer, or make
+        this node copy the peer's state.
+        """
         node = self._node
         member = exchange.peer
         reason = exchange.reason
@@ -257,6 +277,11 @@ class Partners:
                 member.avoid_until = now + min(AVOID_MAX_S, back_off_s)
 
     def _on_averaged(self, exchange: Exchange, started_here: bool, now: float) -> None:
+        """Records a successful exchange in the peer's record, and clears its failure counts.
+
+        If this node made the offer (``started_here``) for a waiting learner and got no newer
+        parameters, the next offer to that peer is delayed.
+        """
         member = exchange.peer
         member.averaged_at = now
         member.strikes = 0

@@ -141,7 +141,7 @@ class Protocol:
 
     @property
     def buffers(self) -> Sequence[Vector]:
-        """All pool buffers. ``Payload``, ``SnapshotLent`` and ``DeltaQueued`` index this list."""
+        """All arrays for parameter copies and changes. Events refer to them by their index."""
         return self._pool.buffers
 
     @property
@@ -177,7 +177,7 @@ class Protocol:
         return self._advance(now)
 
     def on_timer(self, now: float) -> list[Action]:
-        """Does everything that is due. It may be called at any time."""
+        """Handles due timeouts, heartbeats and HELLOs. It may be called at any time."""
         if self._begin_event(now):
             self._exchanges.on_timer(now)
             if now >= self._heartbeats.due_at:
@@ -217,7 +217,11 @@ class Protocol:
         return True
 
     def _advance(self, now: float) -> list[Action]:
-        """Lets all parts act on the changes of an event, and returns the resulting actions."""
+        """Runs the steps that follow every event, and returns all queued actions for the proxy.
+
+        It starts or joins the run, offers to average, checks for the end, and reports changes to
+        peers and learner.
+        """
         node = self._node
         self._now = now
         if not node.halted and node.phase is not Phase.LEAVING:
@@ -247,7 +251,10 @@ class Protocol:
         return node.out.take()
 
     def _send_heartbeats(self, now: float) -> None:
-        """Updates the liveness of peers and sends heartbeats."""
+        """Marks silent peers as suspect or dead, sends heartbeats, and warns if isolated.
+
+        It also reconnects to dead peers, and aborts an exchange with a silent or dead one.
+        """
         for member in self._node.members.update_liveness(now):
             self._node.changed = True
             name = self._node.name(member)
@@ -299,7 +306,7 @@ class Protocol:
     def on_up(
         self, link: bytes, message: m.UpMessage, now: float, key: str | None = None
     ) -> list[Action]:
-        """Handles a message that has arrived on this node's ROUTER.
+        """Handles a peer's request or heartbeat, which has arrived on this node's ROUTER socket.
 
         Args:
             link: The routing id of the sender's DEALER.
@@ -333,7 +340,11 @@ class Protocol:
         return self._advance(now)
 
     def _on_stop_message(self, link: bytes, stop: m.Stop, key: str | None, now: float) -> None:
-        """Stops this node for ``zpala stop``. A node that has finished training exits by itself."""
+        """Stops this node for ``zpala stop``. A node that has finished training exits by itself.
+
+        It replies with this node's status, or rejects a request with the wrong key, name or run. A
+        node inside another program always rejects it.
+        """
         sender = self._sessions.name_of_key(key)
         reason = ""
         if sender is None:
@@ -357,6 +368,7 @@ class Protocol:
                 self._node.out.append(Terminate())
 
     def _status(self, now: float) -> m.Status:
+        """Builds the reply to ``zpala status`` or ``stop``: settings, progress and peers."""
         node = self._node
         peers = [
             m.PeerStatus(peer.rank, peer.liveness, peer.averaged(now)) for peer in node.members
@@ -371,6 +383,7 @@ class Protocol:
         )
 
     def _on_session_message(self, member: Member, message: m.UpMessage, now: float) -> None:
+        """Dispatches a heartbeat, an offer to average or a state request of an accepted peer."""
         match message:
             case m.Heartbeat():
                 self._on_heartbeat(member, message, now)
@@ -385,6 +398,10 @@ class Protocol:
                     self._donor.on_request(member, message, now)
 
     def _on_heartbeat(self, member: Member, message: m.Heartbeat, now: float) -> None:
+        """Records the progress and environment arguments that a peer's heartbeat reports.
+
+        A peer that learns in another run loses its session instead.
+        """
         if self._sessions.is_in_another_run(message.condition.phase, message.run_id, now):
             # The peer must repeat HELLO, and the rejection of that names both runs.
             self._node.members.unbind(member)
@@ -396,6 +413,7 @@ class Protocol:
         self._record_progress(member, message.condition, message.run_id, now)
 
     def _on_leave(self, member: Member, reason: str, now: float) -> None:
+        """Records that the peer has left, aborts any exchange with it, and disconnects."""
         self._counters["left"] += 1
         self._node.out.log("info", f"{self._node.name(member)} leaves ({reason})")
         self._exchanges.on_disconnected(member, now)
@@ -416,7 +434,7 @@ class Protocol:
     def on_down(
         self, rank: int, message: m.DownMessage, payload: memoryview | None, now: float
     ) -> list[Action]:
-        """Handles a message that has arrived on this node's DEALER to ``rank``.
+        """Handles a reply of the peer ``rank``, which has arrived on this node's DEALER socket.
 
         ``payload`` is the message's payload frame, if it has one. It is not used after the call.
         """
@@ -448,6 +466,7 @@ class Protocol:
     def _on_answer(
         self, member: Member, message: m.DownMessage, payload: memoryview | None, now: float
     ) -> None:
+        """Dispatches a peer's DATA, DONE, STATE_DATA or LEAVE message to its handler."""
         match message:
             case m.Data():
                 self._exchanges.on_data(member, message, payload, now)
@@ -499,7 +518,10 @@ class Protocol:
         return self._advance(now)
 
     def on_sent(self, payload: Payload, now: float) -> list[Action]:
-        """Releases a payload. Call it exactly once for every ``SendDown`` with a payload."""
+        """Frees an array after the proxy has sent it, or has failed to.
+
+        Call it exactly once for every ``SendDown`` with a payload.
+        """
         if payload.source == "buffer":
             self._pool.release(payload.index)
         self._begin_event(now)
@@ -521,6 +543,7 @@ class Protocol:
         return []
 
     def _record_message(self, member: Member, now: float) -> None:
+        """Marks the peer as alive, and logs that it has connected if it was unknown or dead."""
         before = self._node.members.record_message(member, now)
         if before is Liveness.SUSPECT or before is Liveness.DEAD or before is Liveness.UNKNOWN:
             self._node.changed = True
@@ -531,6 +554,7 @@ class Protocol:
     def _record_progress(
         self, member: Member, condition: m.Condition, run_id: bytes, now: float
     ) -> None:
+        """Stores a peer's reported progress in its record and in the table of all processes."""
         self._node.members.record_progress(member, condition, run_id, now)
         self._known.record_peer(member, now)
         self._node.changed = True
@@ -538,6 +562,7 @@ class Protocol:
     # ---- callbacks between parts -----------------------------------------------------------------
 
     def _on_renewed(self, member: Member, now: float) -> None:
+        """Handles a peer's restart: aborts any exchange with it, and forgets its distance."""
         self._node.out.log("info", f"{self._node.name(member)} has restarted")
         self._exchanges.on_disconnected(member, now)
         self._partners.drain.forget(member.rank)
@@ -545,6 +570,7 @@ class Protocol:
         self._node.changed = True
 
     def _rejoin(self, member: Member, now: float) -> None:
+        """Begins to replace this node's model with the peer's, unless this node is leaving."""
         if not self._shutdown.stopping:
             self._startup.rejoin(member, now)
 
@@ -573,7 +599,9 @@ class Protocol:
     # ---- from the learner ------------------------------------------------------------------------
 
     def on_published(self, published: Published, buffer: int, now: float) -> list[Action]:
-        """Takes the learner's new snapshot in ``buffer``, and lends it another buffer.
+        """Takes the learner's new copy of its parameters in ``buffer``, and lends it another.
+
+        ``published`` reports the learner's progress at the time of the copy.
 
         Raises:
             ValueError: ``buffer`` was not lent to the learner by ``SnapshotLent``.
@@ -605,7 +633,7 @@ class Protocol:
         return self._advance(now)
 
     def _lend(self) -> None:
-        """Lends one more buffer to the learner."""
+        """Takes a free buffer, and lends it to the learner for the next copy of its parameters."""
         buffer = self._pool.take()
         if buffer is None:
             raise ValueError("no buffer is left for the learner's next snapshot")
@@ -613,20 +641,23 @@ class Protocol:
         self._node.out.learner(SnapshotLent(buffer=buffer))
 
     def on_waiting(self, waiting: bool, now: float) -> list[Action]:
-        """Records whether the learner waits for new parameters, which makes offers urgent."""
+        """Records whether the learner waits for a peer's parameters; if so, averages at once."""
         self._node.learner_waits = waiting
         self._begin_event(now)
         return self._advance(now)
 
     def on_round(self, current: m.Round, now: float) -> list[Action]:
-        """Records the learner's changed round, and sends it to the neighbours at once."""
+        """Records the learner's changed round, and sends it to the neighbours at once.
+
+        In a round, neighbours make their optimiser steps at the same time.
+        """
         self._node.round = current
         self._node.announce = True
         self._begin_event(now)
         return self._advance(now)
 
     def on_decided(self, decision: m.Decision, now: float) -> list[Action]:
-        """Records a decision of this node's callbacks, which the next heartbeats then spread."""
+        """Records environment arguments set by this node's callbacks, for heartbeats to spread."""
         self._known.decide(decision)
         self._begin_event(now)
         return self._advance(now)
@@ -661,13 +692,18 @@ class Protocol:
         return self._advance(now)
 
     def on_state_captured(self, captured: StateCaptured, now: float) -> list[Action]:
-        """Handles the learner's answer to ``CaptureState``: the state parts hold its state."""
+        """Serves the parameters and optimiser state that the learner has copied for joining nodes.
+
+        If this node was waiting for that copy to start the run, the run starts.
+        """
         if self._begin_event(now) and self._donor.on_captured(captured, now):
             self._startup.captured(captured.version, now)
         return self._advance(now)
 
     def on_adopted(self, now: float) -> list[Action]:
-        """Continues after the learner has installed the state that ``AdoptState`` gave it.
+        """Enters RUNNING after the learner has installed a peer's parameters and optimiser state.
+
+        This node can then pass that state on to other nodes that join.
 
         The call has no effect if the learner has finished in the meantime.
         """
@@ -715,5 +751,6 @@ def _should_log(count: int) -> bool:
 
 
 def _check_size(topology: Topology, hosts: HostList) -> None:
+    """Raises ValueError if the topology and hosts.txt have different numbers of nodes."""
     if topology.size != len(hosts):
         raise ValueError(f"the topology is for {topology.size} nodes, hosts.txt has {len(hosts)}")

@@ -31,12 +31,17 @@ def joining_limit_s(rollout_s: float, num_steps: int) -> float:
     """Returns how long a node waits after its rollout for its neighbours to join the round.
 
     They need up to one environment step to end their rollouts.
+
+    In a round, neighbours make their optimiser steps at the same time. ``rollout_s`` is the
+    duration of a rollout of ``num_steps`` steps.
     """
     return rollout_s * max(LATE_SHARE, 1.0 / num_steps)
 
 
 class Rounds:
-    """The rounds of one node, and those of its neighbours. Times are monotonic seconds.
+    """Tracks the rounds in which a node and its neighbours make optimiser steps together.
+
+    Times are monotonic seconds.
 
     Attributes:
         current: The newest round of this node.
@@ -64,6 +69,8 @@ class Rounds:
         """Returns whether this node should end its rollout and learn.
 
         It should if a neighbour has begun a round, or if the nodes have a whole batch together.
+
+        In both cases, it must have collected at least ``JOINING_PARTS`` eighths of its share.
         """
         if self.current.collected < JOINING_PARTS:
             return False
@@ -71,7 +78,7 @@ class Rounds:
         return bool(self._newer_rounds()) or sum(parts) >= SHARE_PARTS * len(parts)
 
     def patience_s(self, now: float) -> float:
-        """Returns how long this node may wait with a full rollout for a round that isn't due.
+        """Returns how long this node may wait with a full rollout for its neighbours' steps.
 
         That is the time by which neighbours have begun their rollouts later than this node, and at
         most the duration of the last round.
@@ -80,7 +87,7 @@ class Rounds:
         return max(0.0, min(partners_ended - self._ended, self._ended - self._began))
 
     def begin(self, now: float) -> None:
-        """Joins the round that neighbours have begun, or begins the next one."""
+        """Joins the round of optimiser steps that neighbours have begun, or begins the next."""
         newest = max(state.number for state in (self.current, *self._peers.values()))
         self.current = Round(
             max(self._newer_rounds(), default=min(newest + 1, COUNT_MAX)), learning=True
@@ -112,7 +119,7 @@ class Rounds:
         return [rank for rank, state in behind.items() if state.collected >= JOINING_PARTS]
 
     def partners(self) -> list[int]:
-        """Returns the ranks of the neighbours that learn in this node's newest round."""
+        """Returns the ranks of neighbours that now make optimiser steps in this node's round."""
         return [
             rank
             for rank, state in self._peers.items()

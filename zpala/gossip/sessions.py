@@ -40,7 +40,10 @@ GRAPH = "topology graph"
 
 
 class Sessions:
-    """Gives sessions to peers, and asks them for one.
+    """Runs the HELLO handshake with peers, in both directions.
+
+    A session is the number that a node gives to a peer whose key and settings it has accepted. The
+    peer's later messages carry it.
 
     Args:
         node: The state of this node.
@@ -80,11 +83,12 @@ class Sessions:
     # ---- dialling --------------------------------------------------------------------------------
 
     def start(self, now: float) -> None:
+        """Connects to every neighbour and sends it a HELLO."""
         for member in self._members:
             self._connect(member, now)
 
     def _connect(self, member: Member, now: float) -> None:
-        """Connects to ``member`` and asks for a session."""
+        """Opens a connection to ``member`` and sends it a HELLO."""
         self._node.out.append(Dial(member.rank))
         member.dialled_at = now
         member.hello_wait_s = 0.0
@@ -101,6 +105,7 @@ class Sessions:
         member.hello_at = now + HELLO_FIRST_S
 
     def on_timer(self, now: float) -> None:
+        """Repeats HELLO, when due, to every peer that has neither accepted this node nor left."""
         for member in self._members:
             if (
                 not member.session_out
@@ -119,7 +124,10 @@ class Sessions:
         return min((member.hello_at for member in asking), default=math.inf)
 
     def _send_hello(self, member: Member, now: float) -> None:
-        """Asks for a session, unless this has just been done."""
+        """Asks the peer to accept this node, and schedules the next attempt with a back-off.
+
+        If a HELLO has just been sent, this one is only scheduled.
+        """
         if now < member.hello_sent_at + HELLO_INTERVAL_MIN_S:
             member.hello_at = member.hello_sent_at + HELLO_INTERVAL_MIN_S
             return
@@ -139,12 +147,12 @@ class Sessions:
         self._node.out.append(SendUp(member.rank, hello))
 
     def lost(self, member: Member, now: float) -> None:
-        """Forgets the session of a DEALER that is not connected, and schedules a new HELLO."""
+        """Forgets the outgoing session after sending to the peer failed; schedules a new HELLO."""
         member.session_out = 0
         member.hello_at = max(member.hello_at, now + HELLO_FIRST_S)
 
     def grow(self, before: HostList, graph: str, now: float) -> None:
-        """Updates the agreement and the connections after hosts.txt has changed.
+        """Updates the settings that HELLO compares, and the connections, for a changed hosts.txt.
 
         New neighbours must already be members. Peers with a session keep it, and get another HELLO,
         so that they learn of the longer list.
@@ -196,7 +204,11 @@ class Sessions:
         return None if rank is None else self._node.hosts[rank].name
 
     def on_hello(self, link: bytes, hello: Hello, key: str | None, now: float) -> Member | None:
-        """Answers a HELLO with a session or a rejection; returns the peer if it was accepted."""
+        """Accepts or rejects a peer that introduces itself; returns the peer if accepted.
+
+        It checks key, rank, restart number, settings and run. ``link`` is the routing id of the
+        connection, and ``key`` is the public key that authenticated it.
+        """
         if not self.speaks_for(key, hello.rank):
             self._refuse_forgery(link, hello, key)
             return None
@@ -291,6 +303,7 @@ class Sessions:
             )
 
     def _warn_of_longer_list(self, hello: Hello) -> None:
+        """Warns once if the sender's hosts.txt has more nodes than this node's copy."""
         theirs = agreed_node_count(hello.agreement.get(HOSTS, ""))
         mine = len(self._node.hosts)
         if theirs > mine:
@@ -327,7 +340,11 @@ class Sessions:
         self._warn_once(claimed_rank, f"key {sender_rank}", text)
 
     def _admit(self, member: Member, incarnation: int, now: float) -> None:
-        """Accepts a process of ``member``. Messages of its older processes are then ignored."""
+        """Resets the peer's record if its restart number ``incarnation`` is higher than known.
+
+        A restart is reported to the ``renewed`` callback. Messages of older processes are then
+        ignored.
+        """
         if incarnation > member.incarnation:
             if member.incarnation:
                 self._counters["renewed"] += 1
@@ -335,6 +352,7 @@ class Sessions:
             self._members.reset_process(member, incarnation, now)
 
     def _has_live_peers(self) -> bool:
+        """Returns whether any live peer is connected in both directions."""
         return any(member.live and member.established for member in self._members)
 
     def _first_difference(self, theirs: Mapping[str, str]) -> tuple[str, str, str] | None:
@@ -372,6 +390,12 @@ class Sessions:
         fatal: bool,
         known: int = 0,
     ) -> None:
+        """Sends REJECT with the reason ``code`` on the incoming connection ``link``.
+
+        ``field`` names the value that differs: ``mine`` on this node, ``yours`` on the peer.
+        ``fatal`` says that asking again soon is pointless. ``known`` is the newest known restart
+        number of the peer's rank.
+        """
         self._counters["rejects_sent"] += 1
         version = self._node.condition().version
         reject = Reject(
@@ -388,7 +412,10 @@ class Sessions:
     # ---- answers to HELLO ------------------------------------------------------------------------
 
     def on_welcome(self, member: Member, welcome: Welcome, now: float) -> bool:
-        """Starts the session that a peer has given; returns False if the answer can't be used."""
+        """Stores the session number with which a peer has accepted this node's HELLO.
+
+        Returns False if the reply comes from another rank, or from an outdated process.
+        """
         if welcome.rank != member.rank:
             text = (
                 f"{self._label(member.rank)} answers as rank {welcome.rank} ({welcome.node}); use "
@@ -498,6 +525,10 @@ class Sessions:
                 self._send_hello(other, now)
 
     def _report_disagreement(self, member: Member, field: str, mine: str, theirs: str) -> None:
+        """Reports a setting that differs from the peer's.
+
+        The node fails if it has not learned in this run yet; otherwise it warns once.
+        """
         peer = (
             f"{self._label(member.rank)}, line {self._node.hosts[member.rank].source_line} of "
             "hosts.txt,"
@@ -551,6 +582,7 @@ class Sessions:
             self._node.fail(ExitCode.NETWORK, text)
 
     def _label(self, rank: int) -> str:
+        """Returns the name and address of a node, for log and error messages."""
         return self._node.hosts[rank].label
 
     def _fail_or_warn(self, member: Member, topic: str, text: str, exit_code: int) -> None:
@@ -561,6 +593,7 @@ class Sessions:
             self._node.fail(exit_code, text)
 
     def _warn_once(self, rank: int, topic: str, text: str) -> None:
+        """Logs a warning once per rank and topic, for at most ``WARNINGS_MAX`` topics per rank."""
         if (rank, topic) in self._warned:
             return
         topics = [logged_topic for logged_rank, logged_topic in self._warned if logged_rank == rank]

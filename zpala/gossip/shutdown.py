@@ -51,6 +51,7 @@ class Shutdown:
         return self._stop_at < math.inf
 
     def deadline(self) -> float:
+        """Returns when the final averaging or the time to leave runs out; inf if neither began."""
         return min(self._stop_at, self._drain_until)
 
     def check_finish(self, now: float) -> None:
@@ -103,7 +104,9 @@ class Shutdown:
             self._drain_until = math.inf
 
     def check_drained(self, now: float) -> None:
-        """Reports that this node is close to its neighbours, and leaves when all nodes are.
+        """Advances the final averaging, and leaves when all nodes agree or its time is up.
+
+        The node is DRAINED while its parameters are close to those of all neighbours.
 
         If it left earlier, a neighbour could still move away while it averages with others.
         """
@@ -151,7 +154,7 @@ class Shutdown:
             self.leave(self._stop_reason, now)
 
     def leave(self, reason: str, now: float) -> None:
-        """Sends LEAVE to all peers and ``Drained`` to the learner."""
+        """Aborts any exchange, and tells all peers and the learner that this node leaves."""
         self._exchanges.leave(now)
         self._node.enter(Phase.LEAVING, now)
         self._node.announce = False

@@ -100,6 +100,8 @@ class Shadow:
     While that buffer has other holders, the pool must keep one buffer free: the shadow moves to it,
     or the learner gets it for the next snapshot. So callers of ``freeze`` check ``moves``.
 
+    A delta is the change to the parameters that results from averaging with a peer.
+
     Attributes:
         version: The number of updates in the last published snapshot.
         ready: Whether there is something to freeze. It is False before the first snapshot, and
@@ -122,20 +124,21 @@ class Shadow:
 
     @property
     def queued(self) -> int:
-        """The number of deltas that the last published snapshot doesn't contain."""
+        """The number of averaging results that the learner's last published parameters lack."""
         return len(self._deltas)
 
     @property
     def full(self) -> bool:
+        """Whether the learner has so many averaging results to apply that no exchange may start."""
         return len(self._deltas) >= MAX_QUEUED
 
     @property
     def moves(self) -> bool:
-        """Whether ``freeze`` would take a free buffer."""
+        """Whether ``freeze`` would need a free buffer, because it must change a shared one."""
         return self.ready and self._missing > 0 and not self._pool.is_exclusive(self._buffer)
 
     def publish(self, buffer: int, version: int, applied_through: int) -> None:
-        """Replaces the last snapshot with a new one.
+        """Replaces the last copy of the learner's parameters (the snapshot) with a new one.
 
         Args:
             buffer: The pool buffer with the snapshot. It passes from the caller to the shadow.
@@ -162,11 +165,11 @@ class Shadow:
         self.revision += 1
 
     def retire(self) -> None:
-        """Prevents freezing until the next snapshot, as the learner has replaced its parameters."""
+        """Marks the held parameters as unusable for averaging, until the learner publishes anew."""
         self.ready = False
 
     def queue(self, buffer: int) -> int:
-        """Takes over the pool buffer of a new delta, and returns the delta's sequence number."""
+        """Takes over the buffer of a new averaging result, and returns its sequence number."""
         self.sequence += 1
         self._deltas.append(buffer)
         self._missing += 1
@@ -174,7 +177,7 @@ class Shadow:
         return self.sequence
 
     def freeze(self) -> int:
-        """Adds the missing deltas to the shadow, and returns the index of its buffer.
+        """Adds pending averaging results to the held parameters; returns their buffer's index.
 
         The caller becomes a holder, so the buffer is read-only until the caller releases it.
         """
@@ -200,7 +203,10 @@ class Shadow:
 
 
 class Squares(NamedTuple):
-    """The squared norms of one exchange. They are inf or nan if an element is not finite."""
+    """The squared norms of a peer's parameters, and of their difference from this node's.
+
+    They are inf or nan if an element is not finite.
+    """
 
     norm: float  # ||peer||^2
     distance: float  # ||peer - own||^2
@@ -296,6 +302,7 @@ def refusal(own_square_norm: float, peer_square_norm: float, distance: float) ->
 
 
 def _block_square_norm(block: Vector) -> float:
+    """Returns the squared Euclidean norm, computed in rows too short for BLAS to use threads."""
     if len(block) < ROW_ELEMENTS:
         return float(np.vecdot(block, block))
     rows_end = len(block) - len(block) % ROW_ELEMENTS
@@ -323,7 +330,7 @@ class Snapshot(NamedTuple):
 
 
 class Snapshots:
-    """Freezes this node's parameters, and compares them with a peer's in the same layout."""
+    """Takes read-only copies of this node's parameters, and compares them with a peer's."""
 
     def __init__(self, schema: Schema, pool: BufferPool, shadow: Shadow) -> None:
         self._nbytes = schema.nbytes
@@ -335,7 +342,10 @@ class Snapshots:
         self._last: tuple[int, Snapshot] | None = None
 
     def freeze(self) -> Snapshot:
-        """Returns a snapshot of the current shadow. The caller must release its buffer."""
+        """Returns this node's parameters, pending averaging included, with checksum and norm.
+
+        The caller must release the snapshot's buffer, which is read-only until then.
+        """
         buffer = self._shadow.freeze()
         if self._last is None or self._last[0] != self._shadow.revision:
             vector = self._pool[buffer]

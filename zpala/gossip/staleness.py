@@ -51,7 +51,9 @@ EXCHANGE_SHARE = 0.05
 
 
 def affordable_staleness(steps: int, working_s: float, exchange_s: float) -> int:
-    """Returns the lowest limit at which exchanges take at most ``EXCHANGE_SHARE`` of a round.
+    """Returns the fewest optimiser steps between exchanges that keep averaging cheap.
+
+    Exchanges then take at most ``EXCHANGE_SHARE`` of a round, which is one rollout and its update.
 
     The limit counts optimiser steps, and is at least ``ROUND_STEPS_MIN``.
 
@@ -90,13 +92,16 @@ class StalenessLimit:
         self._asked_at = 0.0
 
     def set_eligible(self, eligible: Iterable[int]) -> None:
-        """Sets the ranks that this node may wait for."""
+        """Sets the ranks that the learner may wait for, and forgets the versions of all others."""
         self._eligible = frozenset(eligible)
         for rank in self._applied_versions.keys() - self._eligible:
             del self._applied_versions[rank]
 
     def record_delta(self, rank: int, peer_version: int, updates: int) -> bool:
-        """Records that the learner has applied a delta from ``rank`` after ``updates`` updates.
+        """Records that the learner has averaged with ``rank`` after ``updates`` own updates.
+
+        ``peer_version`` counts the updates in the peer's parameters. A newer one resets the
+        staleness.
 
         Returns:
             Whether the delta came from newer parameters than the last one of that peer.
@@ -108,11 +113,11 @@ class StalenessLimit:
         return True
 
     def staleness(self, updates: int) -> int:
-        """Returns the number of updates since the learner last got new parameters."""
+        """Returns how many of the learner's ``updates`` came after a peer's last new parameters."""
         return updates - self._fresh_at_update
 
     def ask(self, updates: int, now: float) -> float | None:
-        """Starts, continues or ends a wait before the next update.
+        """Starts, continues or ends a wait for a peer's new parameters before the next update.
 
         Args:
             updates: The number of updates so far.

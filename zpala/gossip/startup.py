@@ -56,6 +56,8 @@ def leads(rank: int, version: int, seen: Sequence[LiveNode]) -> bool:
     """Returns whether the node with ``rank`` and ``version`` should start the run.
 
     It should if all others wait and it has the highest version. In a tie, the lowest rank wins.
+
+    ``version`` is the number of updates in its model, and ``seen`` holds the other live nodes.
     """
     return all(
         node.phase == Phase.WAITING and (-version, rank) < (-node.version, node.rank)
@@ -124,6 +126,10 @@ class Startup:
     # ---- waiting ---------------------------------------------------------------------------------
 
     def _look_for_run(self, now: float) -> None:
+        """Joins a run of other nodes, or starts one if enough nodes wait and this one leads.
+
+        A node that resumes a checkpoint fails if the others are in a different run.
+        """
         node = self._node
         seen = self._live_nodes(now)
         run_id = run_to_join(seen)
@@ -168,7 +174,11 @@ class Startup:
         return neighbours + others
 
     def _has_enough_nodes(self, connected: int, now: float) -> bool:
-        """Returns whether the run can start with ``connected`` nodes, this one included."""
+        """Returns whether the run can start with ``connected`` nodes, this one included.
+
+        It can if all nodes are connected. After a short search for a running cluster, ``wait_for``
+        nodes are enough, and after ``start_timeout_s`` any number is.
+        """
         node = self._node
         if connected >= len(node.hosts):
             return True
@@ -180,7 +190,10 @@ class Startup:
         return now >= node.since + self._settings.start_timeout_s
 
     def captured(self, version: int, now: float) -> None:
-        """Starts the run if this node was waiting for its learner to copy the initial state."""
+        """Starts the run if this node was waiting for its learner to copy the initial state.
+
+        ``version`` counts the updates in that copy. A node that is joining again discards the copy.
+        """
         if self._node.rejoining:
             self._donor.withdraw()  # The state was requested before this node began to join again.
         elif self._node.phase is Phase.WAITING:
@@ -189,6 +202,7 @@ class Startup:
             self._start_learning(now)
 
     def _start_learning(self, now: float) -> None:
+        """Enters the phase RUNNING, and tells the learner to start."""
         self._node.changed = True
         self._node.enter(Phase.RUNNING, now)
         self._node.out.learner(Start())
@@ -196,7 +210,7 @@ class Startup:
     # ---- joining ---------------------------------------------------------------------------------
 
     def _join(self, now: float) -> None:
-        """Continues to copy a state, or goes back to WAITING if no node of the run is live."""
+        """Continues to copy a peer's model, or goes back to WAITING if no peer can send one."""
         node = self._node
         if donors := self._donors():
             self._joiner.on_timer(donors, now)
@@ -240,7 +254,7 @@ class Startup:
             )
 
     def _donors(self) -> list[Member]:
-        """Returns the peers whose state this node can copy."""
+        """Returns the connected peers in this run that can send parameters and optimiser state."""
         run_id = self._node.run_id
         same_run = [
             member
@@ -250,7 +264,10 @@ class Startup:
         return [member for member in same_run if member.live and member.established]
 
     def adopted(self, version: int, now: float) -> None:
-        """Enters the phase RUNNING, after the learner has installed the state of another node."""
+        """Enters the phase RUNNING, after the learner has installed the state of another node.
+
+        ``version`` is the number of updates in the installed parameters.
+        """
         self._notice_predecessor()
         if self._node.halted:
             return
@@ -265,7 +282,7 @@ class Startup:
     # ---- joining again ---------------------------------------------------------------------------
 
     def rejoin(self, source: Member | None, now: float) -> None:
-        """Begins to replace the state of this running node with that of ``source``.
+        """Begins to replace this running node's parameters and optimiser state with ``source``'s.
 
         If ``source`` is None, any node of the run will do.
         """
@@ -302,6 +319,10 @@ class Startup:
         return True
 
     def _join_again(self, now: float) -> None:
+        """Continues to copy a peer's model into this running node, or gives up and keeps its own.
+
+        It gives up after ``REJOIN_FAILURES`` failed transfers, or if no suitable peer is connected.
+        """
         donors = [donor for donor in self._donors() if self._source in (None, donor)]
         failures = self._node.counters["adoption_failures"] - self._failures_before
         if failures < REJOIN_FAILURES and donors:
@@ -317,12 +338,13 @@ class Startup:
             self.stay(now)
 
     def stay(self, now: float) -> None:
-        """Cancels ``rejoin``, so that this node is RUNNING again with its own state."""
+        """Cancels copying a peer's model, if in progress, so that this node keeps its own."""
         if self._node.rejoining:
             self._joiner.cancel()
             self._end_rejoin(now)
 
     def _end_rejoin(self, now: float) -> None:
+        """Returns to the phase RUNNING, whether or not a peer's model was copied."""
         self._source = None
         self._node.rejoining = False
         self._node.changed = True

@@ -31,6 +31,8 @@ PAUSE_S = 0.4  # The pause after a failed transfer.
 
 
 class _Stage(Enum):
+    """Progress of a node that copies a peer's parameters and optimiser state."""
+
     IDLE = auto()
     SEARCHING = auto()  # The joiner has no donor yet.
     FETCHING = auto()  # The joiner waits for a part of the state.
@@ -38,7 +40,7 @@ class _Stage(Enum):
 
 
 class Joiner:
-    """Copies one state from one donor, and tries the next donor when that fails."""
+    """Copies the parameters and optimiser state of one peer (the donor), or else of the next."""
 
     def __init__(self, node: NodeState, parts: Mapping[str, Vector]) -> None:
         self._node = node
@@ -59,13 +61,15 @@ class Joiner:
 
     @property
     def installing(self) -> bool:
+        """Whether the whole state has arrived, and the learner is loading it into its model."""
         return self._stage is _Stage.INSTALLING
 
     def begin(self) -> None:
-        """Starts a new transfer; ``on_timer`` chooses the donor."""
+        """Starts to copy a peer's parameters and optimiser state; ``on_timer`` chooses the peer."""
         self._reset_to(_Stage.SEARCHING)
 
     def cancel(self) -> None:
+        """Abandons the transfer, without telling the sending peer."""
         self._reset_to(_Stage.IDLE)
 
     def finish(self) -> StateData:
@@ -76,10 +80,14 @@ class Joiner:
         return self._adopted
 
     def deadline(self) -> float:
+        """Returns when the request for the current vector times out; inf without a request."""
         return self._give_up_at
 
     def on_timer(self, donors: Collection[Member], now: float) -> None:
-        """Chooses one of ``donors``, repeats a lost request, or gives up on the current donor."""
+        """Chooses one of ``donors``, repeats a lost request, or gives up on the current donor.
+
+        ``donors`` are the peers that can send their parameters and optimiser state.
+        """
         donor = self._donor
         if donor is not None and self._stage is _Stage.FETCHING:
             if now >= self._give_up_at or self._is_gone(donor, donors):
@@ -94,7 +102,7 @@ class Joiner:
             self._choose(donors, now)
 
     def _is_gone(self, donor: Member, donors: Collection[Member]) -> bool:
-        """Returns whether the donor has died or left.
+        """Returns whether the sending peer has restarted, died, left, or dropped out of ``donors``.
 
         A mere reset of the connection doesn't count: the missing part is then requested again.
         """
@@ -105,6 +113,7 @@ class Joiner:
         )
 
     def _choose(self, donors: Collection[Member], now: float) -> None:
+        """Picks a random peer, if possible not the last that failed, and asks for its state."""
         others = [member for member in donors if member.rank != self._failed_rank]
         candidates = sorted(others or donors, key=lambda member: member.rank)
         donor = self._node.rng.choice(candidates)
@@ -116,16 +125,19 @@ class Joiner:
         self._ask_next(donor, now)
 
     def _ask_next(self, donor: Member, now: float) -> None:
+        """Requests the next vector of the peer's state, and restarts the timeout."""
         self._give_up_at = now + 2 * self._settings.exchange_timeout_s
         self._ask(donor)
 
     def _ask(self, donor: Member) -> None:
+        """Requests the awaited vector of the peer's state, without restarting the timeout."""
         self._request_session = donor.session_out
         self._node.send(
             donor, StateRequest(session=donor.session_out, state_id=self._state_id, part=self._part)
         )
 
     def _fail(self, reason: str, now: float) -> None:
+        """Logs a failed transfer, and prepares to try another peer after a short pause."""
         self._node.counters["adoption_failures"] += 1
         if self._donor is not None:
             self._failed_rank = self._donor.rank
@@ -136,6 +148,7 @@ class Joiner:
         self._reset_to(_Stage.SEARCHING)
 
     def _reset_to(self, stage: _Stage) -> None:
+        """Switches to ``stage``, and forgets the sending peer and the timeout."""
         self._stage = stage
         self._donor = None
         self._give_up_at = math.inf
@@ -143,7 +156,9 @@ class Joiner:
     def on_data(
         self, member: Member, message: StateData, payload: memoryview | None, now: float
     ) -> None:
-        """Checks and stores the part in ``payload``, and asks for the next one.
+        """Checks and stores one vector of a peer's parameters or optimiser state.
+
+        It then asks for the next vector.
 
         After the last part, the learner gets ``AdoptState``.
         """
@@ -182,7 +197,7 @@ class Joiner:
 
 
 class Donor:
-    """Sends this node's state to any number of joiners."""
+    """Sends this node's parameters and optimiser state to any number of nodes that join."""
 
     def __init__(
         self,
@@ -203,10 +218,11 @@ class Donor:
         self._transfers: dict[tuple[int, int], float] = {}
 
     def array(self, part: int) -> Vector:
+        """Returns one vector of the copied state: 0 is the parameters, the rest the optimiser's."""
         return self._arrays[part]
 
     def on_request(self, member: Member, request: StateRequest, now: float) -> None:
-        """Sends the requested part of the state.
+        """Sends a joining peer the requested vector of the parameters or optimiser state.
 
         If that state has been replaced, this sends the first part of the current or of a new state.
         """
@@ -236,20 +252,20 @@ class Donor:
                 self.capture()
 
     def withdraw(self) -> None:
-        """Stops all transfers, because this node's state is about to be replaced."""
+        """Stops sending this node's state to joining peers, because it is about to be replaced."""
         self._held = None
         self._waiting.clear()
         self._transfers.clear()
 
     def capture(self) -> None:
-        """Asks the learner for its state."""
+        """Asks the learner for a new copy of its parameters and optimiser state; drops the old."""
         self.capturing = True
         self._held = None
         self._state_id += 1
         self._node.out.learner(CaptureState(state_id=self._state_id))
 
     def on_captured(self, captured: StateCaptured, now: float) -> bool:
-        """Starts to serve a captured state; returns False if it is not the one asked for."""
+        """Starts to serve the learner's copy of its state; returns False if it wasn't asked for."""
         if not self.capturing or captured.state_id != self._state_id:
             return False
         self.capturing = False
@@ -257,7 +273,7 @@ class Donor:
         return True
 
     def hold(self, state: StateCaptured, now: float) -> None:
-        """Records that the state parts hold ``state``, and sends it to the waiting peers."""
+        """Records that the transfer arrays hold ``state``, and starts sending to waiting peers."""
         self._state_id += 1
         self._held = state
         self._held_since = now
@@ -268,6 +284,7 @@ class Donor:
             self._send(member, 0, now)
 
     def _send(self, member: Member, part: int, now: float) -> None:
+        """Sends vector ``part`` of the copied state to a joining peer, and tracks the transfer."""
         held = self._held
         if held is None or member.link is None or part >= len(self._arrays):
             return

@@ -57,7 +57,10 @@ class StepFactor:
         self._square_distance = 0.0
 
     def updated(self, live: int) -> None:
-        """Recomputes ``value`` before an update, with ``live`` nodes including this one."""
+        """Counts an update, and recomputes the learning rate's factor for ``live`` nodes.
+
+        Call it before the update. ``live`` includes this node.
+        """
         self._updates += 1
         self.nodes += SMOOTHING * (live - self.nodes)
         if abs(live - self.nodes) < 0.01:
@@ -65,7 +68,7 @@ class StepFactor:
         self.value = 1.0 / math.sqrt(1.0 - self._independence * (1.0 - 1.0 / self.nodes))
 
     def exchanged(self, live: int, square_distance: float, square_moved: float) -> None:
-        """Updates the estimate of the steps' correlation, after the learner has applied a delta.
+        """Updates the estimated correlation of the nodes' steps, after averaging with a peer.
 
         Args:
             live: The number of live nodes, this one included; at least 2.

@@ -85,7 +85,7 @@ class Gatekeeper:
         self._zap.close(linger=0)
 
     def _answer(self, request: list[bytes]) -> None:
-        """Answers one authentication request.
+        """Accepts or denies one ZeroMQ authentication request, by whether its key is allowed.
 
         Its frames are: link, "", version, request id, domain, address, identity, mechanism and
         public key.

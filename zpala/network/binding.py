@@ -149,6 +149,10 @@ def claim_rank(
 
 
 def _named(hosts: HostList, name: str, machine: Machine) -> tuple[Host, str]:
+    """Returns the node with this name or host:port, and the address to listen on.
+
+    Raises ConfigError if hosts.txt has no such node.
+    """
     for host in hosts:
         if name in (host.name, host.host_port):
             return host, _listening_address(host, machine.own_addresses(hosts)[host], machine)
@@ -297,10 +301,12 @@ def _is_own_name(host: str, hostname: str) -> bool:
 
 
 def _is_loopback(address: str) -> bool:
+    """Returns whether ``address`` is a numeric loopback address; "localhost" is not."""
     return is_numeric(address) and ipaddress.ip_address(address).is_loopback
 
 
 def _listed(hosts: Iterable[Host]) -> str:
+    """Joins the first eight nodes' names and addresses into one string, for an error message."""
     lines = [host.line for host in hosts]
     more = f" and {len(lines) - 8} more" if len(lines) > 8 else ""
     return ", ".join(lines[:8]) + more

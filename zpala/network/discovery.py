@@ -27,7 +27,7 @@ _log = logging.getLogger(__name__)
 
 
 def is_file(peers: Path) -> bool:
-    """Returns whether ``peers`` names a file, which may change during a run."""
+    """Returns whether ``--peers`` names a file, not ``dns:`` or ``slurm:``. It may not exist."""
     return not str(peers).startswith((DNS, SLURM))
 
 
@@ -60,7 +60,7 @@ def hosts_at_start(
     limit_s: float,
     environ: Mapping[str, str] = os.environ,
 ) -> tuple[str, HostList]:
-    """Returns the result of ``read_hosts`` for a node that is starting.
+    """Returns the text and the nodes of the hosts.txt that ``peers`` names, for a starting node.
 
     With ``dns:NAME:PORT``, it first waits until the name has ``wait_for`` addresses. The DNS server
     learns of the nodes one after the other, and nodes with different lists would not find each
@@ -130,6 +130,7 @@ def hosts_from_dns(peers: str) -> str:
 
 
 def _name_and_port(peers: str) -> tuple[str, int]:
+    """Splits ``dns:NAME:PORT`` into name and port; raises ConfigError if it is invalid."""
     name, _, port = peers.removeprefix(DNS).rpartition(":")
     if not name or not port.isdecimal() or not 1 <= int(port) <= 65_535:
         raise ConfigError(f"--peers {peers}: write dns:NAME:PORT, with a port from 1 to 65535.")
@@ -201,7 +202,7 @@ def hosts_from_slurm(peers: str, environ: Mapping[str, str]) -> str:
 
 
 def _first_port(peers: str, environ: Mapping[str, str]) -> int:
-    """Returns the port of the first task of every machine."""
+    """Returns the port of each machine's first Slurm task: from ``slurm:PORT``, or the job's id."""
     given_port = peers.removeprefix(SLURM)
     if given_port:
         return int(given_port)

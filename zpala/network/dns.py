@@ -28,6 +28,7 @@ def look_up(host: str) -> Future[tuple[str, ...]]:
     future: Future[tuple[str, ...]] = Future()
 
     def run() -> None:
+        """Resolves the host, and stores its addresses or the error in the future."""
         try:
             future.set_result(addresses_of(host))
         except (OSError, UnicodeError) as error:  # UnicodeError: a label too long for IDNA
@@ -64,7 +65,7 @@ def look_up_all(hosts: Iterable[str], limit_s: float = START_LIMIT_S) -> dict[st
 
 
 def addresses_of(host: str) -> tuple[str, ...]:
-    """Resolves ``host`` in this thread.
+    """Returns the numeric addresses of ``host``, and blocks while it is resolved.
 
     IPv4 comes first, because a node on "localhost" listens on the first address.
     """

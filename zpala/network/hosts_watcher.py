@@ -81,7 +81,7 @@ class HostsFile:
         return change
 
     def _stamps(self) -> list[_Stamp | None]:
-        """Returns the stamps of hosts.txt and the topology file, which may change together."""
+        """Returns the modification time, size and inode of hosts.txt and of the topology file."""
         return [_stamp(self._path), _stamp(Path(self._topology.source))]
 
     def _parse(self) -> HostsChange | None:
@@ -112,6 +112,7 @@ class HostsFile:
         return HostsChange(hosts, load_topology(self._topology.source, len(hosts)))
 
     def _log_changes(self, hosts: HostList) -> None:
+        """Logs the nodes that ``hosts`` adds to the current list, and the changed addresses."""
         before = len(self._hosts)
         if len(hosts) > before:
             names = [host.name for host in hosts.hosts[before : before + NAMES_SHOWN]]

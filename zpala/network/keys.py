@@ -182,6 +182,10 @@ def read_key(path: Path) -> SecretKey:
 
 
 def _check_owner(path: Path, status: os.stat_result) -> None:
+    """Raises SecurityError unless the key is a regular file that only this user can access.
+
+    A file of root that its group can read is accepted, too, as Kubernetes mounts Secrets so.
+    """
     if not stat.S_ISREG(status.st_mode):
         raise SecurityError(
             f"{path}: not a regular file. Name a file that 'zpala keys new' created."

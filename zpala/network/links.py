@@ -90,7 +90,7 @@ class Links:
         self._links: dict[int, _Link] = {}
 
     def dial(self, rank: int) -> None:
-        """Connects to ``rank``, unless that has been done."""
+        """Starts to connect to the peer ``rank`` in the background, unless that has been done."""
         if rank not in self._links:
             self._links[rank] = _Link(look_up(self.hosts[rank].address))
             self._connect(rank, self._links[rank])
@@ -128,7 +128,7 @@ class Links:
         return [(rank, route.dealer) for rank, link in self._links.items() for route in link.routes]
 
     def maintain(self, ready: Mapping[object, int], now: float) -> bool:
-        """Continues connecting, and replaces failed connections.
+        """Continues connecting to peers, logs failed handshakes, and replaces failed connections.
 
         Args:
             ready: The readable sockets, as the poller has returned them.
@@ -190,7 +190,7 @@ class Links:
             link.routes.append(_Route(dealer, monitor))
 
     def _disconnect(self, link: _Link, keep: _Route | None = None) -> None:
-        """Closes all routes of ``link`` except ``keep``."""
+        """Closes the sockets to all addresses of one peer, except those of ``keep``."""
         for route in [route for route in link.routes if route is not keep]:
             link.routes.remove(route)
             self._poller.unregister(route.dealer)
@@ -200,10 +200,15 @@ class Links:
             route.dealer.close(linger=sockets.LEAVE_LINGER_MS)
 
     def _send_hello(self, link: _Link) -> None:
+        """Tries to send the stored HELLO, if there is one, and forgets it once it is sent."""
         if link.hello is not None and self._transmit(link, link.hello):
             link.hello = None
 
     def _transmit(self, link: _Link, frame: bytes) -> bool:
+        """Sends a frame over the first of a peer's addresses that works; returns whether one did.
+
+        On success, it closes the sockets to the other addresses and resets the failure counts.
+        """
         for route in link.routes:
             if sockets.try_to_send(route.dealer, [frame]):
                 self._disconnect(link, keep=route)
@@ -214,7 +219,10 @@ class Links:
         return False
 
     def _note_failure(self, link: _Link, peer: str, event: int, value: int) -> None:
-        """Logs why a handshake with ``peer`` failed."""
+        """Counts a failed handshake with ``peer`` (host:port), and logs the reason if it is known.
+
+        ``event`` and ``value`` come from ZeroMQ's socket monitor.
+        """
         self._rejections.handshakes_failed += 1
         if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH and self._own_key is not None:
             key = self._own_key.public

@@ -48,7 +48,7 @@ _log = logging.getLogger(__name__)
 
 
 class Proxy:
-    """The proxy thread of one node.
+    """The thread that owns a node's network sockets, and runs the gossip protocol on them.
 
     Args:
         protocol: The node's protocol. After ``start()``, only the proxy thread may use it and its
@@ -125,11 +125,13 @@ class Proxy:
         self._calls.append((self._on_hosts, (hosts, topology)))
 
     def _on_hosts(self, hosts: HostList, topology: Topology, now: float) -> list[events.Action]:
+        """Applies a changed hosts.txt to the allowed keys, the connections and the protocol."""
         self._gatekeeper.allowed = {host.key for host in hosts}
         self._links.hosts = hosts
         return self._protocol.on_hosts(hosts, topology, now)
 
     def _run(self, worker: Worker) -> None:
+        """Opens the sockets, handles events until stopped, leaves the run, and closes them."""
         encrypted = self._claim.key is not None
         with ExitStack() as stack:
             # One I/O thread moves 1 GB/s, but encrypts only 0.34 GB/s.
@@ -189,7 +191,7 @@ class Proxy:
                 self._router.recv_multipart(zmq.DONTWAIT, copy=False)
 
     def _turn(self, poller: zmq.Poller) -> None:
-        """Waits for messages, calls or timers, and handles them."""
+        """Runs the event loop once: waits for messages, calls or timers, and handles them."""
         protocol = self._protocol
         wait_s = min(protocol.deadline() - time.monotonic(), POLL_MAX_S)
         ready = dict(poller.poll(max(0, math.ceil(1000 * wait_s))))
@@ -212,6 +214,7 @@ class Proxy:
         self._perform(protocol.on_cost(time.thread_time() - cpu_start_s, time.monotonic()))
 
     def _read_router(self) -> None:
+        """Passes up to ``MESSAGES_PER_TURN`` pending requests and heartbeats to the protocol."""
         for _ in range(MESSAGES_PER_TURN):
             try:
                 routing_id, *frames = self._router.recv_multipart(zmq.DONTWAIT, copy=False)
@@ -281,6 +284,10 @@ class Proxy:
                     _log.log(_LEVELS[level], text)
 
     def _send_up(self, rank: int, message: m.UpMessage) -> Iterable[events.Action]:
+        """Sends a request or heartbeat to ``rank``; returns the protocol's actions if it is lost.
+
+        A HELLO is stored until there is a connection.
+        """
         now = time.monotonic()
         sent = self._links.send(rank, codec.encode(message), now, keep=isinstance(message, m.Hello))
         return () if sent else self._protocol.on_link_lost(None, rank, now)
@@ -288,6 +295,10 @@ class Proxy:
     def _send_down(
         self, link: bytes, message: m.DownMessage, payload: events.Payload | None
     ) -> Iterable[events.Action]:
+        """Sends a reply, and the array that ``payload`` names, on the incoming connection ``link``.
+
+        Returns the protocol's actions after the array is released or the connection is found lost.
+        """
         parts: list[Any] = [link, codec.encode(message)]
         if payload is not None:
             parts.append(self._protocol.payload_array(payload).data.cast("B"))

@@ -162,6 +162,11 @@ def _network_socket(
     monitor: str | None,
     options: dict[int, Any],
 ) -> Socket:
+    """Creates an unconnected ZeroMQ socket with zpala's common TCP options and ``options``.
+
+    A connection that can't transmit for ``dead_link_s`` seconds is closed. Failed handshakes are
+    reported at the address ``monitor``.
+    """
     new_socket = context.socket(socket_type)
     common_options = {
         zmq.LINGER: 0,
@@ -182,7 +187,7 @@ def _network_socket(
 
 
 def monitor_address() -> str:
-    """Returns a new address for the events of one socket."""
+    """Returns a new inproc address at which one socket can report its failed handshakes."""
     return f"inproc://monitor-{next(_monitor_ids)}"
 
 

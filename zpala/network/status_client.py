@@ -45,7 +45,7 @@ class NoAnswer(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """The answer of one node, or the reason why there is none.
+    """One node's reply to ``zpala status`` or ``zpala stop``, or the reason why there is none.
 
     Attributes:
         host: The node that was asked.
@@ -99,6 +99,11 @@ def _ask(
     *,
     stop: bytes | None,
 ) -> Answer:
+    """Asks one node for its status, trying its addresses in turn; returns that or the problem.
+
+    With ``stop`` (a run id, or empty for any run), the node is also told to stop. ``answer_s`` is
+    the timeout per address.
+    """
     if host.key is not None and key is None:
         advice = "no secret key of a line in hosts.txt; give --key, or run this on a node's machine"
         return Answer(host, problem=NoAnswer.NO_KEY, advice=advice)
@@ -133,7 +138,10 @@ def _ask_at(
     question: bytes,
     answer_s: float,
 ) -> Answer:
-    """Asks the node at one of its addresses."""
+    """Connects to one address of a node, sends ``question``, and returns the reply or problem.
+
+    ``question`` is an encoded QUERY or STOP, and ``answer_s`` is the timeout.
+    """
     endpoint = sockets.endpoint(address, host.port)
     monitor_address = sockets.monitor_address()
     dealer = sockets.dealer_socket(context, endpoint, 0, CONNECT_S, key, host.key, monitor_address)
@@ -156,7 +164,11 @@ def _converse(
     *,
     keyed: bool,
 ) -> Answer:
-    """Sends the question as soon as there is a connection, and waits for the answer."""
+    """Sends ``question`` once connected, and returns the node's status or why there is none.
+
+    It waits about ``answer_s`` seconds. ``monitor`` receives the failed handshakes of ``dealer``,
+    and ``keyed`` says whether this side uses a key.
+    """
     asked_at: float | None = None
     advice = "the node is starting or hangs, or another program has its port; read its log.txt"
     silence = Answer(host, problem=NoAnswer.SILENT, advice=advice)
@@ -209,6 +221,7 @@ def wait_until_closed(hosts: Sequence[Host], limit_s: float) -> list[bool]:
     deadline = time.monotonic() + limit_s
 
     def wait(host: Host) -> bool:
+        """Returns whether the host's port closes before the deadline; False if DNS fails."""
         try:
             addresses = look_up(host.address).result(LOOKUP_S)
         except (OSError, UnicodeError, TimeoutError):

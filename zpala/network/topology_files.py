@@ -72,6 +72,7 @@ def shipped_topologies() -> dict[str, Path]:
 
 
 def _find(name_or_path: str) -> Path:
+    """Returns the file of a built-in topology or of a user's path; else raises ConfigError."""
     shipped = shipped_topologies()
     if name_or_path in shipped:
         return shipped[name_or_path]
@@ -92,6 +93,7 @@ def _find(name_or_path: str) -> Path:
 
 
 def _load_function(path: Path) -> Callable[[int, int], Iterable[int]]:
+    """Executes a topology's Python file, and returns its ``neighbours`` function."""
     try:
         module = import_file(path)
     except (Exception, SystemExit) as error:  # any exception is an error in the file
@@ -112,6 +114,10 @@ def _load_function(path: Path) -> Callable[[int, int], Iterable[int]]:
 def _neighbours_of(
     path: Path, function: Callable[[int, int], Iterable[int]], index: int, size: int
 ) -> frozenset[int]:
+    """Returns the ranks from ``function(index, size)``, a topology file's ``neighbours``.
+
+    Raises ConfigError, which names ``path``, if the call fails or a rank is invalid.
+    """
     call = f"neighbours({index}, {size})"
     try:
         neighbours = frozenset(map(operator.index, function(index, size)))
@@ -130,6 +136,7 @@ def _neighbours_of(
 
 
 def _read_edges(path: Path, size: int) -> tuple[frozenset[int], ...]:
+    """Reads a file with two ranks per line; returns the neighbours of each of ``size`` nodes."""
     try:
         text = decode_text(path.read_bytes())
     except (OSError, UnicodeDecodeError) as error:
