@@ -160,7 +160,8 @@ class Gossip:
             first = error.errors()[0]
             setting = ".".join(map(str, first["loc"]))
             raise ConfigError(
-                f"Gossip(): {setting}: {first['msg']}. examples/settings.md lists the settings."
+                f"Gossip(): {setting}: {first['msg']}. "
+                "examples/docs/reference/settings.md lists the settings."
             ) from None
         if not isinstance(model, nn.Module):
             raise TypeError(
