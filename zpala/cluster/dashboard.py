@@ -70,7 +70,7 @@ HEADERS = {
 
 
 def serve(runs: Sequence[Path], *, peers: Path | None, key: Path | None, port: int) -> None:
-    """Serves the page until Ctrl-C.
+    """Serves the dashboard's web page on 127.0.0.1 until Ctrl-C.
 
     Args:
         runs: The directories of finished or running runs.
@@ -105,9 +105,11 @@ def serve(runs: Sequence[Path], *, peers: Path | None, key: Path | None, port: i
         watched.append(WatchedRun(peers, key))
 
     def state(request: Request) -> JSONResponse:
+        """Answers /state.json with the newest state of every run."""
         return JSONResponse([run.state for run in watched])
 
     def lines(request: Request) -> JSONResponse:
+        """Answers /lines.json with the charts' data, for the query's ``x`` axis and ``metric``."""
         query = request.query_params
         return JSONResponse(
             chart_lines(
@@ -185,7 +187,7 @@ class WatchedRun:
         self._control = Control()  # its connections end with the process
 
     def start(self) -> None:
-        """Starts the threads, which end with the process."""
+        """Starts the daemon threads that keep querying the nodes and reading their metrics."""
         threading.Thread(target=self._repeat, args=(self._ask, ASK_S, 1.0), daemon=True).start()
         if self._directory is not None:
             threading.Thread(
@@ -193,7 +195,11 @@ class WatchedRun:
             ).start()
 
     def _repeat(self, work: Callable[[], None], pause_s: float, share: float) -> None:
-        """Calls ``work`` forever, and pauses so that it takes at most ``share`` of the time."""
+        """Calls ``work`` forever, and shows its exceptions on the page.
+
+        It pauses for at least ``pause_s`` seconds, and so long that ``work`` takes at most
+        ``share`` of the time.
+        """
         while True:
             began = time.monotonic()
             try:
@@ -216,7 +222,7 @@ class WatchedRun:
             self._sizes = sizes
 
     def _ask(self) -> None:
-        """Asks the nodes for their status, and replaces ``state``."""
+        """Queries the nodes for their status, and rebuilds ``state``, which the page shows."""
         config: dict[str, Any] = {}
         if self._directory is not None:
             config = tomllib.loads((self._directory / "config.toml").read_text(encoding="utf-8"))
@@ -291,7 +297,7 @@ class WatchedRun:
         }
 
     def _remember(self, answers: Iterable[Answer]) -> None:
-        """Adds the nodes' answers to the curves, which begin when the dashboard started."""
+        """Adds the nodes' status replies to ``curves``, for a run without metrics files."""
         conditions = {
             answer.host.name: answer.status.condition
             for answer in answers
@@ -398,6 +404,7 @@ def chart_lines(
     """
 
     def x(node_curve: Curve, name: str | None = None) -> Vector:
+        """Returns the x values: minutes, or the cluster's env_steps for the metric ``name``."""
         return node_curve.time_s / 60 if over_time else node_curve.cluster_env_steps_of(name)
 
     spans = [(x(node_curve)[0], x(node_curve)[-1]) for run in runs for node_curve in run.curves]
@@ -461,15 +468,17 @@ def _last(node_curve: Curve | None, field: str) -> float | None:
 
 
 def _peers(answer: Answer) -> tuple[PeerStatus, ...]:
+    """Returns the states of a node's peers from its status reply, or nothing without a reply."""
     return () if answer.status is None else answer.status.peers
 
 
 def _averages(peer: PeerStatus) -> bool:
+    """Returns whether ``peer`` is alive, and the reporting node has averaged with it recently."""
     return peer.averaged and peer.liveness == Liveness.ALIVE
 
 
 def _topology(config: Mapping[str, Any], size: int) -> list[tuple[int, int]]:
-    """Returns the pairs of ranks that may average with each other.
+    """Returns the pairs of ranks that may average with each other, in a run of ``size`` nodes.
 
     The list is empty for a user's own topology, because only nodes execute the user's code. Their
     answers contain the pairs.

@@ -199,6 +199,8 @@ def _watch_machines(
     """Watches the nodes on other machines, and returns the exit status.
 
     It starts the nodes, or attaches to them if they are running already.
+
+    ``limit_s`` is the time in seconds that a node has to end after a signal, before it is killed.
     """
     with closing(RemoteRun(command, run, machines)) as remote:
         with progress("checking the machines"):
@@ -253,6 +255,11 @@ def _watched_node(remote: RemoteRun, node: RemoteNode, run: Path, display: Displ
 def _start_child(
     node_main: NodeMain, probe: Probe, limit_s: float, arguments: Sequence[str]
 ) -> ChildProcess:
+    """Starts a local node's process, which calls ``node_main`` with the command's ``arguments``.
+
+    ``probe`` is the launcher's result of trying the environment, which the node reuses. ``limit_s``
+    is the time in seconds that the node has to end if the launcher is killed.
+    """
     return ChildProcess(
         _run_node,
         node_main,
@@ -309,7 +316,11 @@ def _taken_run(command: Command, resume: Resume) -> Iterator[Path]:
 
 
 def _write_run(command: Command, run: Path, resume: bool) -> None:
-    """Writes hosts.txt and config.toml, and checks that they belong to this command."""
+    """Writes the run's hosts.txt and config.toml, unless a node is running in ``run``.
+
+    ``resume`` tells whether an existing run is continued. It raises RunDirectoryError if the files
+    don't have the content of ``command`` afterwards.
+    """
     config_toml = command.config.to_toml()
     try:
         for directory in command.own_directories(run):
@@ -325,10 +336,13 @@ def _write_run(command: Command, run: Path, resume: bool) -> None:
 
 
 def _check_parts(config: Config, nodes: int, resume: bool, *, local: bool) -> tuple[Probe, Record]:
-    """Checks the settings before the nodes start, so that an error is reported only once.
+    """Checks the environment, network, callbacks and checkpoint once, before the nodes start.
+
+    It also marks the run's code as trusted. If the ``nodes`` are ``local``, it checks that they fit
+    into this machine's memory.
 
     Returns:
-        The probe of the environment, and the run's record.
+        The result of trying the environment, and the record of the run's settings and code.
     """
     from zpala.node.build import check_environment, check_memory, check_parts
     from zpala.node.callbacks import find_callback
@@ -365,7 +379,10 @@ def _check_parts(config: Config, nodes: int, resume: bool, *, local: bool) -> tu
 def _run_node(
     connection: Connection, node_main: NodeMain, probe: Probe, arguments: Sequence[str]
 ) -> None:
-    """Calls ``node_main`` in a node's process, which reuses the launcher's ``probe``."""
+    """Calls ``node_main`` in a node's process, with the command-line ``arguments`` of that node.
+
+    ``probe`` is the launcher's result of trying the environment, so the node needn't try it again.
+    """
     from zpala.node.probe import inherit_probe
 
     inherit_probe(probe)

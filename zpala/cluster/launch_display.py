@@ -89,7 +89,7 @@ class ShownNode:
         return self.exit_code is not None and State.after_exit(self.exit_code) is State.FAILED
 
     def take_facts(self, facts: ProcessFacts) -> None:
-        """Updates the state with the ``facts`` of the node's process, which has ended."""
+        """Copies from ``facts`` why the node's training has ended, and sets its overall SPS."""
         self.reason = facts.reason
         time_s = _value(self.row, "time_s")
         # Show the speed of the whole run, because the last interval says little about it.
@@ -150,6 +150,7 @@ class Display:
         self._connecting_due = self._started + config.run.log_interval_s
 
     def __enter__(self) -> Display:
+        """Prints the lines that introduce the run, and starts the live view on a terminal."""
         settings = self._config
         gossip = (
             f"topology {Path(settings.gossip.topology).name}"
@@ -172,6 +173,7 @@ class Display:
         return self
 
     def __exit__(self, *exception: object) -> None:
+        """Prints the queued messages, and stops the live view."""
         self._print_messages(math.inf)
         if self._live is not None:
             self._live.stop()
@@ -350,17 +352,23 @@ class Display:
         self._print_line(f"stop: {zpala} stop {run}")
 
     def _end_live_view(self) -> None:
+        """Prints the queued messages, and stops the live view for good."""
         self._print_messages(math.inf)
         if self._live is not None:
             self._live.stop()
             self._live = None
 
     def _absent_nodes(self) -> str:
+        """Returns the names of the nodes whose machines can't be reached, joined with commas."""
         return ", ".join(
             state.name for state in self.states.values() if state.absence == NoAnswer.UNREACHABLE
         )
 
     def _result(self, status: int, stopped_by: str | None) -> str:
+        """Returns the phrase that says how the run ended, such as "finished: budget spent".
+
+        ``status`` is the launcher's exit status, and ``stopped_by`` the name of the signal, if any.
+        """
         if stopped_by is not None:
             return f"stopped by {stopped_by}"
         if absent := self._absent_nodes():
@@ -383,7 +391,7 @@ class Display:
         return "finished: budget spent"
 
     def _view(self) -> RenderableType:
-        """Builds the live view."""
+        """Builds the live view: a progress bar, a sparkline of the return, and a row per node."""
         if connecting := self._connecting_text():
             return Text(f"{connecting} ({self._elapsed()})")
         budget = self._config.run.total_env_steps
@@ -452,6 +460,7 @@ class Display:
         return table
 
     def _cells(self, state: ShownNode) -> dict[str, str]:
+        """Returns the texts of one node's row in the table, by column name."""
         row = state.row
         peers = _peers(row) if self._gossips and "gossip/live" in row else "-"
         return {
@@ -470,6 +479,7 @@ class Display:
         }
 
     def _phase(self, state: ShownNode) -> str:
+        """Returns the text for the column "phase": a node's phase, exit state or absence."""
         if state.absence:
             return state.absence
         if state.exit_code is None:
@@ -479,12 +489,13 @@ class Display:
         return State.after_exit(state.exit_code).value
 
     def _newest_rows(self) -> list[dict[str, Any]]:
-        """Returns the rows of the nodes that have not failed, or of all nodes if all have."""
+        """Returns the newest metrics of each node, without failed nodes unless all have failed."""
         states = self.states.values()
         healthy = [state for state in states if not state.failed]
         return [state.row for state in healthy or states]
 
     def _mean_of_nodes(self, key: str) -> float | None:
+        """Returns the mean of the newest metric ``key`` over the healthy nodes, or None."""
         known = [row[key] for row in self._newest_rows() if key in row]
         return sum(known) / len(known) if known else None
 
@@ -502,13 +513,16 @@ class Display:
         )
 
     def _bar_width(self) -> int:
+        """Returns the width of the progress bar and of the sparkline, in characters."""
         return max(min(self._console.width - TEXT_WIDTH, BAR_WIDTH), 2)
 
     def _percent(self) -> str:
+        """Formats the share of ``run.total_env_steps`` that is done, such as "42 %"."""
         percent = 100 * self.cluster_env_steps() / self._config.run.total_env_steps
         return f"{min(percent, 100):.0f} %"  # The last updates may exceed the budget.
 
     def _elapsed(self) -> str:
+        """Formats the time since this display was created, such as ``0:01:23``."""
         return _duration(time.monotonic() - self._started)
 
     def _time_left(self) -> str:
@@ -528,6 +542,7 @@ class Display:
         return f"{prefix}{_duration(left / max(rates))} left"
 
     def _print_messages(self, until: float) -> None:
+        """Prints all queued node output if the oldest came by the monotonic time ``until``."""
         for message in self._messages.take(until):
             self._console.print(message, soft_wrap=True)
 
@@ -548,6 +563,7 @@ class _Messages:
         self._waiting: dict[tuple[str, int], tuple[float, list[str]]] = {}
 
     def add(self, name: str, line: str, now: float) -> None:
+        """Queues a ``line`` of the node ``name``, merged with equal lines of other nodes."""
         line = line.removeprefix(f"{name}: ")
         times = 0
         while name in self._waiting.setdefault((line, times), (now, []))[1]:

@@ -71,7 +71,7 @@ def look(
     stop: bool = False,
     control: Control | None = None,
 ) -> list[NodeReport]:
-    """Asks every node for its status, and compares the answers.
+    """Queries every node of a run for its status, and returns one report per node.
 
     It also raises the errors of ``read_hosts`` and ``secret_keys``.
 
@@ -118,7 +118,7 @@ def look(
 
 
 def report_of(answer: Answer, process: ProcessFacts | None) -> NodeReport:
-    """Builds a node's report from its ``answer`` and from the facts in its files."""
+    """Builds a node's report from its reply to the status query and from its process's files."""
     return NodeReport(answer, process, *node_state(answer, process))
 
 
@@ -135,7 +135,8 @@ def node_state(
 ) -> tuple[State | Phase | NoAnswer, str]:
     """Returns the state of a node, and advice if anything is wrong.
 
-    The node's files count only if no program listens on its port.
+    ``answer`` is the result of the status query. ``process`` comes from the node's files, and
+    counts only if no program listens on its port.
     """
     if answer.status is not None:
         return Phase(answer.status.condition.phase), ""
@@ -195,7 +196,11 @@ def compared(reports: Sequence[NodeReport]) -> list[NodeReport]:
 
 
 def _compared_with(report: NodeReport, run_id: bytes, settings: Mapping[str, str]) -> NodeReport:
-    """Compares one node with ``run_id`` and ``settings``, which are those of most nodes."""
+    """Returns ``report``, with a new state and advice if its node can't average with the others.
+
+    ``run_id`` and ``settings`` are those of most nodes. A node is flagged if it differs in them, or
+    if it has made ``WARM_UPDATES`` updates and averages with none of its peers.
+    """
     status = report.answer.status
     if status is None:
         return report
@@ -279,6 +284,7 @@ def as_json(reports: Sequence[NodeReport]) -> str:
 
 
 def _json_fields(report: NodeReport) -> Mapping[str, object]:
+    """Returns one node's entry in the JSON output of ``zpala status``."""
     answer = report.answer
     facts: dict[str, object] = {
         "node": answer.host.name,

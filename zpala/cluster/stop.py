@@ -40,9 +40,10 @@ class Result:
 
 
 def stop(peers: Path, key: Path | None) -> list[Result]:
-    """Stops every node of ``peers``, and waits until their processes have ended.
+    """Stops every node with a checkpoint, waits for their ends, and returns a result for each.
 
-    The arguments and errors are those of ``zpala.cluster.status.look``.
+    ``peers`` is a run directory or a list of nodes, and ``key`` is the file for nodes that require
+    a key. The errors are those of ``zpala.cluster.status.look``.
     """
     if is_on_machines(peers):
         with closing(Control()) as control:
@@ -74,6 +75,7 @@ def _wait_for_start(peers: Path) -> None:
     deadline = time.monotonic() + START_S
 
     def started(node: str) -> bool:
+        """Returns whether ``node`` has written its run.json since this launch wrote hosts.txt."""
         file = node_path(peers, node) / "run.json"
         # An older file belongs to the process that ran before --resume.
         return file.exists() and file.stat().st_mtime_ns >= written_at
@@ -112,6 +114,10 @@ def _remote_result(before: NodeReport, after: NodeReport) -> Result:
 
 
 def _result(report: NodeReport, closed: bool) -> Result:
+    """Returns the outcome of stopping one node, from its ``report`` at the time of the request.
+
+    ``closed`` is False if the node was waited for, and has not ended in time.
+    """
     host = report.answer.host
     status = report.answer.status
     name = host.name

@@ -111,12 +111,15 @@ class Watch:
         self._heard_at = time.monotonic()  # when a running node could be reached last
 
     def add(self, node: WatchedNode) -> None:
-        """Watches ``node``, too."""
+        """Adds a started ``node`` to the watched ones, and begins to read its stderr."""
         self._nodes.append(node)
         self._listen_to(node)
 
     def run(self) -> int:
-        """Returns the exit status of the launcher, after it has printed the result."""
+        """Watches the nodes until all have ended, prints the summary, and returns the exit status.
+
+        If a signal other than Ctrl-C arrives, it returns at once and leaves remote nodes running.
+        """
         while self._running():
             if self._is_leaving():
                 self.complete = False
@@ -134,12 +137,13 @@ class Watch:
         return self._summarise()
 
     def close(self) -> None:
-        """Closes the processes of all nodes."""
+        """Ends the local nodes, and stops following the remote ones, which keep running."""
         self._selector.close()
         for node in self._nodes:
             node.process.close()
 
     def _running(self) -> list[WatchedNode]:
+        """Returns the nodes for which no exit status has been recorded yet."""
         return [node for node in self._nodes if node.state.exit_code is None]
 
     def _is_leaving(self) -> bool:
@@ -152,7 +156,10 @@ class Watch:
         return self._received[0] != signal.SIGINT
 
     def _is_over(self) -> bool:
-        """Returns whether a node that starts now would find no peers, and would train alone."""
+        """Returns whether the run has finished, or a node was stopped and no reachable one trains.
+
+        A node that starts now would find no peers, and would train alone.
+        """
         stopped = any(node.state.exit_code == ExitCode.STOPPED for node in self._nodes)
         training = any(not node.joining and not node.is_absent for node in self._running())
         return self._finished or (stopped and not training)
@@ -160,11 +167,13 @@ class Watch:
     # ---- output ----------------------------------------------------------------------------------
 
     def _listen_to(self, node: WatchedNode) -> None:
+        """Makes the node's stderr non-blocking, and registers it with the selector."""
         assert node.process.stderr is not None  # noqa: S101  # it is a pipe
         os.set_blocking(node.process.stderr.fileno(), False)
         self._selector.register(node.process.stderr, selectors.EVENT_READ, node)
 
     def _show_output(self) -> None:
+        """Waits up to ``TICK_S`` for stderr, and displays all new output and metrics."""
         for key, _ in self._selector.select(TICK_S):
             self._read_stderr(key)
         if time.monotonic() >= self._read_at:  # an environment's output may end every wait at once
@@ -174,7 +183,7 @@ class Watch:
                 node.state.absence = NoAnswer.UNREACHABLE if node.is_absent else ""
 
     def _read_files(self, node: WatchedNode) -> None:
-        """Shows what a node has written since the last call."""
+        """Passes a node's new log lines and metric rows to the display, and notes its progress."""
         for line in node.files.take_log_lines():
             node.state.ready = True  # a node opens its log.txt once everything is built
             self._display.log(node.state.name, line)
@@ -196,6 +205,7 @@ class Watch:
             self._selector.unregister(key.fileobj)
 
     def _show_stderr(self, node: WatchedNode, lines: Sequence[str]) -> None:
+        """Displays stderr ``lines``. A line without a log level counts as a warning."""
         for line in lines:  # the output of environments is always shown
             self._display.log(node.state.name, parse_log_line(line, logging.WARNING))
 
@@ -214,6 +224,10 @@ class Watch:
     # ---- the end of a node -----------------------------------------------------------------------
 
     def _take_end(self, node: WatchedNode) -> None:
+        """Handles the end of a node's process: restarts it, or records and shows its exit status.
+
+        If the node's setup failed before any node has trained, it stops all other nodes, too.
+        """
         self._close_process(node)
         exit_code = node.process.poll()
         assert exit_code is not None  # noqa: S101  # it has ended
@@ -236,7 +250,11 @@ class Watch:
             self._stop(signal.SIGTERM)
 
     def _start_again(self, node: WatchedNode, exit_code: int) -> bool:
-        """Starts a node that was killed or left out, if the run goes on. Returns whether it did."""
+        """Starts a node that was killed or never started, and returns whether it did.
+
+        It doesn't if the run is over or stopping, or after ``RESTARTS_MAX`` restarts within an
+        hour. ``exit_code`` is ``KILLED`` or ``NOT_STARTED``, and chooses the message.
+        """
         now = time.monotonic()
         node.restarts = [at for at in node.restarts if now - at < RESTARTS_S]
         node.joining = True
@@ -259,7 +277,10 @@ class Watch:
         return True
 
     def _explain(self, node: WatchedNode, exit_code: int) -> int:
-        """Shows why a node has ended, unless it has obeyed a signal. Returns its exit status."""
+        """Shows why a node has ended if that was unexpected, and returns the exit status to record.
+
+        This is ``exit_code``, except that 0 before the end of the run becomes ``UNEXPECTED``.
+        """
         in_order = exit_code in _IN_ORDER and node.state.reason is not None
         obeyed = bool(self._received) and exit_code == exit_status_after(self._received[0])
         if in_order or obeyed or node.killed:
@@ -274,6 +295,7 @@ class Watch:
         return exit_code
 
     def _dismiss_late_nodes(self) -> None:
+        """Sends SIGTERM to the nodes that are still joining a run that is already over."""
         for node in self._running():
             if node.joining and not node.dismissed and self._is_over():
                 self._display.note(node.state.name, "the run is over, so this node can't join it")
@@ -281,6 +303,7 @@ class Watch:
                 node.process.send_signal(signal.SIGTERM)
 
     def _give_up_absent_nodes(self) -> None:
+        """Records the remaining nodes as ended once all have been unreachable for too long."""
         running = self._running()
         if not all(node.is_absent for node in running):
             self._heard_at = time.monotonic()
@@ -304,6 +327,7 @@ class Watch:
     # ---- stopping all nodes ----------------------------------------------------------------------
 
     def _forward_signals(self) -> None:
+        """Passes the launcher's new signals on to the nodes. A second Ctrl-C becomes SIGKILL."""
         if self._forwarded == len(self._received) or self._is_leaving():
             return
         if self._forwarded and self._received[-1] == signal.SIGINT:
@@ -315,6 +339,7 @@ class Watch:
         self._forwarded = len(self._received)
 
     def _stop(self, number: int) -> None:
+        """Sends the signal ``number`` to all running nodes, and starts the countdown to SIGKILL."""
         if self._kill_at is None:
             self._kill_at = time.monotonic() + self._limit_s
         for node in self._running():
@@ -323,6 +348,7 @@ class Watch:
                 node.killed = number == signal.SIGKILL
 
     def _kill_slow_nodes(self) -> None:
+        """Kills the nodes that still run ``limit_s`` seconds after the signal to stop."""
         if self._kill_at is None or time.monotonic() < self._kill_at:
             return
         for node in self._running():
@@ -338,6 +364,7 @@ class Watch:
             node.killed = True
 
     def _summarise(self) -> int:
+        """Prints the final summary, and returns the launcher's exit status."""
         status = self._status
         stopped_by = None
         if self._received and (status or not self._finished):
@@ -352,11 +379,15 @@ class Watch:
 
 @contextmanager
 def signals() -> Iterator[list[int]]:
-    """Yields the signals that ask this process to end. Only the main thread gets any."""
+    """Catches the signals that would end this process, and yields a growing list of their numbers.
+
+    Signals within ``SAME_SIGNAL_S`` count as one. Outside the main thread, the list stays empty.
+    """
     received: list[int] = []
     last = 0.0
 
     def handle(number: int, frame: FrameType | None) -> None:
+        """Records the signal ``number``, unless the last one came within ``SAME_SIGNAL_S``."""
         nonlocal last
         now = time.monotonic()
         if not received or now - last > SAME_SIGNAL_S:

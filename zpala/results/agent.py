@@ -75,7 +75,10 @@ def turns(
 def specification_here(
     config: EnvironmentConfig, instance: Instance | None = None
 ) -> EnvironmentSpec:
-    """Creates a trained run's environment on this machine, and returns its spec.
+    """Creates a trained run's environment on this machine, and returns a description of its spaces.
+
+    ``instance`` is the environment's identity, such as its port and folder. None uses a temporary
+    one.
 
     Raises:
         ConfigError: The environment can't be created, for example because its package is missing.
@@ -87,9 +90,11 @@ def specification_here(
 def checked_specification(
     config: Config, record: Record, instance: Instance | None = None
 ) -> EnvironmentSpec:
-    """Returns the environment's spec, after comparing it with the ``record`` of training.
+    """Creates the environment, and returns a description of its spaces, compared with training.
 
-    It raises the ConfigError of ``specification_here`` or of ``compare_with_training``.
+    ``record`` has the settings, spaces and code of training. It logs differences, and raises the
+    ConfigError of ``specification_here``, which explains ``instance``, or of
+    ``compare_with_training``.
     """
     spec = specification_here(config.environment, instance)
     compare_with_training(config, spec, record)

@@ -278,9 +278,10 @@ def read_run(run: Path, whole_path: bool = False) -> RunCurves:
 
 
 def _experiment(records: Sequence[Record]) -> dict[str, Any]:
-    """Returns the values that affect learning in one run, as strings by name.
+    """Returns the settings that affect learning in one run, except seed and target, as strings.
 
-    If a value differs between nodes or revisions, the string lists all variants.
+    ``records`` hold the settings of every node, also those before a resume. If a value differs
+    between them, the string lists all variants.
     """
     revisions = [record.learning() for record in records]
     names = dict.fromkeys(
@@ -301,6 +302,7 @@ def _labels(runs: Sequence[Mapping[str, Any]]) -> list[str]:
     preferred = ("environment.id", "algorithm.name", "nodes", "preset")
 
     def texts(names: Sequence[str]) -> list[str]:
+        """Returns the label that each run would get from the settings ``names``."""
         return [", ".join(_setting(name, run.get(name)) for name in names) for run in runs]
 
     for name in dict.fromkeys((*preferred, *(name for run in runs for name in run))):
@@ -310,6 +312,7 @@ def _labels(runs: Sequence[Mapping[str, Any]]) -> list[str]:
 
 
 def _setting(name: str, value: object) -> str:
+    """Formats one setting for a label in the legend, such as "4 nodes", "ppo" or "gamma 0.99"."""
     if name == "nodes":
         return f"{value} node{'' if value == 1 else 's'}"
     if name in ("environment.id", "algorithm.name", "preset"):
@@ -318,7 +321,7 @@ def _setting(name: str, value: object) -> str:
 
 
 def read_points(path: Path) -> list[RunCurves]:
-    """Reads the runs in a file from ``csv_text``. They have no ``settings`` and no ``facts``."""
+    """Reads the runs in a .csv file from ``zpala plot``. They lack ``settings`` and ``facts``."""
     runs: dict[tuple[str, str], dict[str, list[dict[str, Any]]]] = {}
     try:
         with io.StringIO(decode_text(path.read_bytes())) as file:
@@ -417,10 +420,10 @@ def metric_names(runs: Sequence[RunCurves], prefix: str = "") -> list[str]:
 
 
 def speed(rows: Sequence[Mapping[str, Any]], window: int = SPEED_WINDOW) -> Speed | None:
-    """Returns the speeds of a node's training, or None if there are fewer than two rows.
+    """Returns a node's env_steps per second: overall, and in its first and last ``window`` steps.
 
-    The time after the last update doesn't count. A run that is shorter than two windows is divided
-    into halves.
+    ``rows`` are those of its metrics.jsonl; with fewer than two, the result is None. The time after
+    the last update doesn't count. A run that is shorter than two windows is divided into halves.
     """
     training = [row for row in rows if row.get("phase", "running") == "running"]
     while len(training) > 1 and training[-1]["env_steps"] == training[-2]["env_steps"]:
@@ -538,7 +541,7 @@ def csv_text(runs: Sequence[RunCurves], metric: str | None = None) -> str:
 
 
 def title(runs: Sequence[RunCurves]) -> str:
-    """Returns a plot's title: the facts that all runs share, and in brackets those that differ.
+    """Returns a plot's title: the runs' environment, algorithm and so on; differences in brackets.
 
     Seeds that differ and runs without facts are left out.
     """
@@ -613,6 +616,7 @@ def _point_row(point: Mapping[str, str | None], place: str) -> dict[str, Any]:
 
 
 def _column(rows: Sequence[Mapping[str, Any]], key: str) -> Vector:
+    """Returns the value of ``key`` in every row as a vector, with NaN where it is not a number."""
     values = [row.get(key) for row in rows]
     return np.array(
         [value if isinstance(value, int | float) else np.nan for value in values], np.float64
@@ -620,6 +624,7 @@ def _column(rows: Sequence[Mapping[str, Any]], key: str) -> Vector:
 
 
 def _facts(settings: Mapping[str, Any]) -> tuple[str, ...]:
+    """Returns a plot title's parts: environment, algorithm, preset, steps per update and seed."""
     algorithm = str(settings.get("algorithm.name"))
     facts = [
         file_label(str(settings.get("environment.id"))),

@@ -248,6 +248,7 @@ def evaluate_runs(
         for index, (name, parameters, wrapper_states) in enumerate(agents):
 
             def report_progress(count: int, before: int = index * episodes) -> None:
+                """Shows the progress: ``count`` episodes of this agent, ``before`` of others."""
                 advance((before + count) / total)
 
             played = play(
@@ -357,6 +358,7 @@ def play(
         agent = load_agent(config, spec, parameters, torch.device(device))
 
     def play_all(alive: Callable[[], None]) -> list[Episode]:
+        """Plays and returns all episodes. The environments call ``alive`` to show progress."""
         played: list[Episode] = []
         with (
             torch_threads(threads),
@@ -386,7 +388,7 @@ def play(
 def _equal_shares(
     steps: Iterator[Turn], environments: Environments, episodes: int, limit: float
 ) -> Iterator[Episode]:
-    """Yields ``episodes`` episodes at most, an equal share from each environment.
+    """Consumes ``steps``, and yields up to ``episodes`` episodes, equally many per environment.
 
     If an episode is cut off after ``limit`` env_steps, it is the last one of its environment.
     """
@@ -417,7 +419,8 @@ def _environments_and_sampler(
 ) -> tuple[Environments, torch.Generator]:
     """Creates the environments and the generator that samples actions, both from ``seed``.
 
-    If several environments can't be created in this process, it tries a single one.
+    There is one environment for each identity in ``instances``. They call ``alive`` to show that
+    they don't hang. If several can't be created in this process, it tries a single one.
     """
     count = len(instances)
     seed_sequence = np.random.SeedSequence([_SEED_SALT, *seed])
@@ -446,6 +449,11 @@ def _environments_and_sampler(
 def _score(
     name: str, episodes: Sequence[Episode], distance: float, metric_filter: MetricFilter
 ) -> Score:
+    """Summarises the ``episodes`` of the agent ``name`` as statistics of returns and metrics.
+
+    ``distance`` is that of its parameters from the mean of all nodes. ``metric_filter`` selects the
+    environment's metrics to keep.
+    """
     returns = np.array([episode.return_ for episode in episodes])
     outcomes = tuple(
         {RETURN: episode.return_, "crashed": episode.crashed, **metric_filter(episode.metrics)}

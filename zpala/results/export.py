@@ -118,7 +118,10 @@ class Graph(nn.Module):
         return self.decide(policy), policy, *state_outputs
 
     def decide(self, policy: Tensor) -> Tensor:
-        """Returns the best actions, in the shape and dtype of the environment's action space."""
+        """Returns the greedy actions for the network's output ``policy`` f32[B, P].
+
+        They have the shape, dtype and bounds of the environment's action space.
+        """
         space, dtype = self._space, np.dtype(self._space.dtype)
         if isinstance(self._network, ActionValues):
             actions = policy.argmax(dim=-1)
@@ -173,7 +176,10 @@ class Sample(NamedTuple):
 @torch.no_grad()
 @torch_threads(1)  # one observation at a time gains nothing from a second thread
 def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool = False) -> str:
-    """Writes the averaged agent of ``run``, or that of one node or checkpoint, to ``out``.
+    """Writes the averaged agent of ``run``, or that of one node or checkpoint, as ONNX to ``out``.
+
+    ``checkpoint`` is "best" or the name of a checkpoint; the default is the newest. With ``trust``,
+    the code that the run names may be executed, even if this user has not trained it here.
 
     Returns:
         The text to print, which describes the file's inputs and outputs.
@@ -260,7 +266,9 @@ def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool =
 
 
 def _samples(env: Any, policy: Policy, packing: Packing) -> Iterator[Sample]:
-    """Yields the steps of ``policy`` in ``env`` for ``STEPPING_S`` seconds.
+    """Plays ``policy`` in ``env`` for ``STEPPING_S`` seconds, and yields ONNX inputs and actions.
+
+    ``packing`` describes the arrays of an observation, each of which is one input.
 
     The loops are those that a user writes around ``zpala.load_policy``. ``agent.turns`` can't
     replace them: it sees only observations that zpala has converted, and the file must be checked
@@ -288,6 +296,7 @@ def _samples(env: Any, policy: Policy, packing: Packing) -> Iterator[Sample]:
 
 
 def _single_episode(env: Any, policy: Policy, seed: int) -> Iterator[Decision]:
+    """Plays one episode in a Gymnasium environment, and yields (observation, mask, action)."""
     observation, info = env.reset(seed=seed)
     terminated = truncated = False
     while not (terminated or truncated):
@@ -298,9 +307,10 @@ def _single_episode(env: Any, policy: Policy, seed: int) -> Iterator[Decision]:
 
 
 def _vector_episode(env: Any, policy: Policy, seed: int) -> Iterator[Decision]:
-    """Yields the decisions in the first environment, until an episode ends in any environment.
+    """Plays in a vector environment, and yields (observation, mask, action) of its first member.
 
-    The other environments take the same action, or the next legal one.
+    It stops when an episode ends in any environment. The other environments take the same action,
+    or the next legal one.
     """
     observations, info = env.reset(seed=seed)
     batched = batch_space(env.single_observation_space, env.num_envs)
@@ -326,7 +336,10 @@ def _vector_episode(env: Any, policy: Policy, seed: int) -> Iterator[Decision]:
 
 
 def _agent_episode(simulation: Any, policy: Policy, seed: int) -> Iterator[Decision]:
-    """Yields the decisions of the first active agent, until it leaves the episode."""
+    """Plays a multi-agent episode, and yields (observation, mask, action) of one agent.
+
+    It follows the first active agent, until that leaves the episode.
+    """
     scene, _ = simulation.reset(seed=seed)
     names = simulation.possible_agents
     followed = int(scene.present.argmax())
@@ -399,6 +412,7 @@ def _compare(
 
 
 def _difference(actual: NDArray[Any], expected: Any) -> float:
+    """Returns the largest error: absolute where ``abs(expected) < 1``, otherwise relative."""
     actual = np.asarray(actual, np.float64)
     expected = np.asarray(expected, np.float64)
     return float(np.max(np.abs(actual - expected) / np.maximum(1.0, np.abs(expected))))

@@ -32,6 +32,7 @@ def call_unless_it_hangs(function: Callable[[Callable[[], None]], T], timeout_s:
     longest_pause_s = 0.0
 
     def alive() -> None:
+        """Records that ``function`` makes progress. Raises Interrupted if it was abandoned."""
         nonlocal called_at, longest_pause_s
         # After Ctrl-C, the thread must close its environments and stop playing.
         if abandoned.is_set():
@@ -41,6 +42,7 @@ def call_unless_it_hangs(function: Callable[[Callable[[], None]], T], timeout_s:
         called_at = now
 
     def progress() -> bool:
+        """Returns whether ``alive`` was called recently enough to keep waiting for ``function``."""
         nonlocal checked_at
         previous_check = checked_at
         checked_at = time.monotonic()

@@ -123,7 +123,9 @@ def draw(
     metric: str | None = None,
     sps: bool = False,
 ) -> bytes:
-    """Returns the bytes of the image file. ``plot_runs`` describes the arguments.
+    """Returns the learning curves as an image in the format ``suffix``, ".png" or ".svg".
+
+    ``plot_runs`` describes the other arguments.
 
     Several runs with one label are drawn as a thick line for their interquartile mean, a band for
     its 95 % interval, and a thin line per run. For a single run, the thick line is the mean return
@@ -195,7 +197,8 @@ def summary(
 ) -> list[str]:
     """Returns one line for each label with several runs, with their final return or ``metric``.
 
-    The value is taken where the shortest of these runs ends.
+    The line has the interquartile mean and its 95 % interval, taken where the shortest of these
+    runs ends on the axis ``over``, a name in ``AXES``.
     """
     name, _ = AXES[over]
     x = _axis(over, metric)
@@ -312,6 +315,10 @@ def _runs_by_label(runs: Sequence[RunCurves]) -> dict[str, list[RunCurves]]:
 
 
 def _run_curve(run: RunCurves, x: Axis, shared: Axis) -> tuple[Vector, Vector]:
+    """Returns a run's line (x, y): the mean over its nodes of the values that ``shared`` selects.
+
+    ``x`` selects the horizontal positions from a node's curve.
+    """
     return mean_curve([(x(curve), shared(curve)) for curve in run.curves])
 
 
@@ -363,7 +370,10 @@ def _panel(
 
 
 def _axis(over: str, metric: str | None) -> Axis:
-    """Returns a function that selects the horizontal positions for the values of ``metric``."""
+    """Returns a function that selects the horizontal positions for the values of ``metric``.
+
+    ``over`` is the horizontal axis, a name in ``AXES``.
+    """
     if over == "env_steps":
         return lambda curve: curve.cluster_env_steps_of(metric)
     _, positions = AXES[over]
@@ -382,8 +392,10 @@ def _run_values(metric: str | None) -> Axis:
 
 
 def _cluster_returns(curve: Curve) -> Vector:
+    """Returns the curve of the cluster's mean return, or the node's own if that wasn't logged."""
     return curve.returns if np.isnan(curve.cluster_returns).all() else curve.cluster_returns
 
 
 def _number(value: float, form: str) -> str:
+    """Formats ``value`` with the format spec ``form``, or returns "-" for NaN."""
     return "-" if np.isnan(value) else format(value, form)

@@ -136,6 +136,7 @@ class Policy:
         return self._choose([0])[0]
 
     def _act_for_agents(self, observations: Any, masks: Any) -> dict[Hashable, Any]:
+        """Returns the actions by PettingZoo agent, for ``observations`` and ``masks`` by agent."""
         masks = {} if masks is None else masks
         for argument in (observations, masks):
             if not isinstance(argument, Mapping) or not argument.keys() <= self._columns.keys():
@@ -149,15 +150,17 @@ class Policy:
         return {name: actions[self._columns[name]] for name in observations}
 
     def _store(self, column: int, observation: Any, mask: Any) -> None:
+        """Writes one agent's observation and action mask into row ``column`` of the input batch."""
         self._environments.pack(observation, self._observations[column : column + 1])
         if mask is None and isinstance(observation, Mapping):
             mask = observation.get(MASK)
         self._environments.pack_mask(self._observations[column], mask)
 
     def _choose(self, active_columns: list[int]) -> NDArray[Any]:
-        """Returns the actions of all columns, which are one per agent.
+        """Runs the network on the stored observations, and returns one action for each agent.
 
-        The agents that are not in ``active_columns`` begin an episode in the next call.
+        ``active_columns`` are the batch indexes of the agents that have a new observation. The
+        other agents begin an episode in the next call.
         """
         actions = self._agent.choose(
             torch.from_numpy(self._observations), self._episode_starts, self._sampler

@@ -103,6 +103,7 @@ def record_video(
         add_score = ScoreOverlay()
 
         def frames(advance: Callable[[float], None]) -> Iterator[Frame]:
+            """Plays, and yields frames with the score. ``advance`` gets the progress, 0 to 1."""
             nonlocal score, frame_count
             for turn in turns(agent, environments, wrapper_states, sampler):
                 returns.extend(
@@ -182,6 +183,7 @@ def _open(
         steps = 0  # in the current episode
 
         def step(actions: NDArray[Any]) -> Frame:
+            """Steps the colour emulator with ``actions``, and returns the previous frame."""
             nonlocal last, steps
             frame: Frame = last[0, -1]
             last, _, terminated, truncated, _ = coloured.step(actions)
@@ -209,6 +211,7 @@ def _open(
     to_rgb = RgbConverter()
 
     def render(actions: NDArray[Any]) -> Frame | None:
+        """Returns the current RGB frame, or None if there is none yet. It ignores ``actions``."""
         try:
             frame = env.render()
             # A vector environment returns one frame for each of its environments.
@@ -336,6 +339,7 @@ class ScoreOverlay:
         self._size: tuple[int, int] | None = None  # width and height, without the score
 
     def __call__(self, frame: Frame, score: float) -> Frame:
+        """Returns ``frame`` scaled to the video's size, with ``score`` in a bar below it."""
         from PIL import Image, ImageDraw, ImageFont
 
         image = Image.fromarray(np.ascontiguousarray(frame))

@@ -28,7 +28,11 @@ from zpala.system.user_code.objects import add_pickles
 
 
 def check(folder: Path, name: str) -> None:
-    """Raises the errors that the node ``name`` would raise because of its machine's software."""
+    """Checks that this machine can run the node ``name``, whose shipped files are in ``folder``.
+
+    It creates the environment and the network, finds the callbacks, and compares the imported code
+    with the shipped code. It raises the errors that the node would raise.
+    """
     file = folder / messages.RECORD
     shipped = parse_record(file.read_text(encoding="utf-8"), file)
     if ":" in shipped.settings["environment.id"] and shipped.settings["environment.workers"] != 0:
@@ -51,7 +55,10 @@ def check(folder: Path, name: str) -> None:
 
 
 def _refuse_other_code(shipped: Record, here: Record) -> None:
-    """Code can import from an absolute path, where this machine may have an older copy."""
+    """Raises ConfigError if a source file imported ``here`` differs from the ``shipped`` one.
+
+    Code can import from an absolute path, where this machine may have an older copy.
+    """
     for name, file in here.sources.items():
         if name in shipped.sources and file.text != shipped.sources[name].text:
             raise ConfigError(
@@ -61,7 +68,10 @@ def _refuse_other_code(shipped: Record, here: Record) -> None:
 
 
 def main(arguments: list[str]) -> None:
-    """Runs the command ``zpala`` with ``arguments``, which are those of a node."""
+    """Checks this machine, waits for a line on stdin, and then runs ``zpala`` with ``arguments``.
+
+    ``arguments`` are those of ``zpala node``. If stdin closes first, the process kills itself.
+    """
     end_on_signals()
     end_programs_with_this_process()
     prepare_import()

@@ -62,7 +62,9 @@ class Unreachable(NetworkError):
 
 
 class Connection:
-    """One connection to a helper. Any thread may close it.
+    """A connection to the helper, the process that serves the launcher on a node's machine.
+
+    Any thread may close it.
 
     Args:
         python: The Python on the other machine. None tries the path of this one, then python3.
@@ -78,7 +80,7 @@ class Connection:
         self._process: subprocess.Popen[bytes] | None = None
 
     def open(self) -> None:
-        """Starts the helper.
+        """Starts the helper process on the machine, checks its version, and begins to ping it.
 
         Raises:
             Unreachable: The machine doesn't answer.
@@ -93,7 +95,7 @@ class Connection:
         threading.Thread(target=self._ping, args=(stream,), daemon=True).start()
 
     def call(self, result: type[T], method: str, **arguments: object) -> T:
-        """Calls a method of ``Helper``, and returns its result, which has the type ``result``.
+        """Calls ``Helper.<method>`` on the machine, and returns its result as the type ``result``.
 
         Raises:
             Unreachable: The connection has ended, or the answer is invalid. Close this object.
@@ -113,18 +115,24 @@ class Connection:
         raise ConfigError(printable(reply.error))
 
     def close(self) -> None:
-        """Ends the helper, and waits until it has tidied up."""
+        """Ends the helper process on the machine, and waits until it has tidied up."""
         self._closed.set()
         if self._socket is not None and self._process is not None:
             _end(self._socket, self._process, CLOSE_S)
 
     def install_command(self, python: str, requirement: str) -> str:
-        """Returns the command that installs a package on the machine."""
+        """Returns a shell command for the user, which installs ``requirement`` on the machine.
+
+        ``python`` is the path of the interpreter there.
+        """
         command = f"{_quoted(python)} -m pip install {shlex.quote(requirement)}"
         return command if self._is_local else shlex.join(["ssh", self._host.address, command])
 
     def _log_in(self) -> tuple[socket.socket, str]:
-        """Returns the stream to a new helper, and the helper's version."""
+        """Starts the remote helper process, and returns a socket to it and its zpala version.
+
+        It tries again while sshd is too busy to accept the login.
+        """
         deadline = time.monotonic() + (IMPORT_S if self._is_local else LOGIN_S)
         while True:
             with tempfile.TemporaryFile() as errors:
@@ -142,6 +150,7 @@ class Connection:
                 raise Unreachable("the connection was closed.")
 
     def _command(self) -> list[str]:
+        """Returns the command that starts the helper process: through ssh, or directly if local."""
         if self._is_local:
             return [sys.executable, *_HELPER]
         options = [word for option in _SSH_OPTIONS for word in ("-o", option)]
@@ -149,9 +158,10 @@ class Connection:
         return ["ssh", "-T", "-x", *options, "--", self._host.address, remote]
 
     def _start(self, errors: int) -> tuple[socket.socket, subprocess.Popen[bytes]]:
-        """Starts the process that leads to the helper, with a socket for its stdin and stdout.
+        """Starts ssh or the local helper, and returns a socket to its stdio, and the process.
 
-        Unlike a pipe, a socket has timeouts, and another thread can end a wait for it.
+        ``errors`` is the file descriptor for its stderr. Unlike a pipe, a socket has timeouts, and
+        another thread can end a wait for it.
         """
         stream, other_end = socket.socketpair()
         self._socket = stream
@@ -171,14 +181,17 @@ class Connection:
         return stream, self._process
 
     def _ping(self, stream: socket.socket) -> None:
-        """Keeps the helper alive while the launcher waits for other machines."""
+        """Sends a ping every ``PING_S`` seconds until ``close``, so the helper doesn't exit."""
         with suppress(OSError):
             while not self._closed.wait(messages.PING_S):
                 with self._sending:
                     stream.sendall(messages.PING)
 
     def _failure(self, status: int | None, output: str) -> Error:
-        """Explains why there was no greeting. ``status`` is that of ssh; None after a timeout."""
+        """Returns the error that explains why the helper process has not started on the machine.
+
+        ``status`` is the exit status of ssh, or None after a timeout. ``output`` is its stderr.
+        """
         address = self._host.address
         last_line = output.rpartition("\n")[2]
         if status == _SSH_FAILED:
@@ -199,6 +212,7 @@ class Connection:
         )
 
     def _zpala_advice(self, python: str) -> str:
+        """Returns a sentence that tells how to install this zpala for the machine's ``python``."""
         command = self.install_command(python, "./zpala")
         return (
             f"Name another Python with --python, or clone version {__version__} of zpala into the "
@@ -213,6 +227,7 @@ def printable(text: str) -> str:
 
 
 def _ssh_failure(address: str, output: str) -> Error:
+    """Returns the error, with advice, that matches the stderr ``output`` of a failed ssh login."""
     lines = [line for line in output.splitlines() if "Connection closed by UNKNOWN" not in line]
     reason = lines[-1].rstrip(".") if lines else "ssh has failed without a message"
     if "IDENTIFICATION HAS CHANGED" in output:
@@ -234,6 +249,8 @@ def _pythons(python: str | None) -> list[str]:
     """Returns the paths of the Python interpreters to try, quoted for a shell.
 
     One of them may begin with ~, because the home folder may have another path on that machine.
+
+    ``python`` is the option --python; None stands for this interpreter's path, then python3.
     """
     pythons = [python or sys.executable]
     home = os.path.expanduser("~")
@@ -252,10 +269,10 @@ def _quoted(path: str) -> str:
 
 
 def _greeting(stream: socket.socket, deadline: float) -> str:
-    """Waits for the helper's greeting, and returns the version in it.
+    """Waits for the first line of the remote helper process, and returns the zpala version in it.
 
-    It skips what a login script prints first. It raises TimeoutError or EOFError without a
-    greeting.
+    It skips what a login script prints first. ``deadline`` is a monotonic time, and is extended
+    once the login has succeeded. It raises TimeoutError or EOFError without such a line.
     """
     pattern = re.compile(b"\n" + messages.GREETING + rb"([!-~]{1,40})\n")
     received = b""
@@ -275,7 +292,10 @@ def _greeting(stream: socket.socket, deadline: float) -> str:
 
 
 def _end(stream: socket.socket, process: subprocess.Popen[bytes], limit_s: float) -> None:
-    """Ends the helper and its ssh by closing their stdin, or kills them after ``limit_s``."""
+    """Ends ``process`` (ssh or a local helper) by closing ``stream``.
+
+    It kills the process after ``limit_s`` seconds.
+    """
     with suppress(OSError):
         stream.shutdown(socket.SHUT_WR)
     try:

@@ -26,19 +26,23 @@ Sighting = tuple[Answer, ProcessFacts | None]  # the facts are None if the node 
 
 
 class Control:
-    """The connections to the nodes of one run. They stay open for repeated questions."""
+    """Queries and stops the nodes of one run on other machines, and keeps the connections open."""
 
     def __init__(self) -> None:
         self._nodes: list[RemoteNode] = []
 
     def ask(self, run: Path, answer_s: float) -> list[Sighting]:
-        """Asks all nodes of ``run`` for their state. Raises RunDirectoryError."""
+        """Returns, for every node of ``run``, its status reply and the state of its process.
+
+        A node has ``answer_s`` seconds to reply. Raises RunDirectoryError.
+        """
         return at_once(self._nodes_of(run), lambda node: _ask(node, answer_s))
 
     def stop(self, run: Path, limit_s: float) -> list[tuple[Sighting, Sighting]]:
         """Ends all nodes, each with a checkpoint, and returns their states before and afterwards.
 
-        Fetches their last files, too, unless a launcher watches the run and does so.
+        It waits up to ``limit_s`` seconds. It fetches their last files, too, unless a launcher
+        watches the run and does so.
         """
         nodes = self._nodes_of(run)
         try:
@@ -55,6 +59,7 @@ class Control:
         close_all(self._nodes)
 
     def _nodes_of(self, run: Path) -> list[RemoteNode]:
+        """Returns the nodes of ``run``, with the same connections while its plan is unchanged."""
         plan = load_plan(run)
         if not self._nodes or self._nodes[0].plan != plan:
             self.close()
@@ -63,6 +68,7 @@ class Control:
 
 
 def _ask(node: RemoteNode, answer_s: float) -> Sighting:
+    """Returns a remote node's status reply, awaited for ``answer_s``, and its process's state."""
     try:
         facts = _facts(node)
         if facts is None or not facts.alive:
@@ -76,6 +82,10 @@ def _ask(node: RemoteNode, answer_s: float) -> Sighting:
 
 
 def _stop(node: RemoteNode, limit_s: float, *, fetch: bool) -> tuple[Sighting, Sighting]:
+    """Sends SIGTERM to a remote node, and returns its states before and afterwards.
+
+    It waits up to ``limit_s`` seconds for the end. With ``fetch``, it then copies the node's files.
+    """
     deadline = time.monotonic() + limit_s
     try:
         before = _facts(node)
@@ -94,6 +104,10 @@ def _stop(node: RemoteNode, limit_s: float, *, fetch: bool) -> tuple[Sighting, S
 
 
 def _facts(node: RemoteNode) -> ProcessFacts | None:
+    """Returns whether a remote node's process lives, and its exit status.
+
+    The result is None if the node was not started.
+    """
     view = node.view()
     if not view.started and not view.running:
         return None
@@ -101,6 +115,7 @@ def _facts(node: RemoteNode) -> ProcessFacts | None:
 
 
 def _decoded(data: bytes) -> Status:
+    """Decodes a node's ``Status`` from ``data``. Raises Unreachable if it is invalid."""
     try:
         status = codec.decode_down(data)
     except codec.ProtocolError as error:
@@ -111,5 +126,6 @@ def _decoded(data: bytes) -> Status:
 
 
 def _unreachable(node: RemoteNode, error: Exception) -> Sighting:
+    """Disconnects from ``node``, and returns the state "unreachable" with ``error`` as advice."""
     node.disconnect()
     return Answer(node.host, problem=NoAnswer.UNREACHABLE, advice=printable(str(error))), None

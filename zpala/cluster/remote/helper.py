@@ -71,7 +71,10 @@ echo $? > {status}
 
 
 class Helper:
-    """The public methods are the launcher's requests. ``open`` is the first of them."""
+    """Serves the launcher on the machine of one node: stores files, starts and inspects the node.
+
+    The public methods are the launcher's requests. ``open`` is the first of them.
+    """
 
     def __init__(self) -> None:
         self._folder = Path()
@@ -82,13 +85,22 @@ class Helper:
         self._status_file = Path()  # of that node
 
     def open(self, run: str, name: str) -> Place:
-        """Chooses the folder of the node ``name``, without creating it."""
+        """Chooses the folder ~/zpala-runs/``run``/``name`` for the node, without creating it.
+
+        Returns:
+            The paths of that folder and of this Python.
+        """
         self._folder = Path.home().resolve() / messages.RUNS / run / directory_name(name)
         self._name = name
         return Place(folder=str(self._folder), python=sys.executable)
 
     def view(self, generation: int, output_size: int) -> NodeView:
-        """Describes the node. The launcher has the first ``output_size`` bytes of its stderr."""
+        """Returns a snapshot of the node's process, new stderr, files and checkpoints.
+
+        Args:
+            generation: Number of the run's start (see ``Plan``) whose exit status is wanted.
+            output_size: Number of bytes of the node's stderr that the launcher has already.
+        """
         running = is_locked(self._folder)  # first, so that the files of an ended node are complete
         status_file = self._folder / f"{_STATUS}{generation}"
         status = status_file.read_text().strip() if status_file.exists() else None
@@ -129,7 +141,7 @@ class Helper:
             return b""
 
     def missing(self, files: Sequence[tuple[str, int, int]]) -> list[str]:
-        """Returns the names of the ``files`` that aren't here with this size and time."""
+        """Returns the names of the ``files`` (name, size, mtime_ns) that are absent or differ."""
         return [name for name, *facts in files if _size_and_time(self._folder / name) != facts]
 
     def keep_shipped(self, names: Sequence[str]) -> None:
@@ -141,7 +153,7 @@ class Helper:
         listing.write_text(json.dumps(names))
 
     def set_aside(self) -> None:
-        """Moves the node's run directory into a new folder beside it, unless the node runs."""
+        """Moves the node's outdated run directory into outdated-*, unless the node runs."""
         if not is_locked(self._folder):
             folder = tempfile.mkdtemp(prefix="outdated-", dir=self._folder)
             (self._folder / messages.RUN).rename(Path(folder, messages.RUN))
@@ -152,7 +164,10 @@ class Helper:
         return shutil.disk_usage(nearest).free
 
     def write(self, pieces: Sequence[tuple[str, int, bytes, int, int | None]]) -> None:
-        """Writes pieces of files: path in the node's folder, offset, data, mode and time."""
+        """Writes pieces of files into the node's folder. A piece at offset 0 replaces the file.
+
+        Each piece is (relative path, offset, data, permissions, modification time in ns or None).
+        """
         if not self._folder.exists():
             self._folder.mkdir(mode=0o700, parents=True)
             self._is_new = True
@@ -168,7 +183,11 @@ class Helper:
                 os.utime(path, ns=(modified_ns, modified_ns))
 
     def listen(self, hosts_text: str, address: str | None) -> bool:
-        """Listens on the node's port until ``release``. Returns False if the port is in use."""
+        """Listens on the node's port until ``release``, so other machines can test the connection.
+
+        ``hosts_text`` is the content of hosts.txt, and ``address`` the setting ``node.listen``.
+        Returns False if the port is in use.
+        """
         hosts = parse_hosts(hosts_text, messages.HOSTS)
         try:
             claim = claim_rank(hosts, name=self._name, listen=address, insecure=True)
@@ -181,7 +200,11 @@ class Helper:
         return True
 
     def reach(self, hosts_text: str, names: Sequence[str]) -> dict[str, str]:
-        """Connects to the helpers of the nodes ``names``. Returns the reasons of the failures."""
+        """Tests whether this machine can connect to the ports of the nodes ``names``.
+
+        ``hosts_text`` is the content of hosts.txt. Returns the reason of each failure, by node
+        name.
+        """
         hosts = [host for host in parse_hosts(hosts_text, messages.HOSTS) if host.name in names]
         with ThreadPoolExecutor(2 * THREADS) as pool:
             reasons = pool.map(lambda host: _obstacle(host, self._token(host.name)), hosts)
@@ -194,7 +217,14 @@ class Helper:
         cwd: str,
         variables: Mapping[str, str],
     ) -> None:
-        """Starts ``zpala`` with ``arguments``. The node checks itself and awaits ``release``."""
+        """Starts the node's process, which checks this machine and then waits for ``release``.
+
+        Args:
+            generation: Number of the run's start (see ``Plan``). It names the exit status file.
+            arguments: The arguments of the command ``zpala``.
+            cwd: The node's working directory, which is created if necessary.
+            variables: Additional environment variables.
+        """
         command = [sys.executable, "-P", "-m", "zpala.cluster.remote.checked_node", "zpala"]
         script = self._folder / "start.sh"
         self._status_file = self._folder / f"{_STATUS}{generation}"
@@ -251,7 +281,10 @@ class Helper:
         return True
 
     def ask(self, answer_s: float) -> NodeAnswer:
-        """Asks the node for its status, which the launcher may be unable to do itself."""
+        """Queries the node on this machine for its status, and waits up to ``answer_s`` seconds.
+
+        The launcher may be unable to reach the node's port itself.
+        """
         hosts = parse_hosts((self._folder / messages.HOSTS).read_text(), messages.HOSTS)
         only_this_node = HostList(tuple(host for host in hosts if host.name == self._name))
         (answer,) = ask(only_this_node, [read_key(self._folder / messages.KEY)], answer_s)
@@ -263,7 +296,7 @@ class Helper:
         )
 
     def close(self) -> None:
-        """Removes all traces of a start that was not released."""
+        """Frees the port, kills a node that awaits ``release``, and removes its new folder."""
         self._stop_listening()
         if self._held is not None and self._held.poll() is None:
             os.killpg(self._held.pid, signal.SIGKILL)
@@ -280,13 +313,15 @@ class Helper:
 
     @property
     def _directory(self) -> Path:
+        """The directory with the node's logs, metrics and checkpoints, inside its run directory."""
         return node_path(self._folder / messages.RUN, self._name)
 
     def _token(self, name: str) -> bytes:
-        """Returns the line by which other helpers recognise the helper of the node ``name``."""
+        """Returns the line sent on the port of the node ``name`` in the test of the connections."""
         return f"{self._folder.parent.name} {name}\n".encode()
 
     def _stop_listening(self) -> None:
+        """Closes the socket of ``listen``, so that the node can take the port."""
         if self._listener is not None:
             with suppress(OSError):
                 self._listener.shutdown(socket.SHUT_RDWR)  # ends the ``accept`` of the other thread
@@ -302,6 +337,7 @@ class Helper:
         return bool(readable) and not self._status_file.exists()
 
     def _stats(self, pattern: str) -> dict[str, os.stat_result]:
+        """Returns ``stat`` of the node's files whose relative paths match the regex ``pattern``."""
         folders = (self._directory, self._directory / "tb", self._directory / "records")
         paths = [path for folder in folders for path in sorted(folder.glob("*"))]
         files = {str(path.relative_to(self._directory)): path for path in paths}
@@ -309,7 +345,7 @@ class Helper:
 
 
 def _environment(variables: Mapping[str, str]) -> dict[str, str]:
-    """Returns the environment variables for the node's process.
+    """Returns the environment variables for the node's process: inherited ones plus ``variables``.
 
     zpala's own variables are not inherited: the node's arguments have all settings, and the node
     must not end with the launcher.
@@ -325,10 +361,12 @@ def _environment(variables: Mapping[str, str]) -> dict[str, str]:
 
 
 def _listed(stat: os.stat_result) -> ListedFile:
+    """Returns a file's size, with a version string made of its inode and modification time."""
     return ListedFile(size=stat.st_size, version=f"{stat.st_ino} {stat.st_mtime_ns}")
 
 
 def _size_and_time(path: Path) -> list[int]:
+    """Returns [size in bytes, modification time in ns] of a file, or [] if there is none."""
     if not path.is_file():
         return []
     stat = path.stat()
@@ -345,6 +383,7 @@ def _tail(path: Path, offset: int) -> tuple[bytes, int]:
 
 
 def _answer_callers(listener: socket.socket, token: bytes) -> None:
+    """Sends ``token`` on every connection that ``listener`` accepts, until it is closed."""
     with suppress(OSError):  # the listener is closed
         while True:
             caller, _ = listener.accept()
@@ -353,7 +392,7 @@ def _answer_callers(listener: socket.socket, token: bytes) -> None:
 
 
 def _obstacle(host: Host, token: bytes) -> str:
-    """Why this machine can't connect to the helper of ``host``; empty if it can."""
+    """Returns why connecting to the port of ``host`` fails or doesn't yield ``token``, else ""."""
     try:
         with socket.create_connection((host.address, host.port), REACH_S) as connection:
             answer = connection.recv(len(token))
@@ -363,12 +402,14 @@ def _obstacle(host: Host, token: bytes) -> str:
 
 
 def _read(size: int) -> bytes:
+    """Reads up to ``size`` bytes from stdin, and restarts the idle timeout."""
     data = os.read(0, min(size, PIPE_BYTES))
     signal.alarm(IDLE_S)
     return data
 
 
 def _write(descriptor: int, data: bytes) -> None:
+    """Writes all of ``data`` to ``descriptor``, and restarts the idle timeout after every part."""
     rest = memoryview(data)
     while rest:
         rest = rest[os.write(descriptor, rest[:PIPE_BYTES]) :]
@@ -376,10 +417,12 @@ def _write(descriptor: int, data: bytes) -> None:
 
 
 def _leave(number: int, frame: FrameType | None) -> None:
+    """Handles a signal by raising EOFError, which ends this process as a closed connection does."""
     raise EOFError
 
 
 def _serve(helper: Helper, method: str, arguments: Mapping[str, Any]) -> Reply:
+    """Calls ``helper.<method>(**arguments)``, and returns its result or its error as a reply."""
     try:
         return Reply(result=getattr(helper, method)(**arguments))
     except Error as error:
@@ -391,7 +434,7 @@ def _serve(helper: Helper, method: str, arguments: Mapping[str, Any]) -> Reply:
 
 
 def main() -> None:
-    """Answers requests until the connection ends."""
+    """Serves the launcher's requests on stdin and stdout, until the connection ends or is idle."""
     answers = os.dup(STDOUT)
     os.dup2(STDERR, STDOUT)  # output of a library must not get between the messages
     for number in (signal.SIGALRM, signal.SIGHUP, signal.SIGTERM):

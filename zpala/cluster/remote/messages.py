@@ -49,14 +49,17 @@ class Place(BaseModel, frozen=True):
 
 
 class ListedFile(BaseModel, frozen=True):
-    """One of the files ``REPLACED``. Its ``version`` changes with its content."""
+    """The size and version of a remote file that is rewritten as a whole, such as run.json.
+
+    ``version`` changes with the file's content. ``REPLACED`` matches the names of these files.
+    """
 
     size: NonNegativeInt
     version: str
 
 
 class ListedCheckpoint(BaseModel, frozen=True):
-    """A complete checkpoint, with its ``fingerprint`` and the sizes of its files."""
+    """A complete remote checkpoint: a ``fingerprint`` of its content, and file sizes."""
 
     fingerprint: str
     sizes: dict[_CheckpointFile, NonNegativeInt] = Field(max_length=16)
@@ -91,7 +94,10 @@ class NodeView(BaseModel, frozen=True):
 
 
 class NodeAnswer(BaseModel, frozen=True):
-    """The ``Answer`` of a node to the helper on its machine, with the encoded ``Status``."""
+    """The result of a status query to a remote node, in the form that is sent to the launcher.
+
+    The fields are those of ``Answer``, but ``status`` is encoded.
+    """
 
     status: bytes | None
     round_trip_s: float
@@ -107,7 +113,7 @@ class Reply(BaseModel, frozen=True):
 
 
 def encode(message: object) -> bytes:
-    """Returns ``message`` with its length in front."""
+    """Returns ``message`` as MessagePack, with its length in four bytes in front."""
     body: bytes = msgpack.packb(message, unicode_errors="surrogateescape")
     return len(body).to_bytes(len(PING)) + body
 

@@ -31,7 +31,10 @@ DOCUMENT_MAX = 256_000_000  # bytes of a file that is read into memory; a record
 
 
 class Mirror:
-    """The copy in ``directory``. Only the process that has locked the run may use it."""
+    """The launcher's copy, in ``directory``, of a remote node's logs, metrics and checkpoints.
+
+    Only the process that has locked the run may use it.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -41,7 +44,9 @@ class Mirror:
         self._damaged: set[str] = set()  # fingerprints of checkpoints that are not fetched again
 
     def fetch(self, connection: Connection, folder: str, view: NodeView) -> bool:
-        """Fetches the new files, but at most one checkpoint. Returns whether that was all.
+        """Copies the new files in ``view`` here, but at most one checkpoint per call.
+
+        It returns True if nothing is left to fetch.
 
         Args:
             folder: The node's folder on its machine.
@@ -67,15 +72,19 @@ class Mirror:
         return True
 
     def is_ahead_of(self, view: NodeView) -> bool:
-        """Returns whether the machine has an older state, as after a node has moved and is back."""
+        """Returns whether this copy has a newer checkpoint than the idle node that ``view`` shows.
+
+        This happens after a node has moved to another machine and back.
+        """
         if view.running or view.env_steps is None:
             return False
         return (newest_env_steps(self._checkpoints) or 0) > view.env_steps
 
     def lost_files(self, view: NodeView) -> list[Parcel]:
-        """Returns what the machine lacks, as after a power cut or when the node has moved.
+        """Returns the logs, records and checkpoints of this copy that the node's machine lacks.
 
-        Without these files, the node would begin its logs anew, and might lose the run's model.
+        ``view`` lists the machine's files. It lacks some after a power cut or when the node has
+        moved. Without them, the node would begin its logs anew, and might lose the run's model.
         """
         parcels = []
         for path in (*self._directory.glob("*"), *self._directory.glob("*/*")):
@@ -92,11 +101,12 @@ class Mirror:
         return parcels
 
     def _parcel(self, path: Path, offset: int = 0) -> Parcel:
+        """Describes an upload of the local file ``path``, from byte ``offset`` on, to the node."""
         run = self._directory.parents[1]
         return Parcel(f"{messages.RUN}/{path.relative_to(run)}", path, offset)
 
     def _append(self, connection: Connection, name: str, path: Path, size: int) -> None:
-        """Brings ``path`` to ``size`` bytes with the end of the machine's file ``name``."""
+        """Extends the local ``path`` to ``size`` bytes with data of the remote file ``name``."""
         offset = path.stat().st_size if path.exists() else 0
         if path.exists() and size <= offset:
             return
@@ -109,6 +119,10 @@ class Mirror:
                 file.write(data)
 
     def _replace(self, connection: Connection, folder: str, name: str, file: ListedFile) -> None:
+        """Downloads the whole file ``name``, and replaces its local copy atomically.
+
+        In a TOML file, paths below the node's remote ``folder`` become the launcher's paths.
+        """
         _refuse_large_document(name, file.size)
         content = b"".join(_chunks(connection, name, 0, file.size))
         path = self._directory / name
@@ -129,6 +143,11 @@ class Mirror:
         name: str,
         listed: ListedCheckpoint,
     ) -> None:
+        """Downloads the checkpoint ``name``, verifies it against ``listed``, and stores it here.
+
+        Paths below the node's remote ``folder`` become the launcher's paths. A damaged checkpoint
+        raises RunDirectoryError, and is not fetched again.
+        """
         self._folder.prepare()
         copy = self._checkpoints / ".fetched.tmp"
         try:
@@ -169,5 +188,6 @@ def _chunks(connection: Connection, name: str, offset: int, size: int) -> Iterat
 
 
 def _refuse_large_document(name: str, size: int) -> None:
+    """Raises RunDirectoryError if the file ``name`` of ``size`` bytes exceeds ``DOCUMENT_MAX``."""
     if size > DOCUMENT_MAX:
         raise RunDirectoryError(f"its {name} has {size:,} bytes, which is too large to be fetched.")

@@ -33,7 +33,7 @@ T = TypeVar("T")
 
 
 class RemoteNode:
-    """The node ``host`` of the run in the directory ``run``.
+    """The launcher's handle for the node ``host`` on another machine. ``run`` is the run directory.
 
     One thread at a time uses it, and any thread may call ``close``. All methods that ask the
     machine connect if necessary, and raise the errors of ``Connection``.
@@ -54,18 +54,18 @@ class RemoteNode:
         return self._open()[1].folder
 
     def call(self, result: type[T], method: str, **arguments: object) -> T:
-        """Calls a method of the machine's ``Helper``."""
+        """Calls ``Helper.<method>`` on the machine, and returns its result as type ``result``."""
         return self._open()[0].call(result, method, **arguments)
 
     def view(self) -> NodeView:
-        """Returns the node's state, with the output that is new since the last call."""
+        """Returns a snapshot of the node's process and files, with its new stderr output."""
         generation = self.plan.generation
         view = self.call(NodeView, "view", generation=generation, output_size=self._output_size)
         self._output_size = view.output_size
         return view
 
     def fetch(self, view: NodeView) -> bool:
-        """Fetches some of the new files in ``view``. Returns whether all of them are here now."""
+        """Downloads some of the new files that ``view`` lists. Returns whether all are here now."""
         return self._mirror.fetch(self._open()[0], self.folder, view)
 
     def fetch_all(self) -> None:
@@ -75,7 +75,10 @@ class RemoteNode:
             self.fetch(view)
 
     def start(self, view: NodeView) -> None:
-        """Ships the run and starts the node, which checks itself and then waits for ``release``."""
+        """Uploads code and settings, and starts the node, which then awaits ``release``.
+
+        ``view`` lists the machine's files, so that lost logs and checkpoints are uploaded, too.
+        """
         shipment = Shipment(self.plan, self.host, self.folder)
         if self._mirror.is_ahead_of(view):
             self.call(type(None), "set_aside")
@@ -94,7 +97,7 @@ class RemoteNode:
         self._output_size = 0
 
     def release(self) -> None:
-        """Lets the node train. From now on it doesn't need the launcher."""
+        """Lets the started, waiting node train. From now on it doesn't need the launcher."""
         self.call(type(None), "release")
 
     def install_command(self, requirement: str) -> str:
@@ -103,7 +106,7 @@ class RemoteNode:
         return connection.install_command(printable(place.python), requirement)
 
     def disconnect(self) -> None:
-        """Ends the connection, and with it a node that was not released."""
+        """Ends the connection until the next request. This kills a node that awaits ``release``."""
         connection = self._connection
         self._connection = None
         if connection is not None:
@@ -115,6 +118,7 @@ class RemoteNode:
         self.disconnect()
 
     def _open(self) -> tuple[Connection, Place]:
+        """Connects if necessary, and returns the connection and the node's paths on its machine."""
         connection = self._connection
         if connection is not None and self._place is not None:
             return connection, self._place
@@ -179,6 +183,7 @@ class RemoteProcess:
         self._thread.join(JOIN_S)
 
     def _run(self) -> None:
+        """Polls the node until it ends or ``close`` is called, and reconnects after errors."""
         try:
             while self._exit_code is None and not self._closed.is_set():
                 try:
@@ -193,7 +198,10 @@ class RemoteProcess:
             os.close(self._writing)
 
     def _follow(self) -> None:
-        """Looks at the node once, and does what is due."""
+        """Polls the node once: sends a pending signal, and copies its new output and files.
+
+        Once all files are here, it starts the node if that is due, or records its exit status.
+        """
         view = self._node.view()
         if view.running and self._signalled_at is not None:
             self.outlived_signal_s = time.monotonic() - self._signalled_at
@@ -222,6 +230,11 @@ class RemoteProcess:
         self._closed.wait(VIEW_S)
 
     def _exit_code_in(self, view: NodeView) -> int:
+        """Returns the exit status to report for a node that ``view`` shows as not running.
+
+        It is ``STOPPED`` if a signal has prevented the start, ``NOT_STARTED`` if the node was never
+        started, and ``KILLED`` if it has left no status.
+        """
         if self._must_start:
             return ExitCode.STOPPED
         if not view.started:
@@ -229,6 +242,7 @@ class RemoteProcess:
         return KILLED if view.exit_code is None else view.exit_code
 
     def _report(self, problem: str) -> None:
+        """Marks the machine as disconnected, and writes ``problem`` to ``stderr`` if it's new."""
         self.connected = False
         if problem != self._problem and not self._closed.is_set():
             self._problem = problem
@@ -236,6 +250,7 @@ class RemoteProcess:
             self._write(text.encode())
 
     def _write(self, output: bytes) -> None:
+        """Writes ``output`` into the pipe that the launcher reads as this object's ``stderr``."""
         with suppress(BrokenPipeError):  # this object is closed
             os.write(self._writing, output)
 

@@ -72,16 +72,16 @@ class Plan(BaseModel):
             self.hosts_text += f"{host.line} {key.public}\n"
 
     def save(self) -> None:
-        """Writes the plan. Call ``set_hosts`` before. Raises OSError."""
+        """Writes the plan to the user's state folder. Call ``set_hosts`` first. Raises OSError."""
         write_atomically(_folder_of(self.id) / _FILE, self.model_dump_json(indent=2))
 
     def discard(self) -> None:
-        """Removes the keys of a run that has not started."""
+        """Deletes the saved plan and the nodes' secret keys, for a run that has not started."""
         shutil.rmtree(_folder_of(self.id), ignore_errors=True)
 
 
 def new_plan(run: Path) -> Plan:
-    """Returns the plan of a new run, without nodes."""
+    """Returns an unsaved ``Plan`` with a random id and no nodes, for the run directory ``run``."""
     identifier = secrets.token_hex(8)
     folder = f"{directory_name(run.name)[:100]}-{identifier[:8]}"
     return Plan(id=identifier, folder=folder, run=run.resolve())
@@ -93,7 +93,10 @@ def is_on_machines(run: Path) -> bool:
 
 
 def load_plan(run: Path) -> Plan:
-    """Returns the plan of a run that ``is_on_machines``. Raises RunDirectoryError."""
+    """Reads the saved ``Plan`` (nodes, settings) of a run on other machines.
+
+    Raises RunDirectoryError if this user has none on this machine.
+    """
     try:
         return Plan.model_validate_json((_folder_of(_id_of(run) or "") / _FILE).read_bytes())
     except (OSError, ValueError):
@@ -104,7 +107,7 @@ def load_plan(run: Path) -> Plan:
 
 
 def claim_plan(run: Path) -> Plan:
-    """Returns the plan of a run that is about to be launched, also after it has been moved.
+    """Loads the ``Plan`` of a run to launch, and points it at ``run``, which may have been moved.
 
     Raises:
         RunDirectoryError: ``run`` is a copy, so two launchers would share its nodes.
@@ -120,6 +123,7 @@ def claim_plan(run: Path) -> Plan:
 
 
 def _id_of(run: Path) -> str | None:
+    """Returns the id in the hosts.txt of ``run``, or None unless ``launch --peers`` wrote it."""
     try:
         text = (run / "hosts.txt").read_text(encoding="utf-8", errors="replace")
     except OSError:
@@ -129,4 +133,5 @@ def _id_of(run: Path) -> str | None:
 
 
 def _folder_of(identifier: str) -> Path:
+    """Returns the launcher's private folder with the plan and keys of the run with this id."""
     return state_folder() / "launched" / identifier

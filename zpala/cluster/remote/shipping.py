@@ -31,7 +31,10 @@ _FILES_PER_MESSAGE = 1_000
 
 @dataclass(frozen=True, slots=True)
 class Parcel:
-    """A file for a node's folder, from the byte ``offset`` on. ``name`` is its path there."""
+    """A file to upload to a node's machine, from the byte ``offset`` on.
+
+    ``name`` is its path in the node's folder there. ``content`` is its bytes, or a local file.
+    """
 
     name: str
     content: bytes | Path
@@ -39,6 +42,7 @@ class Parcel:
 
     @property
     def size(self) -> int:
+        """The size of the whole file in bytes, regardless of ``offset``."""
         if isinstance(self.content, bytes):
             return len(self.content)
         return self.content.stat().st_size
@@ -49,7 +53,7 @@ class Parcel:
 
     @property
     def mode(self) -> int:
-        """Only the owner can read shipped files, because they include the key."""
+        """The file's permissions on the machine: owner only, because one file is the key."""
         is_program = isinstance(self.content, Path) and os.access(self.content, os.X_OK)
         return 0o700 if is_program else 0o600
 
@@ -60,7 +64,10 @@ class Parcel:
 
 
 class Shipment:
-    """The run of ``plan`` for the node ``host``, whose folder on its machine is ``folder``."""
+    """The files, arguments and environment variables that start one node on another machine.
+
+    ``plan`` describes the run, ``host`` is the node, and ``folder`` is its folder on that machine.
+    """
 
     def __init__(self, plan: Plan, host: Host, folder: str) -> None:
         self._plan = plan
@@ -72,7 +79,10 @@ class Shipment:
         self.cwd = f"{self._root}{plan.cwd}"
 
     def parcels(self) -> list[Parcel]:
-        """Returns all files that the node needs. Raises ConfigError."""
+        """Returns the files to upload: data, code, settings, hosts.txt and key.
+
+        Raises ConfigError if a path of --data doesn't exist.
+        """
         files = [file for path in self._plan.data for file in data_files(path)]
         if self._has_init_files():
             files += self._plan.init_files
@@ -108,6 +118,7 @@ class Shipment:
         return bool(self._plan.init_files) and all(map(os.path.exists, self._plan.init_files))
 
     def _config(self) -> str:
+        """Returns the node's config.toml, with its machine's paths and its own metrics port."""
         tables = toml_tables(self._plan.config)
         for name, value in relocated(self._record, self._root).items():
             section, _, field = name.partition(".")
@@ -124,10 +135,14 @@ class Shipment:
 
 
 def relocated(record: Record, root: str) -> dict[str, Any]:
-    """Returns the settings of ``record`` with the shipped files below ``root``, without links."""
+    """Returns the settings of ``record``, with ``root`` before the paths of uploaded code files.
+
+    Symbolic links in these paths are resolved. The path of a topology file gets ``root``, too.
+    """
     shipped = {source.path for source in record.sources.values()}
 
     def moved(value: object) -> object:
+        """Returns a setting's ``value``, with ``root`` before each uploaded .py file in it."""
         if isinstance(value, list):
             return [moved(entry) for entry in value]
         if (file := _named_file(value)) and os.path.realpath(file) in shipped:
@@ -141,14 +156,15 @@ def relocated(record: Record, root: str) -> dict[str, Any]:
 
 
 def with_own_paths(document: bytes, folder: str) -> bytes:
-    """Returns a record or config.toml of the node in ``folder`` with the launcher's paths.
+    """Returns a remote node's TOML ``document`` with its paths changed back to the launcher's.
 
-    So a fetched checkpoint names the user's own files, as that of a local node does.
-    Raises ValueError if ``document`` is no TOML.
+    ``folder`` is the node's folder on its machine. So a fetched checkpoint names the user's own
+    files, as that of a local node does. Raises ValueError if ``document`` is no TOML.
     """
     root = f"{folder}/{messages.FILES}"
 
     def restored(value: Any) -> Any:
+        """Returns ``value`` with the prefix ``root`` removed from all its strings, recursively."""
         if isinstance(value, dict):
             return {key: restored(entry) for key, entry in value.items()}
         if isinstance(value, list):
@@ -176,7 +192,7 @@ def data_files(path: Path) -> list[Path]:
 
 
 def send(connection: Connection, parcels: Sequence[Parcel]) -> None:
-    """Writes ``parcels`` on a machine, in their order, except for files that it has already.
+    """Uploads the files ``parcels`` to a machine, in order, except those that it has already.
 
     Raises:
         ConfigError: The machine's disk has no room, or a file can't be read or written.
@@ -198,6 +214,7 @@ def send(connection: Connection, parcels: Sequence[Parcel]) -> None:
 
 
 def _missing(connection: Connection, parcels: Sequence[Parcel]) -> list[Parcel]:
+    """Returns the files that the machine doesn't have with the same size and modification time."""
     files = [(parcel.name, parcel.size, parcel.modified_ns) for parcel in parcels]
     names: set[str] = set()
     for first in range(0, len(files), _FILES_PER_MESSAGE):
@@ -207,7 +224,10 @@ def _missing(connection: Connection, parcels: Sequence[Parcel]) -> list[Parcel]:
 
 
 def _batches(parcels: Iterable[Parcel]) -> Iterator[list[object]]:
-    """Yields the arguments of ``Helper.write``. Many small files share one round trip."""
+    """Yields the files' content as lists of pieces, one list for each call of ``Helper.write``.
+
+    Many small files share one round trip.
+    """
     pieces: list[object] = []
     size = 0
     for parcel in parcels:
@@ -230,6 +250,11 @@ def _chunks(parcel: Parcel) -> Iterator[tuple[int, bytes]]:
 
 
 def _is_data(folder: Path) -> bool:
+    """Returns whether --data includes the subfolder ``folder``.
+
+    It excludes hidden folders, __pycache__, virtual environments, the folder of runs and link
+    loops.
+    """
     if folder.name.startswith(".") or folder.name == "__pycache__":
         return False
     target = folder.resolve()
@@ -250,6 +275,7 @@ def _recorded_content(source: SourceFile) -> bytes:
 
 
 def _topology_file(topology: str) -> Path | None:
+    """Returns the setting ``topology`` as a path if it is an absolute one, else None."""
     return Path(topology) if os.path.isabs(topology) else None
 
 
@@ -260,7 +286,11 @@ def _named_file(value: object) -> str:
 
 
 def _search_folders(record: Record, cwd: Path) -> list[Path]:
-    """Returns the module folders that zpala doesn't search by itself, such as editable installs."""
+    """Returns the folders that a remote node needs in PYTHONPATH to import the recorded sources.
+
+    These are the folders that zpala doesn't search by itself, such as editable installs. It does
+    search ``cwd`` and the folders of files that the settings name.
+    """
     searched = {cwd}
     for value in record.settings.values():
         for entry in value if isinstance(value, list) else [value]:

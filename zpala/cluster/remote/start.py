@@ -60,7 +60,9 @@ class Machines:
 
 
 class RemoteRun:
-    """The nodes of ``command`` in the locked directory ``run``. Call ``prepare``, then ``begin``.
+    """Starts the nodes of ``command`` on other machines, or attaches to them if they run already.
+
+    ``run`` is the locked run directory. Call ``prepare``, then ``begin``.
 
     Attributes:
         attached: Whether an earlier command has started the nodes, and this one only follows them.
@@ -85,7 +87,9 @@ class RemoteRun:
         self.finished = False
 
     def prepare(self) -> None:
-        """Finds the running nodes. If there is none, brings all nodes to the point of starting.
+        """Attaches to a running or finished run, or else starts all nodes, which await ``begin``.
+
+        A start uploads the files, and checks every machine and the connections between them.
 
         Raises:
             Error: The message lists the problems of all machines.
@@ -135,16 +139,16 @@ class RemoteRun:
         self._on_all(ready, RemoteNode.release)
 
     def problems(self) -> dict[str, str]:
-        """Returns why nodes are not watched now, by their names."""
+        """Returns the first error message of every node that has a problem, by the node's name."""
         return {node.host.name: str(errors[0]) for node, errors in self._problems.items()}
 
     def is_idle(self, node: RemoteNode) -> bool:
-        """Returns whether this command has attached to a run that goes on without ``node``."""
+        """Returns whether ``node`` is reachable but not running, in an attached, unfinished run."""
         view = self._views.get(node)
         return self.attached and not self.finished and view is not None and not view.running
 
     def start_idle_nodes(self) -> None:
-        """Starts the nodes that a run goes on without. ``problems`` has the failures."""
+        """Starts the reachable nodes that an ongoing run lacks. ``problems`` has the failures."""
 
         def start(node: RemoteNode) -> None:
             node.fetch_all()
@@ -155,14 +159,14 @@ class RemoteRun:
         self._on_all([node for node in self.nodes if self.is_idle(node)], start)
 
     def note_start(self, node: RemoteNode) -> None:
-        """Remembers that ``node`` is no longer left out, so its machine may have results."""
+        """Removes ``node`` from the saved list of never-started nodes, as it may have results."""
         if node.host.name in self.plan.left_out:
             self.plan.left_out.remove(node.host.name)
             with suppress(OSError):
                 self.plan.save()
 
     def note_fetched(self) -> None:
-        """Remembers that all nodes have ended, and that the run directory has their files."""
+        """Deletes the marker file which says that the machines may have unfetched files."""
         (self._run / UNFETCHED).unlink(missing_ok=True)
 
     def close(self) -> None:
@@ -178,6 +182,7 @@ class RemoteRun:
                 RUNS.rmdir()
 
     def _check_directory(self) -> None:
+        """Raises unless this is a run of ``--peers`` whose earlier nodes lead the new list."""
         text = (self._run / "hosts.txt").read_text(encoding="utf-8", errors="replace")
         if not text.startswith(PEERS_HEADER):
             raise RunDirectoryError(
@@ -194,7 +199,10 @@ class RemoteRun:
             )
 
     def _changes(self) -> str:
-        """Describes how the command differs from the one that has started the nodes."""
+        """Describes how the nodes or settings differ from those of the last start, or returns "".
+
+        Edits of source files don't count.
+        """
         if self._is_new:
             return ""
         if _lines(self.plan.hosts) != _lines(self._command.hosts):
@@ -206,11 +214,13 @@ class RemoteRun:
         return describe_differences({name: differences[name] for name in differences.keys() - code})
 
     def _warn_of_edits(self) -> None:
+        """Logs a warning if the user's source files have changed since the nodes were started."""
         if edited := parse_record(self.plan.record, self._run).edited_files():
             text = "%s has changed since the nodes were started. They keep the earlier version"
             _log.warning(text, " and ".join(edited))
 
     def _renew_plan(self) -> None:
+        """Updates ``plan`` for a new start of all nodes, with the current settings and hosts."""
         plan = self.plan
         config = self._command.config
         for path in plan.data:
@@ -225,9 +235,10 @@ class RemoteRun:
         plan.set_hosts(self._command.hosts)
 
     def _on_all(self, nodes: Sequence[RemoteNode], step: Callable[[RemoteNode], None]) -> None:
-        """Runs one step for all ``nodes`` at once, and collects the errors."""
+        """Calls ``step`` for all reachable ``nodes`` in parallel, and stores their errors."""
 
         def attempt(node: RemoteNode) -> None:
+            """Calls ``step`` unless the node's machine is down, and stores any error."""
             if self._is_down(node):
                 return
             try:
@@ -240,12 +251,18 @@ class RemoteRun:
         at_once(nodes, attempt)
 
     def _is_down(self, node: RemoteNode) -> bool:
+        """Returns whether an earlier step has found the machine of ``node`` unreachable."""
         return any(isinstance(error, Unreachable) for error in self._problems.get(node, ()))
 
     def _look(self, node: RemoteNode) -> None:
+        """Asks the machine for a snapshot of the node's process and files, and stores it."""
         self._views[node] = node.view()
 
     def _listen(self, node: RemoteNode) -> None:
+        """Makes the machine listen on the node's port, so others can test their connection.
+
+        Raises NetworkError if the port is in use.
+        """
         address = self._command.config.node.listen
         if not node.call(bool, "listen", hosts_text=self._command.hosts_text, address=address):
             raise NetworkError(
@@ -254,7 +271,10 @@ class RemoteRun:
             )
 
     def _start(self, node: RemoteNode) -> None:
-        """Starts a node, and waits for the result of its checks."""
+        """Starts a node and waits until it has checked its machine. Raises ConfigError on failure.
+
+        The node doesn't train before ``begin``.
+        """
         node.start(self._views[node])
         deadline = time.monotonic() + CHECK_S
         output = b""
@@ -269,6 +289,7 @@ class RemoteRun:
         raise ConfigError(f"the node has not created its environment within {CHECK_S:g} s.")
 
     def _reach(self, node: RemoteNode, listening: Sequence[str]) -> None:
+        """Raises NetworkError if the node's machine can't connect to the nodes ``listening``."""
         down = {other.host.name for other in self.nodes if self._is_down(other)}
         others = [name for name in listening if name != node.host.name and name not in down]
         hosts_text = self._command.hosts_text
@@ -281,20 +302,25 @@ class RemoteRun:
             )
 
     def _data_bytes(self) -> int:
+        """Returns the total size of the files that --data uploads to each machine."""
         return sum(file.stat().st_size for path in self.plan.data for file in data_files(path))
 
     def _are_only_down(self) -> bool:
+        """Returns whether all problems so far, if any, are unreachable machines."""
         errors = [error for errors in self._problems.values() for error in errors]
         return all(isinstance(error, Unreachable) for error in errors)
 
     def _may_begin(self) -> bool:
-        """Returns whether the only problems so far are machines that may be left out."""
+        """Returns whether enough nodes are fine, and all other ones are merely unreachable.
+
+        ``gossip.wait_for`` says how many nodes are enough.
+        """
         wait_for = self._command.config.gossip.wait_for
         needed = len(self.nodes) if wait_for == "all" else min(wait_for, len(self.nodes))
         return self._are_only_down() and len(self.nodes) - len(self._problems) >= needed
 
     def _raise_problems(self) -> None:
-        """Raises one error for all problems, unless the run may begin."""
+        """Raises one error that lists the problems of all machines, unless ``_may_begin`` holds."""
         if self._may_begin():
             return
         errors = [(node, error) for node in self.nodes for error in self._problems.get(node, ())]
@@ -312,15 +338,21 @@ class RemoteRun:
 
 
 def _lines(hosts: HostList) -> list[str]:
+    """Returns the line of hosts.txt for each host, without its public key."""
     return [host.line for host in hosts]
 
 
 def _has_finished(view: NodeView) -> bool:
+    """Returns whether the node's exit status says that it has trained to the end of the run."""
     return view.exit_code is not None and State.after_exit(view.exit_code) is State.FINISHED
 
 
 def _failed_check(node: RemoteNode, exit_code: int | None, output: bytes) -> ConfigError:
-    """Adds to the node's message what the user can do on the launcher's side."""
+    """Returns the error for a node that ended while it checked its machine.
+
+    The message has the last lines of the node's stderr ``output``, and advice for a missing module
+    or file.
+    """
     text = output.decode(errors="replace").replace(f"{node.folder}/{messages.FILES}", "")
     text = "\n  ".join(printable(text).splitlines()[-SHOWN_LINES:])
     if exit_code is None or exit_code > 128 or not text:
