@@ -58,7 +58,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """The progress of this learner, which is sent with every snapshot.
+    """The counters and recent returns of this learner, which are sent along with its parameters.
 
     Attributes:
         updates: The number of updates that this process has made.
@@ -113,7 +113,7 @@ class ProcessControl:
 
 
 class Connection:
-    """One node's link to its peers, open from ``__enter__`` to ``__exit__``.
+    """One node's link for averaging its model with peers, open from ``__enter__`` to ``__exit__``.
 
     Args:
         claim: The node's rank, its listening socket, and its key if hosts.txt has keys.
@@ -222,6 +222,7 @@ class Connection:
         self._slow_exchanges_logged = False
 
     def __enter__(self) -> Connection:
+        """Starts the proxy thread, which talks to the peers, and the watcher of the hosts file."""
         self.proxy.start()
         if self._hosts_file is not None:
             self._hosts_watcher.start()
@@ -233,6 +234,7 @@ class Connection:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
+        """Stops the threads, and with them all communication with the peers."""
         # Callbacks still run after this, but their decisions can't reach the peers any more.
         self.view = replace(self.view, decides=False)
         self._hosts_watcher.stopping.set()
@@ -266,9 +268,10 @@ class Connection:
                 deadline = self._clock() + limit_s
 
     def boundary(self, progress: Progress) -> int:
-        """Averages between two updates, and waits until the staleness limit allows the next one.
+        """Averages between two updates, and waits for a peer if the staleness limit is reached.
 
-        Averaging means that it applies the deltas from peers and publishes the parameters.
+        Averaging means that it adds the changes (deltas) from finished exchanges to the parameters,
+        and offers the parameters and ``progress`` to the peers.
 
         Returns:
             The staleness: the number of updates since the last new parameters from a neighbour, or
@@ -288,12 +291,12 @@ class Connection:
         return self.staleness_limit.staleness(self._position) if self.view.eligible else 0
 
     def add(self, delta: torch.Tensor) -> None:
-        """Adds a ``delta`` from a peer, f32[numel], to the model's parameters."""
+        """Adds ``delta``, f32[numel], the change from averaging with a peer, to the parameters."""
         for part in self._averaged():
             self._parameters[part].add_(delta[part])
 
     def average(self, progress: Progress) -> None:
-        """Applies deltas and publishes the parameters. Call it after an optimiser step.
+        """Averages with the peers as ``poll`` does. Call it after an optimiser step.
 
         In a round, it also waits until the staleness limit allows the next step. Outside of rounds
         it doesn't, because the peers may not be learning now. Raises the errors of ``boundary``.
@@ -318,7 +321,10 @@ class Connection:
             self._announce_round()
 
     def poll(self, progress: Progress) -> None:
-        """Applies deltas and publishes the parameters, without waiting. Call it at any time."""
+        """Adds the results of finished exchanges to the parameters, and offers those to peers.
+
+        It never waits, and may be called at any time. ``progress`` is sent with the parameters.
+        """
         self.applied.clear()
         while not self.proxy.events.empty():
             self._handle_event(self.proxy.events.get_nowait())
@@ -327,9 +333,10 @@ class Connection:
             self._publish(progress, urgent=False)
 
     def collected(self, progress: Progress, shares: float) -> bool:
-        """Averages as ``poll`` does, and returns whether the next round is due.
+        """Tells the peers how much this node has collected, and returns whether to learn now.
 
-        Call it between the steps of a rollout for a round.
+        Call it between the steps of a rollout for a round, in which the nodes learn from one batch
+        at the same time. It also averages as ``poll`` does.
 
         Args:
             shares: The size of the rollout so far, as a multiple of this node's share of the batch.
@@ -344,6 +351,7 @@ class Connection:
     def begin_round(self, progress: Progress, shares: float, limit_s: float) -> None:
         """Begins or joins a round, and waits at most ``limit_s`` seconds for the neighbours.
 
+        In a round, the nodes learn at the same time, each from its part of one batch.
         If the rollout is full before the round is due, the node first waits for the others to
         complete the batch; see ``Rounds.patience_s``. Raises the errors of ``boundary``.
 
@@ -357,7 +365,9 @@ class Connection:
         self._wait_until(lambda: not self.rounds.late(), progress, lambda now: limit_s)
 
     def end_round(self, working_s: float) -> None:
-        """Ends the round after its last optimiser step, and adapts an automatic staleness limit.
+        """Tells the peers that this node's part of their joint update (round) is done.
+
+        It also adapts an automatic staleness limit.
 
         Args:
             working_s: The duration of the round's rollout and update, without the waits for peers.
@@ -379,7 +389,10 @@ class Connection:
             _log.info(text, 1000 * exchange_s, limit)
 
     def leave_rounds(self) -> None:
-        """Tells the peers not to wait for this node. Call it before a rollout outside of rounds."""
+        """Tells the peers that this node learns at its own pace, so that they don't wait for it.
+
+        Call it before a rollout that isn't part of a joint update (round).
+        """
         if self.rounds.current == NO_ROUND:
             return
         self.rounds.leave()
@@ -388,7 +401,7 @@ class Connection:
             self.staleness_limit.max_staleness = AUTO_UPDATES
 
     def decide(self, args: str) -> None:
-        """Sends new arguments for the environments to all nodes. ``args`` is a JSON object."""
+        """Sends the environment attributes that callbacks have set (``args``, JSON) to peers."""
         self.decision = Decision(self.decision.number + 1, args)
         self.proxy.call(self.protocol.on_decided, self.decision)
 
@@ -423,9 +436,9 @@ class Connection:
         self.proxy.call(self.protocol.end_run, reason)
 
     def drain(self, reason: str, progress: Progress, limit_s: float) -> None:
-        """Publishes the last parameters, and averages until the neighbours' parameters are close.
+        """Ends this node's training: averages until the neighbours' parameters are close.
 
-        It takes at most ``limit_s`` seconds.
+        It tells the peers the ``reason`` for the end, and takes at most ``limit_s`` seconds.
         """
         deadline = self._clock() + limit_s
         while self.drained is None and self._clock() < deadline:
@@ -438,18 +451,24 @@ class Connection:
         self._apply_deltas()
 
     def _count_step(self) -> None:
+        """Counts one optimiser step or update, for the staleness and for the model's version."""
         self._position += 1
         self.version += 1
 
     def _is_over(self) -> bool:
+        """Returns whether this node has left the run, or the run has finished."""
         return self.drained is not None or bool(self.view.finish_reason)
 
     def _announce_round(self) -> None:
+        """Tells the peers this node's state in the current round (a joint update of the nodes).
+
+        It also updates the neighbours that this node may wait for, which depend on that state.
+        """
         self._update_eligible()
         self.proxy.call(self.protocol.on_round, self.rounds.current)
 
     def _update_eligible(self) -> None:
-        """Updates the set of neighbours that this node may wait for when it is too stale."""
+        """Updates the set of neighbours that this node may wait for at its staleness limit."""
         if self.rounds.current == NO_ROUND:
             self.staleness_limit.set_eligible(self.view.eligible)
         elif self.rounds.current.learning:
@@ -474,7 +493,10 @@ class Connection:
             self._add_deltas()
 
     def _wait(self, progress: Progress, until: float) -> None:
-        """Publishes, then waits for an event of the proxy, at most until the time ``until``."""
+        """Offers the parameters to the peers, then waits briefly for an event of the proxy thread.
+
+        The wait ends at the time ``until`` or after ``WAIT_SLICE_S``, whichever comes first.
+        """
         self._publish(progress, urgent=True)
         self._receive(min(max(until - self._clock(), 0.0), WAIT_SLICE_S))
 
@@ -491,7 +513,10 @@ class Connection:
         return until
 
     def _receive(self, limit_s: float = 0.0) -> None:
-        """Handles all events of the proxy. Waits at most ``limit_s`` seconds for the first one."""
+        """Handles all events of the proxy thread, waiting up to ``limit_s`` seconds for one.
+
+        Raises ``Interrupted`` if the process has to stop, and the ``Error`` of any failed thread.
+        """
         self._control.supervisor.raise_if_failed()
         if self._control.interrupted():
             raise Interrupted
@@ -503,6 +528,7 @@ class Connection:
             pass
 
     def _handle_event(self, event: events.ToLearnerEvent) -> None:
+        """Stores an event of the proxy thread, without changing the model. ``Fatal`` raises."""
         match event:
             case events.DeltaQueued():
                 self._deltas.append(event)
@@ -536,10 +562,10 @@ class Connection:
 
     @torch.no_grad()
     def _apply_deltas(self) -> None:
-        """Adds the deltas from peers, and serves the proxy's requests for the whole state.
+        """Adds the queued changes from averaging to the model, and serves requests for its state.
 
-        The proxy may ask the learner to adopt another node's state, or to copy its own state for a
-        new node.
+        The proxy thread may ask to replace model and optimiser by those of another node, or to copy
+        them for a new node.
         """
         if self._adoption is not None and not self._finished:
             adoption = self._adoption
@@ -570,6 +596,7 @@ class Connection:
 
     @torch.no_grad()
     def _add_deltas(self) -> None:
+        """Adds the queued changes from averaging to the model, unless it will be replaced."""
         # Before an adoption, the deltas belong to parameters that are about to be replaced.
         if self._adoption is not None and not self._finished:
             return
@@ -584,10 +611,11 @@ class Connection:
 
     @torch.no_grad()
     def _publish(self, progress: Progress, *, urgent: bool) -> None:
-        """Copies the parameters into a buffer for the proxy, if they have changed.
+        """Hands a copy of the parameters, and ``progress``, to the proxy thread for the peers.
 
-        Unless it is ``urgent``, a snapshot is skipped if copying would take more than
-        ``PUBLISH_SHARE`` of the learner's time.
+        It does nothing if the parameters are unchanged or no buffer is free. Unless it is
+        ``urgent``, it also skips a copy if copying would take more than ``PUBLISH_SHARE`` of the
+        learner's time.
         """
         now = self._clock()
         interval_s = max(self._copy_s / PUBLISH_SHARE, 0.0 if self.view.live else ALONE_S)
@@ -615,7 +643,10 @@ class Connection:
         self._copy_s = self._clock() - now
 
     def _watch_hosts(self, worker: Worker) -> None:
-        """Passes new hosts to the proxy. It has its own thread, because a file system may hang."""
+        """Polls the hosts file, and tells the proxy thread of new hosts, until ``worker`` stops.
+
+        It has its own thread, because a file system may hang.
+        """
         worker.ready()
         while not worker.stopping.wait(POLL_INTERVAL_S):
             if self._hosts_file is not None and (grown := self._hosts_file.poll()) is not None:

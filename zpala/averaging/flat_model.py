@@ -71,7 +71,10 @@ class FlatModel(FlatVector):
         self.read_buffers()
 
     def _is_averaged(self, name: str, buffer: Tensor, device: torch.device) -> bool:
-        """Returns whether ``buffer`` is averaged. The trainable parameters are on ``device``."""
+        """Returns whether ``buffer`` is averaged: floating-point, and neither a mask nor frozen.
+
+        ``device`` is that of the trainable parameters.
+        """
         if buffer.dtype not in BUFFER_DTYPES or buffer.is_meta or buffer.layout != torch.strided:
             return False
         # Such a buffer belongs to the frozen part of the model.
@@ -106,7 +109,7 @@ class FlatModel(FlatVector):
 
     @torch.no_grad()
     def follow(self) -> None:
-        """Makes parameters that have moved to other memory views of the vector again.
+        """Makes every trainable parameter a view of the flat vector again, if its memory has moved.
 
         They keep their values. On a GPU, ``flatten_parameters()`` of an LSTM moves them in every
         forward pass.
@@ -182,7 +185,10 @@ class FlatModel(FlatVector):
                 yield name, view, tensor.data
 
     def _find_tensors(self) -> None:
-        """Looks up the module of every tensor. Raises RuntimeError if the set has changed."""
+        """Stores the module that owns each tensor of the vector, for fast access by ``tensors``.
+
+        Raises RuntimeError if a trainable parameter was added, removed or unfrozen.
+        """
         parameters = dict(self._model.named_parameters())
         trainable = {name for name, parameter in parameters.items() if parameter.requires_grad}
         for name in sorted(trainable - self._trainable_names):
@@ -214,6 +220,7 @@ class FlatModel(FlatVector):
 
 
 def _is_like(tensor: Tensor, view: Tensor) -> bool:
+    """Returns whether both tensors have the same shape, dtype and device."""
     return (tensor.shape, tensor.dtype, tensor.device) == (view.shape, view.dtype, view.device)
 
 

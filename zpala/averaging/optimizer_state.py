@@ -42,6 +42,7 @@ class StateLayout:
 
     @property
     def names(self) -> set[str]:
+        """The names of all entries of the state."""
         return {*self.tensors, *self.numbers, *self.constants}
 
 
@@ -85,7 +86,7 @@ class OptimizerStates:
             self.sizes[NUMBERS] = SLOTS * len(model.entries)
 
     def capture(self, vectors: Mapping[str, Tensor]) -> None:
-        """Copies the state into ``vectors``, f32[sizes[name]]."""
+        """Copies the optimisers' state into ``vectors``, f32[sizes[name]], for another process."""
         for optimizer, layout, parameter, index in self._parameters():
             state = optimizer.state.get(parameter, {})
             if layout is None or not layout.names or NUMBERS not in vectors:
@@ -163,6 +164,7 @@ class OptimizerStates:
                     yield optimizer, self._layouts[key], parameter, indices[parameter]
 
     def _warn(self, optimizer: Optimizer) -> None:
+        """Warns, only once, that the state of ``optimizer`` can't be copied to a late process."""
         if not self._warned:
             self._warned = True
             text = (
@@ -236,12 +238,14 @@ def _state_layout(
 
 
 def _is_number(value: object) -> bool:
+    """Returns whether ``value`` is an int, a float or a tensor with one element, but not a bool."""
     if isinstance(value, Tensor):
         return value.numel() == 1
     return isinstance(value, int | float) and not isinstance(value, bool)
 
 
 def _fits(state: Mapping[str, Any], layout: StateLayout, parameter: Tensor) -> bool:
+    """Returns whether ``state`` has the entries of ``layout``, with ``parameter``'s shape."""
     return state.keys() == layout.names and all(
         state[name].shape == parameter.shape for name in layout.tensors
     )

@@ -316,7 +316,11 @@ def _claim(
     insecure: bool,
     settings: GossipSettings,
 ) -> tuple[HostList, Claim]:
-    """Returns all hosts, and this process's claim to one. Reuses a claim that ``rank`` has made."""
+    """Reads ``peers``, and reserves this process's rank among them by listening on its port.
+
+    Returns all hosts and that reservation. It reuses one that ``rank`` has made. The arguments
+    are those of ``Gossip``.
+    """
     path = user_path(peers)
     peers_key = _peers_key(peers)
     try:
@@ -351,6 +355,10 @@ def _claim(
 
 
 def _leave(connection: Connection, claim: Claim, listener: int, owner_pid: int) -> None:
+    """Closes ``connection`` and the port of ``claim``, whose file descriptor is ``listener``.
+
+    It does nothing in a forked child of the process ``owner_pid``.
+    """
     if os.getpid() != owner_pid:  # A forked child has the objects, but not their threads.
         return
     _listeners.discard(listener)
@@ -407,7 +415,7 @@ class TrainingLoopConnection(Connection):
         )
 
     def add(self, delta: Tensor) -> None:
-        """Adds ``delta``, but leaves every running variance at least half of its value.
+        """Adds the change from averaging, but lets no running variance fall below half.
 
         ``delta`` was computed from an older variance, which may have been much larger.
         """
@@ -423,6 +431,7 @@ class TrainingLoopConnection(Connection):
         super().copy_parameters(out)
 
     def capture(self, state: Mapping[str, Tensor]) -> None:
+        """Copies model, optimiser state and the frozen parameters' checksum into ``state``."""
         for vector in state.values():
             vector.zero_()
         self.copy_parameters(state["parameters"])
@@ -431,6 +440,7 @@ class TrainingLoopConnection(Connection):
             state[FROZEN].copy_(self._model.frozen_checksum())
 
     def adopt(self, state: Mapping[str, Tensor]) -> None:
+        """Loads a peer's model and optimiser ``state``, and warns if frozen parameters differ."""
         self._model.parameters.copy_(state["parameters"])
         self._model.write_buffers()
         self._optimizers.adopt(state)
@@ -448,9 +458,11 @@ class TrainingLoopConnection(Connection):
         self._initial = self._trainable().clone()
 
     def _trainable(self) -> Tensor:
+        """Returns the view of the flat vector with the trainable parameters, without buffers."""
         return self._parameters[self._model.trainable_from :]
 
     def _publish(self, progress: Progress, *, urgent: bool) -> None:
+        """Offers the parameters to peers, unless the check for equal seeds holds them back."""
         if self._initial is not None and self._advance_comparison(self._initial, urgent):
             return
         super()._publish(progress, urgent=urgent)
@@ -458,9 +470,10 @@ class TrainingLoopConnection(Connection):
     def _advance_comparison(self, initial: Tensor, urgent: bool) -> bool:
         """Warns if a peer computes the same model as this process, as it does with equal seeds.
 
-        Both processes offer the model of their third step until they have averaged. If those models
-        are equal, so are seeds and data. The first step can't tell: with Adam, its length is the
-        same for all gradients.
+        ``initial`` has the trainable parameters at the start. ``urgent`` means that the learner
+        waits for a peer, and ends the check. Both processes offer the model of their third step
+        until they have averaged. If those models are equal, so are seeds and data. The first step
+        can't tell: with Adam, its length is the same for all gradients.
 
         Returns:
             Whether the current parameters must be held back from the peers.

@@ -124,6 +124,10 @@ class Actor:
         began = logged_at = time.monotonic()
 
         def progress() -> bool:
+            """Returns whether an environment has returned from a call since the last check.
+
+            It also logs a slow start, and raises ``Interrupted`` if the node has to stop.
+            """
             nonlocal calls, logged_at
             if self._interrupted():
                 raise Interrupted
@@ -204,13 +208,15 @@ class Actor:
         return self._wrapper_states
 
     def set_args(self, args: Mapping[str, Any], kept: Sequence[str]) -> None:
-        """Sets attributes of the environments at their next resets, and waits for the answer.
+        """Sets attributes of the environments at their next resets, and waits for confirmation.
 
-        See ``Environments.set_args`` for the arguments.
+        Args:
+            args: All attributes that callbacks have set, by name.
+            kept: The names in ``args`` that an earlier call has set and that aren't set again.
 
         Raises:
             ValueError: An environment has no such attribute.
-            EnvironmentFailed: The actor has not answered in time.
+            EnvironmentFailed: The actor's thread has not answered in time.
             Error: Another thread has failed.
             Interrupted: The node has to stop.
         """
@@ -231,7 +237,10 @@ class Actor:
             raise ValueError(error)
 
     def set_checked_args(self, args: Mapping[str, Any], kept: Sequence[str]) -> None:
-        """Sets attributes that another actor has accepted, without waiting for a running step."""
+        """Sends attributes for the environments to the actor's thread, and returns without waiting.
+
+        Another actor must have accepted them in ``set_args``, which explains the arguments.
+        """
         with suppress(zmq.Again):  # The thread has failed, and the next wait reports that.
             self.socket.send(_CHECKED_ARGS + json.dumps([args, kept]).encode(), zmq.DONTWAIT)
 
@@ -242,6 +251,7 @@ class Actor:
             raise Interrupted
 
     def request_stop(self) -> None:
+        """Tells the actor's thread to end, without waiting for it."""
         self._worker.stopping.set()
 
     def join(self, limit_s: float) -> None:
@@ -252,10 +262,15 @@ class Actor:
             self.socket.close()
 
     def _run(self, worker: Worker) -> None:
+        """Runs ``_serve`` as the body of the thread, and treats ``Interrupted`` as a normal end."""
         with suppress(Interrupted):  # ``_count_call`` raises it to end the thread.
             self._serve(worker)
 
     def _serve(self, worker: Worker) -> None:
+        """Creates and resets the environments, then handles the learner's requests until stopped.
+
+        A request asks for a step, for the wrappers' state, or to set attributes.
+        """
         start, stop = self.columns.start, self.columns.stop
         first_environment = start // self._rollout.spec.agents
         environments = self._environments = self._make(self._count_call)
@@ -309,6 +324,7 @@ class Actor:
             environments.close()
 
     def _keep_wrapper_states(self, environments: Environments) -> None:
+        """Stores the current state of the wrappers for checkpoints. A failure is only logged."""
         try:
             self._wrapper_states = environments.wrapper_states()
         except Exception as error:  # A user's wrapper may raise anything.
@@ -349,7 +365,7 @@ def start_actors(actors: Sequence[Actor]) -> None:
 
 
 def ready_actors(actors: Sequence[Actor], limit_s: float) -> list[Actor]:
-    """Returns the ``actors`` whose environments have stepped.
+    """Returns the ``actors`` whose environments have finished their current step.
 
     It waits at most ``limit_s`` seconds for the first one. A step that hangs is ended by the
     timeout of its worker. Raises the errors of ``Actor.check``.
@@ -363,8 +379,9 @@ def ready_actors(actors: Sequence[Actor], limit_s: float) -> list[Actor]:
 
 
 def set_args_of(actors: Sequence[Actor], args: Mapping[str, Any], kept: Sequence[str]) -> None:
-    """Sets attributes of all environments; see ``Actor.set_args``.
+    """Sets the attributes ``args`` on the environments of all ``actors``.
 
+    ``kept`` names those that have not been set again since the last call; see ``Actor.set_args``.
     It waits for only one actor, and chooses an idle one if there is any.
     """
     first = min(actors, key=lambda actor: actor.busy, default=None)

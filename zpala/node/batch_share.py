@@ -46,8 +46,9 @@ def scales_with_nodes(config: Config) -> bool:
 
 
 def own_environments(config: Config, spec: EnvironmentSpec, nodes: int, cores: int) -> int:
-    """Returns the number of environments that one of ``nodes`` nodes steps.
+    """Returns the number of environments that this node steps in a run of ``nodes`` nodes.
 
+    That is ``num_envs``, or a share of it for algorithms with one optimiser step per rollout.
     A node keeps at least as many environments as it can step in parallel.
 
     Args:
@@ -68,7 +69,9 @@ def own_environments(config: Config, spec: EnvironmentSpec, nodes: int, cores: i
 
 
 class BatchShare:
-    """Chooses the length of each rollout, and sets ``algorithm.nodes`` and ``algorithm.share``.
+    """Divides the run's batch among the nodes, by choosing the length of this node's rollouts.
+
+    It also sets ``algorithm.nodes`` and ``algorithm.share``.
 
     Attributes:
         num_steps: This node's share of the run's ``num_steps``, if all nodes are equally fast.
@@ -90,7 +93,7 @@ class BatchShare:
 
     @property
     def in_round(self) -> bool:
-        """Whether the node learns from the next rollout in a round with its peers."""
+        """Whether the next rollout is a part of a batch that the nodes learn from together."""
         return self.num_steps < self._whole_steps
 
     @property
@@ -102,7 +105,11 @@ class BatchShare:
         return bool(self._obstacle)
 
     def plan(self, view: View) -> None:
-        """Chooses ``num_steps`` and ``room``. Call it before every rollout."""
+        """Chooses the next rollout's planned length (``num_steps``) and its maximum (``room``).
+
+        Call it before every rollout. ``view`` tells the number of nodes, and how many of them
+        prefer whole batches.
+        """
         nodes = 1 + view.live + view.joining
         if self._scales:
             self._algorithm.nodes = nodes
@@ -121,7 +128,7 @@ class BatchShare:
             _log.info("with %d nodes, %s", nodes, self._description(nodes, stays_whole))
 
     def step_factor(self, rollout: Rollout) -> float:
-        """Returns the factor of the learning rate in a round.
+        """Returns the factor of the learning rate for a ``rollout`` that is a part of a batch.
 
         The factor gives every env_step of every node the same weight in the average. The gradients
         of small minibatches are mostly noise, by which Adam divides. So the signal in an optimiser
@@ -160,6 +167,10 @@ class BatchShare:
             self._obstacle = ""
 
     def _description(self, nodes: int, stays_whole: bool) -> str:
+        """Returns the log text that says whether the nodes divide the batch, and why or how.
+
+        ``stays_whole`` is true if most nodes have voted against dividing it.
+        """
         if stays_whole:
             reason = self._obstacle or "the other nodes find that sooner"
             return f"each learns from a whole batch, because {reason}. More nodes gain little"

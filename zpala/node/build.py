@@ -70,7 +70,10 @@ _log = logging.getLogger(__name__)
 
 
 def check_environment(config: Config, rank: int) -> Probe:
-    """Probes the environments in which node ``rank`` trains and evaluates. Raises ConfigError."""
+    """Creates node ``rank``'s environment on trial, and returns its spaces and need for workers.
+
+    It also checks the environment for evaluations. Raises ConfigError.
+    """
     probe = _probe_for_resuming(config, rank) or probe_environment(config, BLOCK * rank)
     evaluation_config = config.with_workers(1) if probe.needs_workers else config
     check_evaluation(evaluation_config, probe.spec, rank)
@@ -82,6 +85,8 @@ def choose_workers(
 ) -> tuple[int, str]:
     """Returns the number of worker processes, and the reason for that number.
 
+    ``probe`` is the result of a trial of the environment. ``record`` has the settings of this
+    process, and ``earlier`` those of the checkpoint that it resumes, if any.
     With "auto", the decision in the ``earlier`` record stays if the environments are the same.
 
     Args:
@@ -96,15 +101,19 @@ def choose_workers(
 
 
 def _decision_holds(earlier: Record, current: Record) -> bool:
-    """Returns whether ``earlier`` chose its workers for the same environments and settings."""
+    """Returns whether the number of workers in ``earlier`` is still valid for ``current``.
+
+    It is if the environment and the settings that decide that number are the same.
+    """
     deciding = {"environment.workers", "environment.num_envs", "run.deterministic"}
     return earlier.task == current.task and deciding.isdisjoint(earlier.differences(current))
 
 
 def _probe_for_resuming(config: Config, rank: int) -> Probe | None:
-    """Probes without stepping, if the run's earlier decision about workers still holds.
+    """Finds the environment's spaces without stepping it, if the run's workers are already chosen.
 
-    Steps may be expensive. Returns None if the run directory has no such decision.
+    Steps may be expensive. Returns None unless workers is "auto" and the run directory records a
+    choice for the same environment and settings.
     """
     if config.environment.workers != "auto" or config.run.directory is None:
         return None
@@ -201,7 +210,7 @@ def check_deterministic(config: Config, nodes: int) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Parts:
-    """The parts of a node's learner.
+    """The network, optimiser and algorithm of a node, with the flat vectors that peers average.
 
     Attributes:
         algorithm: The algorithm, which holds the network and the optimiser.
@@ -252,7 +261,7 @@ def build_parts(config: Config, spec: EnvironmentSpec, rank: int, device: torch.
 
 
 def check_parts(config: Config, spec: EnvironmentSpec) -> Network:
-    """Returns the network, or raises the ConfigError that ``build_parts`` would raise.
+    """Builds the network on the CPU to check the settings, and returns it. Raises ConfigError.
 
     It also creates a custom algorithm, because its constructor may raise.
     """
@@ -323,7 +332,7 @@ def check_memory(config: Config, spec: EnvironmentSpec, nodes_here: int, availab
 def build_collector(
     config: Config, spec: EnvironmentSpec, algorithm: Algorithm, report: Report
 ) -> Collector:
-    """Creates the rollout and its collector.
+    """Creates the rollout buffer, and the collector that fills it with environment steps.
 
     With several workers, none waits for another, unless the run or its algorithm needs that.
     """
@@ -363,7 +372,9 @@ def build_actors(
     wrapper_states: Sequence[WrapperState] = (),
     args: Mapping[str, Any] | None = None,
 ) -> list[Actor]:
-    """Creates the actors, which write into ``collector.buffer``.
+    """Creates the actor threads, which step the environments into ``collector.buffer``.
+
+    It doesn't start them.
 
     Args:
         folder: The folder that contains the directories of the environment instances.
@@ -381,6 +392,7 @@ def build_actors(
     def make(
         seeds: list[int], instances: list[Instance], workers: int, alive: Callable[[], None]
     ) -> Environments:
+        """Creates one actor's environments, which call ``alive`` after each of their calls."""
         environments = make_environments(
             settings.id,
             len(seeds),
@@ -449,6 +461,7 @@ def _number_of_actors(settings: EnvironmentConfig, collector: Collector) -> int:
 
 
 def _without_folder(value: object) -> object:
+    """Removes the folder from a string that names a file. Returns other values as they are."""
     return file_label(value) if isinstance(value, str) else value
 
 
@@ -482,7 +495,7 @@ def _source_fields(config: Config) -> dict[str, str]:
 def agreement(
     config: Config, spec: EnvironmentSpec, parts: Parts, hosts: HostList, topology: Topology
 ) -> Mapping[str, str]:
-    """Returns the settings that must be equal on all nodes.
+    """Returns the settings that must be equal on all nodes, as strings by name.
 
     Averaging different models is meaningless. The discount and the clipping of rewards are included
     because they set the scale of values, and an average of two scales would fit neither node.

@@ -91,7 +91,9 @@ def find_callback(text: str) -> Callable[[], Any]:
 
 
 class Callbacks:
-    """The callbacks of one node.
+    """Creates and calls the user's callbacks on one node, and serves their requests to the run.
+
+    ``calls`` has a string such as ``path/to/mine.py:Class(key=value)`` for each callback.
 
     Attributes:
         progress: The used fraction of the run's budget.
@@ -167,7 +169,10 @@ class Callbacks:
                     callback.load_state_dict(decoded(states.pop(0)))  # type: ignore[attr-defined]
 
     def keep_state(self) -> None:
-        """Copies the states of all callbacks into ``state``. Raises Error."""
+        """Copies the ``state_dict`` of every callback into ``state``, for the next checkpoint.
+
+        Raises Error if a callback fails.
+        """
         state: dict[str, list[Any]] = {}
         for callback, name in self._callbacks:
             if _has_state(callback):
@@ -190,7 +195,11 @@ class Callbacks:
         self.call("on_run_start")
 
     def updated(self, episodes: Sequence[FinishedEpisode], progress: float) -> None:
-        """Calls ``on_episode`` for each of the ``episodes``, then ``on_update``. Raises Error."""
+        """Calls ``on_episode`` for each of the ``episodes``, then ``on_update``. Raises Error.
+
+        Before that, it sets any new attributes from callbacks on the environments. ``progress`` is
+        the used fraction of the run's budget.
+        """
         self.progress = progress
         self._apply_newest_args()
         for episode in episodes:
@@ -210,7 +219,10 @@ class Callbacks:
         return self.metrics
 
     def _apply_newest_args(self) -> None:
-        """Sets the environment arguments that any node has decided last. Raises Error."""
+        """Gives the environments the newest attributes that any node's callbacks have set.
+
+        Raises Error, for example if an environment lacks such an attribute.
+        """
         if (args := self._connection.decision.args) != self._args:
             try:
                 self._apply_args(args)
@@ -220,7 +232,10 @@ class Callbacks:
                 ) from error
 
     def _apply_args(self, args: str) -> None:
-        """Sets ``args`` on the environments. Raises ValueError if one lacks such an attribute."""
+        """Sets the attributes in the JSON ``args`` on this node's environments.
+
+        Raises ValueError if an environment lacks such an attribute.
+        """
         before = _parse_arguments(self._args)
         after = _parse_arguments(args)
         values = {name: argument.value for name, argument in after.items()}
@@ -238,7 +253,7 @@ class Callbacks:
     def set_env_args(self, args: Mapping[str, Any]) -> None:
         """Sets attributes on the environments of all nodes. Raises ValueError.
 
-        It has an effect only on the one node that decides for the run.
+        It has an effect only on the live node with the lowest rank, which decides for the run.
         """
         arguments = _parse_arguments(self._args)
         for name, value in args.items():
@@ -273,7 +288,7 @@ class Callbacks:
             raise TypeError(f"log({name!r}, ...) needs a number, not {value!r}") from None
 
     def stop(self) -> None:
-        """Ends the run after the current update, if this node decides for the run."""
+        """Ends the run after the current update, if this is the live node with the lowest rank."""
         self.stopped |= self._connection.view.decides
 
 
@@ -285,6 +300,7 @@ def _to_python(value: Any) -> Any:
 
 
 def _has_state(callback: Callback) -> bool:
+    """Returns whether ``callback`` defines both ``state_dict`` and ``load_state_dict``."""
     return hasattr(callback, "state_dict") and hasattr(callback, "load_state_dict")
 
 

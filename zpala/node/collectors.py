@@ -67,7 +67,7 @@ class Collector(ABC):
         meanwhile: Meanwhile,
         is_due: IsDue | None = None,
     ) -> None:
-        """Fills the rollout. Raises the errors of ``Actor.wait``.
+        """Steps the environments of ``actors`` to fill ``rollout``. Raises as ``Actor.wait`` does.
 
         Args:
             progress: The used share of the run's budget, in [0, 1].
@@ -76,6 +76,7 @@ class Collector(ABC):
         """
 
         def meanwhile_by_cells(cells: int, time_left: Callable[[], float]) -> None:
+            """Calls ``meanwhile`` with the env_steps that ``cells`` filled cells probably hold."""
             meanwhile(round(cells * self._valid_share), time_left)
 
         rollout = self.rollout
@@ -84,7 +85,10 @@ class Collector(ABC):
         self._valid_share = rollout.valid_steps() / (self.steps * rollout.num_envs)
 
     def carry(self) -> None:  # noqa: B027 - optional
-        """Prepares ``buffer`` for the next rollout. Call it after the update."""
+        """Moves the last observations to the start of the next rollout. Call it after the update.
+
+        By default it does nothing, for collectors whose ``buffer`` has them there already.
+        """
 
     def restarted(self) -> None:
         """Forgets the running episodes, because new actors have replaced all old ones.
@@ -99,9 +103,10 @@ class Collector(ABC):
     def _fill(
         self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile, is_due: IsDue | None
     ) -> float:
-        """Fills the rollout, and returns the mean number of steps in a column.
+        """Fills the rollout, and returns the mean number of steps per environment or agent.
 
-        Here, ``meanwhile`` takes the number of filled cells instead of env_steps.
+        The arguments are those of ``collect``, but ``meanwhile`` takes the number of filled cells
+        (one step of one environment or agent, valid or not) instead of env_steps.
         """
 
 
@@ -131,6 +136,7 @@ class LockStep(Collector):
         report = self._report
 
         def wait(actor: Actor, rows: int) -> None:
+            """Calls ``meanwhile`` for ``rows`` steps, waits for ``actor``, reports its episodes."""
             meanwhile(rows * rollout.num_envs, actor.time_left)
             with report.timed("env_step"):
                 report.episodes(self._order.step(actor.wait()))
@@ -172,7 +178,7 @@ class LockStep(Collector):
 
 
 class FirstReady(Collector):
-    """Chooses actions, in one batch, for the actors that are ready.
+    """Fills rollouts without waiting for slow actors: it acts, in one batch, for the ready ones.
 
     Steps that are under way continue during the update. See ``StepQueue``.
     """
@@ -215,7 +221,7 @@ class FirstReady(Collector):
         return steps
 
     def _act(self, idle: Sequence[Actor], progress: float) -> None:
-        """Writes the actions of the ``idle`` actors.
+        """Chooses the next actions for the ``idle`` actors, and writes them into ``buffer``.
 
         The batch spans all columns from the first idle actor to the last. The results for busy
         actors between them are dropped.

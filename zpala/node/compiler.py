@@ -55,7 +55,7 @@ _log = logging.getLogger(__name__)
 
 
 class CompileError(Exception):
-    """A step can't be compiled; the text is the reason."""
+    """A function for acting or learning can't be compiled. The message gives the reason."""
 
 
 @dataclass(slots=True)
@@ -86,7 +86,7 @@ class _Step:
 def build_compiler(
     config: Config, spec: EnvironmentSpec, flat: FlatParameters, interrupted: Callable[[], bool]
 ) -> Compiler | None:
-    """Returns a ``Compiler`` if the run may compile its steps, and None otherwise."""
+    """Returns a ``Compiler`` for acting and learning, or None if the run shouldn't compile them."""
     wanted = config.node.compile
     if wanted is False or (wanted == "auto" and config.run.deterministic):
         return None
@@ -101,7 +101,7 @@ def build_compiler(
 
 
 def _obstacle(config: Config) -> str | None:
-    """Returns why the steps of this run can't be compiled, or None if they can.
+    """Returns why this run's acting and learning can't be compiled, or None if they can.
 
     The user's own code is never compiled: a trace would miss everything in it but the arithmetic.
     """
@@ -119,8 +119,9 @@ def _obstacle(config: Config) -> str | None:
 
 
 class Compiler(Executor):
-    """Runs the steps of ``act`` and ``learn``, in compiled form as soon as they have one.
+    """Runs the algorithm's functions for acting and learning, and compiles them in the background.
 
+    Each such function is called a step. It runs uncompiled until its compiled form is ready.
     After a failure, it compiles no further steps.
 
     Args:
@@ -163,7 +164,7 @@ class Compiler(Executor):
         return self._call("learning", function, inputs, fixed)
 
     def updated(self, progress: float, now: float) -> None:
-        """Starts to compile a step if that is worthwhile, and loads one that is ready.
+        """Starts to compile acting or learning if that is worthwhile, and loads a finished result.
 
         Call it after every update.
 
@@ -203,6 +204,10 @@ class Compiler(Executor):
         inputs: Inputs,
         fixed: Fixed,
     ) -> Outputs:
+        """Runs ``function`` in compiled form if it has one, and otherwise runs and times it.
+
+        A deterministic run first waits for the compilation. ``purpose`` is "acting" or "learning".
+        """
         tensors = (*inputs, *fixed.values())
         key = (function, *[None if tensor is None else tensor.shape for tensor in tensors])
         step = self._steps.get(key)
@@ -234,6 +239,7 @@ class Compiler(Executor):
         return SAVED_SHARE * step.plain_s * future
 
     def _wait_for(self, step: _Step) -> None:
+        """Compiles ``step`` and blocks until it is loaded or has failed. Raises ``Interrupted``."""
         while step.compiled is None and not self._failed:
             if self._interrupted():
                 raise Interrupted
@@ -241,7 +247,11 @@ class Compiler(Executor):
             time.sleep(POLL_INTERVAL_S)
 
     def _advance(self, step: _Step, may_compile: bool) -> None:
-        """Traces ``step``, starts or polls its job, and loads its library, all without waiting."""
+        """Moves the compilation of ``step`` forward, without waiting for the compiler.
+
+        It traces the function, and loads its library if the cache has one. Otherwise it polls the
+        running compilation, or starts one if ``may_compile`` is true.
+        """
         if self._failed:
             return
         if self._obstacle is not None:
@@ -276,13 +286,14 @@ class Compiler(Executor):
             self._give_up(_first_line(error))
 
     def _give_up(self, reason: str) -> None:
+        """Ends the running compilation, prevents further ones, and logs the ``reason``."""
         self.close()
         self._failed = True
         _log.info("training continues without compiling its steps: %s", reason)
 
 
 class _Job:
-    """Builds the library of ``step`` in a child process, as soon as no other node compiles."""
+    """Compiles ``step`` to a library in a child process, when no other local node compiles."""
 
     def __init__(self, step: _Step, program: Program) -> None:
         self.step = step
@@ -295,7 +306,7 @@ class _Job:
         self._stack.callback(fcntl.flock, self._lock, fcntl.LOCK_UN)
 
     def poll(self) -> None:
-        """Starts the child process if it is this node's turn.
+        """Starts the compiling process once the machine's lock is free, or checks it for failure.
 
         Raises CompileError or OSError if the library can't be built.
         """
@@ -313,9 +324,11 @@ class _Job:
             raise CompileError(reason)
 
     def close(self) -> None:
+        """Ends the compiling process and releases the lock."""
         self._stack.close()
 
     def _start(self) -> None:
+        """Starts the compiling process. Raises CompileError if too little memory is free."""
         if free_bytes() < COMPILE_BYTES:
             raise CompileError(f"compiling needs {COMPILE_BYTES / 1e9:g} GB of free memory")
         library = self.step.library
@@ -329,7 +342,7 @@ class _Job:
 
 
 def _build(connection: Connection, program: Program, library: Path) -> None:
-    """Builds the library in the child process. If that fails, it sends the reason to the parent."""
+    """Compiles ``program`` to ``library`` in the child, and sends any error to the parent."""
     try:
         build_library(program, library)
     except Exception as error:  # PyTorch raises many types.
@@ -337,6 +350,7 @@ def _build(connection: Connection, program: Program, library: Path) -> None:
 
 
 def _load(trace: Trace, library: Path) -> Function:
+    """Loads the compiled function of ``trace``. Deletes ``library`` and raises if that fails."""
     try:
         return trace.load(library)
     except RuntimeError:
@@ -345,7 +359,7 @@ def _load(trace: Trace, library: Path) -> Function:
 
 
 def _cache_folder() -> Path:
-    """Returns the folder of the libraries, and creates it if necessary.
+    """Returns this user's folder for compiled libraries, and creates it if necessary.
 
     Raises:
         CompileError: Another user could replace the libraries.
@@ -362,4 +376,5 @@ def _cache_folder() -> Path:
 
 
 def _first_line(error: Exception) -> str:
+    """Returns the first line of the error's message, or the name of its type if it has none."""
     return str(error).strip().partition("\n")[0] or type(error).__name__

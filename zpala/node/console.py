@@ -74,6 +74,7 @@ class Console:
         self._print(text)
 
     def _print(self, text: str) -> None:
+        """Prints ``text`` to stdout, and ignores a closed or broken stream."""
         with suppress(OSError, ValueError):
             print_result(text)
 

@@ -56,7 +56,9 @@ _log = logging.getLogger(__name__)
 
 
 class Evaluations:
-    """The evaluations of one node. Create and use it in the main thread, before the environments.
+    """Evaluates copies of the model in a child process during training, and keeps the best one.
+
+    Create and use it in the main thread, before the environments.
 
     Args:
         node: The node's directory.
@@ -181,7 +183,11 @@ class Evaluations:
         return self._thread is not None and self._thread.is_alive()
 
     def _evaluate(self, content: Content, env_steps: int) -> None:
-        """Writes the model, evaluates it and keeps it if it is the best. Runs in its own thread."""
+        """Writes the model ``content``, evaluates it, and keeps it if it is the best.
+
+        It runs in its own thread, and queues the metrics for ``news``. ``env_steps`` is the count
+        of all nodes when the model was copied.
+        """
         path: Path | None = None
         began = time.monotonic()
         try:
@@ -216,6 +222,11 @@ class Evaluations:
         """Keeps the model in ``path`` if it is the best one, and returns the verdict for the log.
 
         It also counts the evaluations without improvement, for ``run.eval_patience``.
+
+        Args:
+            score: The result of the model's evaluation.
+            task: The checksum of the model's environment. An earlier best model with another
+                checksum is replaced without a comparison.
         """
         measure = self._run.measure
         if not is_measured(score["outcomes"], measure):

@@ -47,6 +47,8 @@ class Weights:
     def compare(self, now: Record, parts: Sequence[str]) -> None:
         """Logs how the record ``now`` of the new run differs from the earlier one.
 
+        ``parts`` has the patterns of the parameters to take over. If it is empty, all are taken.
+
         Raises:
             ConfigError: The new run takes the whole network, but has another kind of observation.
         """
@@ -114,14 +116,17 @@ def were_replaced_by_peer(
 
 
 def _shape(shape: Sequence[int] | None) -> str:
+    """Formats a shape as "64x4", or None as "missing"."""
     return "missing" if shape is None else "x".join(map(str, shape))
 
 
 def modules_of(chosen: Collection[str], names: Sequence[str], depth: int = 1) -> list[str]:
-    """Returns the shortest list of modules and parameters that covers exactly ``chosen``.
+    """Returns the shortest list of module and parameter names that covers exactly ``chosen``.
 
     Args:
+        chosen: The names of some parameters.
         names: The sorted names of all parameters.
+        depth: The number of leading components of a dotted name by which this call groups.
     """
     modules: list[str] = []
     for module, group in groupby(names, key=lambda name: ".".join(name.split(".")[:depth])):

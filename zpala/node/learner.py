@@ -142,7 +142,10 @@ class Learner:
         return self.step_factor * self._scheduled_lr
 
     def average(self) -> int:
-        """Averages with the peers, waits if this node is too stale, and returns the staleness."""
+        """Averages with peers, and returns the number of updates since a peer's last parameters.
+
+        If that staleness exceeds its limit, it first waits for a peer.
+        """
         connection = self._connection
         self.progress = self._current_progress()
         with self._report.timed("gossip"):
@@ -161,7 +164,10 @@ class Learner:
         self._scheduled_lr = value_at(self._config.algorithm.lr, run_progress)
 
     def collect_rollout(self) -> float:
-        """Fills the rollout and sets ``step_factor``. Returns the seconds that filling took."""
+        """Fills the rollout and sets ``step_factor``. Returns the seconds that filling took.
+
+        In a round, it then waits for the peers, so that all learn at the same time.
+        """
         collector = self._collector
         connection = self._connection
         share = self._share
@@ -214,11 +220,19 @@ class Learner:
     # ---- called by the collector and the algorithm -----------------------------------------------
 
     def _poll_round(self, steps: float) -> bool:
-        """Averages after ``steps`` steps of a rollout, and returns whether the round is due."""
+        """Averages after ``steps`` steps of a rollout. Returns whether it is time to learn from it.
+
+        That is the case when the next round is due, in which the nodes learn from one batch
+        together.
+        """
         return self._connection.collected(self.progress, steps / self._share.num_steps)
 
     def _learn_meanwhile(self, rollout_env_steps: int, time_left: Callable[[], float]) -> None:
-        """Learns while the environments step, if the algorithm can."""
+        """Learns while the environments step, if the algorithm can.
+
+        ``rollout_env_steps`` counts the steps of the rollout so far. ``time_left`` returns the
+        seconds until the environments need new actions.
+        """
         if not self._learns_meanwhile:
             return
         with self._report.timed("learn"):
@@ -239,6 +253,7 @@ class Learner:
     # ---- helpers ---------------------------------------------------------------------------------
 
     def _current_progress(self) -> Progress:
+        """Returns this process's counters and recent episode statistics, for the peers."""
         episodes = self._connection.view.return_share
         return_mean, return_count = self._report.newest(episodes)
         return Progress(
@@ -256,11 +271,13 @@ class Learner:
         return time.monotonic() - self._connection.staleness_limit.waited_s
 
     def _check_finite(self, finite: bool) -> None:
+        """Saves the last batch and raises Error, unless loss and gradient were ``finite``."""
         if not finite:
             batch = self._algorithm.last_batch(self._collector.rollout)
             raise Error(_save_batch(batch, self._faults, self.updates), ExitCode.NUMERICAL)
 
     def _check_actions(self) -> None:
+        """Raises ConfigError if the rollout has an action that its action mask forbids."""
         if self._collector.rollout.has_illegal_actions():
             raise ConfigError(
                 f"algorithm.name: {self._config.algorithm.label} has chosen an action that the "
@@ -301,13 +318,13 @@ class StepScaling:
         self._square_moved = torch.zeros((), device=trainable.device)
 
     def adopted(self) -> None:
-        """Restarts the estimate, because the parameters were replaced by those of another node."""
+        """Restarts the estimate of the learning rate factor after a peer's model was copied."""
         if self._factor is not None:
             self._factor.restart()
             self._square_moved.zero_()
 
     def begin(self, connection: Connection) -> float:
-        """Begins a measurement, and returns the factor of the learning rate.
+        """Begins to measure how far the parameters move, and returns the learning rate factor.
 
         Call it whenever the connection may have averaged.
         """
@@ -331,6 +348,7 @@ class StepScaling:
     def end(self) -> None:
         """Measures how far learning has moved the parameters since ``begin``.
 
+        It also scales gradient clipping with the number of nodes.
         Call it before the connection may average again. A node without peers measures nothing.
         """
         factor = self._factor
@@ -344,7 +362,7 @@ class StepScaling:
 
 
 def _save_batch(batch: Mapping[str, NDArray[Any]], faults: Path, updates: int) -> str:
-    """Saves the batch of a loss that is not finite; returns the error message."""
+    """Saves the batch of a non-finite loss in the folder ``faults``. Returns the error message."""
     path = faults / f"nonfinite-update-{updates}.safetensors"
     try:
         faults.mkdir(parents=True, exist_ok=True)

@@ -45,7 +45,7 @@ class _EpisodeSummary(NamedTuple):
 
 
 class Report:
-    """Collects measurements. ``row`` returns those of one interval, and starts the next interval.
+    """Collects a node's training metrics. ``row`` returns those of the latest interval.
 
     Args:
         frame_skip: The number of frames per env_step: 4 in Atari, otherwise 1.
@@ -116,24 +116,26 @@ class Report:
             )
 
     def forget_episodes(self) -> None:
-        """Forgets the episodes so far, because their returns are those of another task."""
+        """Forgets the episodes so far. Call it if the environment has changed since they ended."""
         self._episodes.clear()
         self._worst.clear()
 
     def episodes(self, ended: Iterable[Episode]) -> None:
-        """Adds episodes that ended."""
+        """Records episodes that have ended, for the means and in the list ``self.ended``."""
         for episode in ended:
             self.ended.append(episode)
             metrics = self._filter(episode.metrics)
             self._add(_EpisodeSummary(episode.return_, episode.length, metrics, episode.crashed))
 
     def _add(self, episode: _EpisodeSummary) -> None:
+        """Appends ``episode`` to the last 100, and updates each target's worst value so far."""
         self._episodes.append(episode)
         for measure in self._targets:
             if (merit := episode.merit(measure)) is not None:
                 self._worst[str(measure)] = min(merit, self._worst.get(str(measure), math.inf))
 
     def _last_episodes(self, count: int) -> Iterator[_EpisodeSummary]:
+        """Returns at most ``count`` of the last episodes, the newest one first."""
         return islice(reversed(self._episodes), count)
 
     def newest(self, count: int = EPISODES) -> tuple[float, int]:
@@ -167,7 +169,7 @@ class Report:
         return tuple(means)
 
     def check_targets(self) -> None:
-        """Warns, once, of targets whose metrics none of the last episodes had."""
+        """Warns, once, if a target that should end the run uses a metric that episodes lack."""
         known = metric_means(episode.metrics for episode in self._episodes)
         missing = [
             measure.name for measure in self._targets if measure.name not in (RETURN, *known)
@@ -184,7 +186,7 @@ class Report:
 
     @contextmanager
     def timed(self, stage: str) -> Iterator[None]:
-        """Adds the wall time of the block to ``stage``."""
+        """Adds the wall time of the ``with`` block to the metric ``time/<stage>_ms``."""
         start = time.perf_counter()
         try:
             yield
@@ -211,11 +213,11 @@ class Report:
         self._staleness.append(staleness)
 
     def request_row(self) -> None:
-        """Makes the next row due at once."""
+        """Makes ``due`` return true, so that the next row of metrics is logged at once."""
         self._row_requested = True
 
     def due(self, now: float) -> bool:
-        """Returns whether it is time for the next row."""
+        """Returns whether it is time to log the next row of metrics."""
         if self._row_requested:
             return True
         # The first intervals are shorter, so that short runs have curves, too.

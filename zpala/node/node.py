@@ -236,7 +236,10 @@ def _build(
     read_weights: Callable[[], Weights] | None,
     stack: ExitStack,
 ) -> _Built:
-    """Builds the node's parts, so that errors come before it writes files or connects to peers."""
+    """Builds the node's parts, so that errors come before it writes files or connects to peers.
+
+    The arguments are those of ``run_node``. ``stack`` releases the node's port at the end.
+    """
     check_deterministic(config, len(hosts))
     machine = Machine()
     claim = _claim(config, hosts, hosts_source, name, machine, known_nodes(config, hosts))
@@ -425,6 +428,7 @@ class _Node:
     def _build_connection(
         self, hosts: HostList, topology: Topology, hosts_file: Path | None, history: History
     ) -> Connection:
+        """Creates the link that averages the model with the peers. It doesn't open it yet."""
         built = self._built
         config = self._config
         parts = built.parts
@@ -445,6 +449,7 @@ class _Node:
         )
 
     def _build_evaluations(self, folder: CheckpointFolder) -> Evaluations:
+        """Creates the object that evaluates the model during training, with files in ``folder``."""
         built = self._built
         instances = evaluation_instances(
             self._config.with_num_envs(built.run_envs),
@@ -464,11 +469,16 @@ class _Node:
         )
 
     def _interrupted(self) -> bool:
+        """Returns whether the node has to stop, because of a signal or its memory limit."""
         return self._ending.signal is not None or self._built.memory.exceeded(time.monotonic())
 
     # ---- environments ----------------------------------------------------------------------------
 
     def _start_environments(self, updates: int) -> None:
+        """Creates and starts new actors with their environments, and waits for their first reset.
+
+        ``updates`` is the number of this process's updates so far. The seeds depend on it.
+        """
         built = self._built
         self._actors[:] = build_actors(
             self._config,
@@ -487,6 +497,7 @@ class _Node:
         restore_loggers()  # Many simulators start in their first reset, and configure logging.
 
     def _stop_environments(self) -> None:
+        """Stops the actors. If one hangs, the process will exit without a normal shutdown."""
         if not stop_actors(self._actors):
             self._ending.abandoned = True
 
@@ -555,6 +566,10 @@ class _Node:
         return EndReason.SIGNAL if ending.signal else EndReason.MEMORY
 
     def _log_row(self, row: Row) -> None:
+        """Adds gossip, evaluation and callback metrics to ``row``, and writes it to all outputs.
+
+        The outputs are the metrics files, the console and the Prometheus port.
+        """
         restore_loggers()  # An environment may configure logging in any step.
         elapsed_s = self._report.elapsed_s(time.monotonic())
         process_env_steps = int(row["env_steps"]) - self._report.env_steps(0)
@@ -605,6 +620,7 @@ class _Node:
         return EndReason.STOP if self._callbacks.stopped else None
 
     def _share_of_budget(self, cluster_env_steps: int) -> float:
+        """Returns the fraction of ``run.total_env_steps`` that all nodes have used, at most 1."""
         return min(cluster_env_steps / self._config.run.total_env_steps, 1.0)
 
     def _restart_environments(self, updates: int) -> None:
@@ -615,6 +631,10 @@ class _Node:
         self._collector.restarted()
 
     def _capture_for_checkpoint(self, reason: EndReason | None) -> Content:
+        """Copies the state for a checkpoint, without a replay buffer that is too costly now.
+
+        ``reason`` tells why training has ended, and is None while it continues.
+        """
         content = self._capture(reason)
         size = sum(array.nbytes for array in content.replay.values())
         if content.replay and not self._replay_keeping.admit(size, time.monotonic()):
@@ -623,6 +643,7 @@ class _Node:
         return content
 
     def _capture_for_evaluation(self) -> Content:
+        """Copies the model without its optimiser, and warns if the user's code has been edited."""
         if edited := self._record.edited_files():
             text = (
                 "%s changed during this run: this evaluation imports the current version, while "
@@ -632,7 +653,12 @@ class _Node:
         return self._capture(None, complete=False)
 
     def _capture(self, reason: EndReason | None, complete: bool = True) -> Content:
-        """Copies the state for a checkpoint. ``reason`` is None while training continues."""
+        """Copies the node's state for a checkpoint or an evaluation.
+
+        Args:
+            reason: Why training has ended, or None while it continues.
+            complete: Whether to include optimiser, local state and replay buffer, for resuming.
+        """
         limit_s = self._config.environment.timeout_s if reason is None else STOP_LIMIT_S
         self._wrapper_states = wrapper_states_of_actors(self._actors, limit_s)
         return content_of(
@@ -686,9 +712,10 @@ class _Node:
         self._console.summary(self._built.host.name, reason, checkpoint)
 
     def _call_back(self, call: Callable[..., None], *arguments: object) -> None:
-        """Calls the callbacks after training.
+        """Runs ``call(*arguments)``, a method of ``Callbacks``, unless training has never started.
 
-        An exception changes the exit status, but the checkpoint is still written.
+        An ``Error`` is logged and changes the exit status. It isn't raised, so that the last
+        checkpoint is still written.
         """
         try:
             if self._callbacks.started:
@@ -716,6 +743,13 @@ def _claim(
     machine: Machine,
     resumed: list[str],
 ) -> Claim:
+    """Reserves this node's rank in ``hosts`` by listening on its port.
+
+    Args:
+        source: The origin of ``hosts``, for error messages.
+        name: The node's name in ``hosts``, or None to find it by the machine's addresses.
+        resumed: The names of the nodes that ran here before. Their ranks are tried first.
+    """
     node = config.node
     keys = secret_keys(node.key) if hosts.keyed else ()
     try:

@@ -47,7 +47,7 @@ WORKER_BYTES = 100_000_000  # memory of a worker without its simulator, with a m
 
 @dataclass(frozen=True, slots=True)
 class Probe:
-    """The result of probing an environment.
+    """The result of a trial of an environment: its spaces, and whether it needs worker processes.
 
     Attributes:
         spec: The environment's spaces and limits.
@@ -73,7 +73,7 @@ class Probe:
 
 @dataclass(frozen=True, slots=True)
 class _Task:
-    """The instructions for a probe.
+    """The instructions for a probe, which is a trial of an environment before a run.
 
     Attributes:
         config: The settings of the environment.
@@ -121,7 +121,9 @@ def specification(
 
 
 def probe_environment(config: Config, first: int) -> Probe:
-    """Probes a node's environment, with at most ``num_envs`` instances at once.
+    """Creates the environment on trial, to find its spaces and whether it needs worker processes.
+
+    At most ``num_envs`` instances exist at once.
 
     Args:
         first: The index of the first instance.
@@ -188,12 +190,17 @@ def creation_errors(config: EnvironmentConfig) -> Iterator[None]:
 def _open(
     task: _Task, instance: Instance, alive: Callable[[], None]
 ) -> AbstractContextManager[Environments]:
+    """Returns a context manager that creates one environment for the probe, and closes it.
+
+    ``alive`` is called whenever the environment has returned from a call.
+    """
     return probed_environment(
         task.config.id, instance=instance, alive=alive, **task.config.options()
     )
 
 
 def _is_vector(task: _Task, environments: Environments) -> bool:
+    """Returns whether the environment is vectorised: one object steps many environments."""
     spec = environments.spec
     return (
         spec.atari
@@ -204,7 +211,10 @@ def _is_vector(task: _Task, environments: Environments) -> bool:
 
 
 def _decide_by_speed(task: _Task, environments: Environments) -> Probe:
-    """Decides about workers for an environment that works both with and without them."""
+    """Decides by the duration of a step whether the environment gets worker processes.
+
+    Vector environments get none. Neither does any environment if ``task.measures`` is false.
+    """
     spec = environments.spec
     if _is_vector(task, environments):
         return Probe(spec, False, "a vector environment steps all its environments itself")
@@ -231,9 +241,14 @@ def _decide_by_speed(task: _Task, environments: Environments) -> Probe:
 def _decide(
     task: _Task, environments: Environments, start_s: float, alive: Callable[[], None]
 ) -> Probe:
-    """Decides about workers for the user's environment, which took ``start_s`` seconds to create.
+    """Decides whether the user's environment needs worker processes.
 
+    It does if it is slow, holds its own resources, starts programs, or fails in a second thread.
     Call it in the main thread of the child process.
+
+    Args:
+        start_s: The seconds that creating ``environments`` took.
+        alive: Is called whenever the second environment has returned from a call.
     """
     spec = environments.spec
     if _is_vector(task, environments):
@@ -276,6 +291,7 @@ def _reset_another(task: _Task, alive: Callable[[], None]) -> None:
 
 
 def _probe_in_thread(task: _Task) -> Probe:
+    """Creates the environment in a thread of this process, and decides on workers by its speed."""
     returned = threading.Event()
 
     def probe() -> Probe:
@@ -283,6 +299,7 @@ def _probe_in_thread(task: _Task) -> Probe:
             return _decide_by_speed(task, environments)
 
     def progress() -> bool:
+        """Returns whether the environment has returned from a call since the last check."""
         has_returned = returned.is_set()
         returned.clear()
         return has_returned
@@ -308,7 +325,7 @@ class _Rejected:
 
 
 def _probe_in_child(task: _Task) -> Probe:
-    """Probes the environment in a child process.
+    """Creates the environment in a child process, to find its spaces and its need for workers.
 
     An environment that crashes or hangs after its spec is known gets workers, because only with
     workers does a node survive that.
@@ -357,13 +374,14 @@ def _messages(child: ChildProcess, limit_s: float) -> Iterator[object]:
 
 
 def _probe_for_parent(parent: Connection, task: _Task) -> None:
-    """Runs in the child. Sends the spec, then the ``Probe``, and only then closes the environment.
+    """Probes the environment in the child process, and sends the results to ``parent``.
 
-    Closing comes last because it may hang.
+    It sends the spec, then the ``Probe``. It closes the environment last, because that may hang.
     """
     sent_at = -math.inf
 
     def alive() -> None:
+        """Tells the parent that the environment doesn't hang, at most once per poll interval."""
         nonlocal sent_at
         # Messages are rare, because a full connection would delay the measured steps.
         if time.monotonic() - sent_at > POLL_INTERVAL_S:
@@ -394,7 +412,7 @@ _launchers_probe: Probe | None = None
 
 
 def inherit_probe(probe: Probe) -> None:
-    """Gives the node in this process the probe of ``zpala launch``.
+    """Stores the result of ``zpala launch``'s trial of the environment for this process's node.
 
     The node then creates no environments other than those that it trains with.
     """
@@ -403,5 +421,5 @@ def inherit_probe(probe: Probe) -> None:
 
 
 def inherited_probe() -> Probe | None:
-    """Returns the probe of ``zpala launch``, or None if that has not started this node."""
+    """Returns the result of ``zpala launch``'s trial of the environment, or None without one."""
     return _launchers_probe

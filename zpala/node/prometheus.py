@@ -35,7 +35,9 @@ _SPELLINGS = {"True": "1", "False": "0", "nan": "NaN", "inf": "+Inf", "-inf": "-
 
 
 class Monitor:
-    """The HTTP port of this node. The learner sets ``row`` and calls ``updated``.
+    """Serves the node's metrics and health over HTTP.
+
+    The learner sets ``row`` and calls ``updated``.
 
     Args:
         port: The port to listen on. If it is None, no port is opened.
@@ -112,6 +114,8 @@ def exposition(row: Row) -> str:
 
 
 class _Server(ThreadingHTTPServer):
+    """An HTTP server for ``monitor`` on the open socket ``listener``, with limited connections."""
+
     def __init__(self, listener: socket.socket, monitor: Monitor) -> None:
         super().__init__(("", 0), _Handler, bind_and_activate=False)
         self.socket.close()
@@ -124,6 +128,7 @@ class _Server(ThreadingHTTPServer):
         return self._free_slots.acquire(blocking=False)
 
     def process_request_thread(self, request: Any, client_address: Any) -> None:
+        """Handles one connection, then frees the slot that ``verify_request`` has taken."""
         try:
             super().process_request_thread(request, client_address)
         finally:
@@ -134,6 +139,8 @@ class _Server(ThreadingHTTPServer):
 
 
 class _Handler(BaseHTTPRequestHandler):
+    """Answers GET requests with the text of ``Monitor.answer``."""
+
     server: _Server
     timeout = REQUEST_S
 

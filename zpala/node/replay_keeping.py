@@ -33,9 +33,9 @@ _log = logging.getLogger(__name__)
 
 
 class ReplayKeeping:
-    """Applies ``algorithm.keep_replay`` to the checkpoints of one node.
+    """Decides which of a node's checkpoints get the replay buffer, and loads it for resuming.
 
-    Algorithms without that setting decide for themselves.
+    It follows ``algorithm.keep_replay``. Algorithms without that setting decide for themselves.
 
     Args:
         node: The node's directory.
@@ -121,7 +121,7 @@ class ReplayKeeping:
         return state
 
     def _pause_s(self, size: int) -> float:
-        """Returns the shortest time between two writes of ``size`` bytes.
+        """Returns the seconds that must pass between two writes of a buffer of ``size`` bytes.
 
         It is 0 in a deterministic run, which needs the buffer in every checkpoint.
         """
@@ -131,7 +131,7 @@ class ReplayKeeping:
         return write_s / TIME_SHARE
 
     def _fits_on_disk(self, size: int) -> bool:
-        """Returns whether the disk has room for ``size`` bytes. Warns the first time it hasn't."""
+        """Returns whether ``size`` bytes fit in half of the free disk space. Warns once if not."""
         try:
             free = shutil.disk_usage(self._node).free
         except OSError:  # Writing the checkpoint will report the error.
@@ -148,5 +148,6 @@ class ReplayKeeping:
 
 
 def _empty(reason: str) -> Mapping[str, Tensor]:
+    """Warns that the replay buffer starts empty for ``reason``, and returns an empty dict."""
     _log.warning("starting with an empty replay buffer: %s", reason)
     return {}

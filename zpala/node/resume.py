@@ -47,7 +47,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """A command that is about to train.
+    """A call of ``zpala node`` or ``zpala launch``, described so that its run can be found.
 
     Attributes:
         hosts_text: The content of its hosts.txt.
@@ -70,7 +70,10 @@ class Command:
         return self.node is None and self.hosts_text.startswith(PEERS_HEADER)
 
     def own_directories(self, run: Path) -> list[Path]:
-        """Returns the directories in ``run`` that already hold records of this command."""
+        """Returns the existing directories in ``run`` of the nodes that this command runs.
+
+        For ``zpala launch --peers``, that is ``run`` itself once it has records.
+        """
         # The files of remote nodes may not have arrived yet.
         if self.is_remote and (run / "records").is_dir():
             return [run]
@@ -91,7 +94,10 @@ class Command:
 
 
 def choose_run(command: Command, resume: Resume) -> Path:
-    """Returns the run directory of ``command``. A new numbered one is created.
+    """Returns the run directory of ``command``: the named one, an unfinished one, or a new one.
+
+    A new numbered directory is created. Earlier runs are searched only if ``resume`` is
+    ``UNFINISHED``.
 
     Raises:
         RunDirectoryError: The command names a directory whose run it can't continue, or a new
@@ -234,7 +240,12 @@ def _unfinished_run(command: Command, runs: list[Path]) -> Path | None:
 
 
 def _new_run(command: Command, stem: str, runs: list[Path]) -> Path:
-    """Returns the directory that other nodes have just taken for a new run, or a free one."""
+    """Returns the directory for a new run: one that peers have just taken, or a newly reserved one.
+
+    Args:
+        stem: The name of the directory without its number.
+        runs: The existing runs with that stem, the newest one first.
+    """
     last = next((run for run in runs if _has_same_addresses(command, run)), None)
     if last is not None and _awaits_node(command, last):
         return last
@@ -276,9 +287,10 @@ def _obstacle(command: Command, run: Path) -> str:
 
 
 def _has_finished(run: Path) -> bool:
-    """Returns whether a node that has seen the most env_steps has saved the run as finished.
+    """Returns whether ``run`` has ended for good, for example by its budget or its target.
 
-    The other nodes don't count: one that was killed before the end doesn't know of it.
+    Only the checkpoints of the nodes that have seen the most env_steps count: a node that was
+    killed before the end doesn't know of it.
     """
     states = [state for state in map(newest_state, _node_directories(run)) if state is not None]
     furthest = max((state["cluster_env_steps"] for state in states), default=0)
@@ -301,7 +313,10 @@ def _may_be_running(node: Path) -> bool:
 
 
 def _differences(command: Command, node: Path) -> Differences | None:
-    """Returns how ``command`` differs from a node's record, or None if no record can be read."""
+    """Returns the settings and code in which ``command`` differs from the directory ``node``.
+
+    Returns None if that directory has no record of them that can be read.
+    """
     try:
         record = newest_record(node)
     except RunDirectoryError:
@@ -364,4 +379,5 @@ def _numbered_runs(stem: str) -> list[Path]:
 
 
 def _number(run: Path) -> int:
+    """Returns the number at the end of a run directory's name: 7 for ``...__007``."""
     return int(run.name.rpartition("__")[2])

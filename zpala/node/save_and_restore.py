@@ -113,8 +113,9 @@ class Saver:
         return self.last
 
     def _start(self, reason: EndReason | None) -> Content | None:
-        """Copies the state, starts to write the copy, and returns it.
+        """Copies the node's state, starts a thread that writes it as a checkpoint, and returns it.
 
+        ``reason`` tells why training has ended, and is None for a checkpoint during training.
         If the state can't be read or is not finite, it logs the reason and returns None.
         """
         self._tried_at = time.monotonic()
@@ -143,6 +144,10 @@ class Saver:
         return content
 
     def _write(self, content: Content, final: bool) -> None:
+        """Writes a checkpoint in the writer thread, and updates ``last`` and ``failed``.
+
+        ``final`` marks the checkpoint at the end of training. A failure is only logged.
+        """
         try:
             self.last = self._folder.write(content, final=final)
             self.failed = False
@@ -153,12 +158,15 @@ class Saver:
             _log.warning("can't write a checkpoint (%s): %s", error, self._describe_last())
 
     def _describe_last(self) -> str:
+        """Returns a phrase for error messages that names the last checkpoint, if there is one."""
         return f"the last checkpoint is {self.last}" if self.last else "there is no checkpoint yet"
 
     def _busy(self) -> bool:
+        """Returns whether a checkpoint is being written."""
         return self._writer is not None and self._writer.is_alive()
 
     def _wait(self, limit_s: float | None) -> None:
+        """Waits until the checkpoint is written, or for ``limit_s`` seconds if that is set."""
         if self._writer is not None:
             self._writer.join(limit_s)
 
@@ -231,6 +239,7 @@ def content_of(
 
 
 def _copied(tensor: Tensor) -> Any:
+    """Returns a copy of ``tensor`` as a NumPy array."""
     return tensor.detach().cpu().clone().numpy()
 
 
@@ -277,6 +286,7 @@ def restore(
 ) -> History:
     """Loads ``checkpoint`` into a new node, and logs the settings that have changed.
 
+    It returns the model's version, the optimiser's steps and the run's identity, for gossip.
     It doesn't load the replay buffer.
 
     Raises:

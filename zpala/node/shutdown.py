@@ -64,6 +64,11 @@ class Ending:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> bool:
+        """Sets the exit status, logs and suppresses the exception, and restores signal handlers.
+
+        A ``RunDirectoryError`` propagates. If a thread hangs (``abandoned``), the process ends
+        here.
+        """
         self.take(error_type, error, traceback)
         if isinstance(error, Exception) and not isinstance(error, RunDirectoryError | Interrupted):
             log_error(error)
@@ -115,6 +120,10 @@ class Ending:
         self._timer.start()
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
+        """Records the first signal, and raises ``KeyboardInterrupt`` if the node is being built.
+
+        A later Ctrl-C ends the process at once.
+        """
         now = time.monotonic()
         if self.signal is None:
             self.signal = number

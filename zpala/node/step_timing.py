@@ -76,7 +76,7 @@ def _random_steps(environments: Environments) -> Iterator[bool]:
 
 
 def legal_action(action: NDArray[Any], mask: NDArray[np.uint8], space: ActionSpace) -> NDArray[Any]:
-    """Returns ``action``, i64[...], with the next legal choice for each that ``mask`` forbids."""
+    """Returns ``action``, i64[...], with the next legal choice wherever ``mask`` forbids one."""
     if isinstance(space, Box):
         return action
     choices = np.ravel(action).copy()
