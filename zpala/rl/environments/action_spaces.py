@@ -41,6 +41,7 @@ class Discrete:
 
     @property
     def sizes(self) -> tuple[int, ...]:
+        """The tuple ``(n,)``, so that callers can treat this space like a ``MultiDiscrete``."""
         return (self.n,)
 
     def describe(self) -> str:
@@ -127,6 +128,7 @@ def for_simulator(space: spaces.Space[Any]) -> Callable[[Actions], Actions]:
         start = starts(space)
 
         def add_start(actions: Actions) -> Actions:
+            """Shifts actions that count from 0 to the space's start, in its shape and dtype."""
             shifted: Actions = actions.reshape(-1, len(start)) + start
             return shifted.astype(dtype, copy=False).reshape(-1, *shape)
 
@@ -140,6 +142,7 @@ def for_simulator(space: spaces.Space[Any]) -> Callable[[Actions], Actions]:
     is_integer = bool(np.issubdtype(space.dtype, np.integer))
 
     def clip(actions: Actions) -> Actions:
+        """Clips actions to the Box, rounds them if it has integers, and restores its shape."""
         clipped: Actions = np.clip(actions.astype(clip_dtype), low, high)
         if is_integer:
             clipped = np.rint(clipped)
@@ -165,7 +168,10 @@ def starts(space: spaces.Space[Any]) -> NDArray[np.int64]:
 
 
 def format_numbers(numbers: ArrayLike) -> str:
-    """Formats ``numbers`` as a string that nodes compare. If all are equal, it shows only one."""
+    """Formats ``numbers`` as "(1, 2.5)", or as one number if all are equal.
+
+    Nodes compare these strings to check that they have the same spaces.
+    """
     distinct = np.unique(numbers)
     # An image has a bound for every pixel, so don't format all numbers if they are equal.
     shown = distinct if len(distinct) == 1 else np.ravel(numbers)

@@ -27,6 +27,7 @@ class InnerAgentRewards(BaseParallelWrapper):  # type: ignore[misc]
         self._has_non_scalar_rewards = False
 
     def step(self, actions: Any) -> Any:
+        """Steps the environment, and adds each agent's raw reward to its sum."""
         returned = values_of("step", self.env.step(actions), "as a ParallelEnv, ")
         try:
             for agent, reward in returned[1].items():

@@ -102,6 +102,7 @@ class Simulation(gymnasium.Env[Any, Any]):
     def reset(
         self, *, seed: int | None = None, options: dict[str, Any] | None = None
     ) -> tuple[Scene, dict[str, Any]]:
+        """Begins an episode, and returns its first ``Scene`` and an empty info."""
         observations, infos = _dictionaries("reset", self.env.reset(seed=seed))
         self._active = [agent for agent in self._listed_agents() if agent in observations]
         if not self._active:
@@ -119,6 +120,11 @@ class Simulation(gymnasium.Env[Any, Any]):
         return self._scene(self._active, observations, infos, None), {}
 
     def step(self, action: NDArray[Any]) -> tuple[Scene, float, bool, bool, dict[str, Any]]:
+        """Steps all agents with their rows of ``action`` [A, ...].
+
+        Returns the ``Scene``, the change of the agents' mean return, False, whether no agent is
+        left, and an info that is empty until the episode ends.
+        """
         returned = self.env.step(
             {agent: action[self._agent_numbers[agent]] for agent in self._listed_agents()}
         )
@@ -172,7 +178,10 @@ class Simulation(gymnasium.Env[Any, Any]):
         self.env.close()
 
     def _shared_space(self, method: str) -> gymnasium.Space[Any]:
-        """Returns the space that the environment's ``method`` gives, if all agents share it."""
+        """Returns the space of all agents. Raises UnsupportedEnvironment if their spaces differ.
+
+        ``method`` is "observation_space" or "action_space".
+        """
         first, *others = self.possible_agents
         space_of = getattr(self.env, method)
         space = space_of(first) if callable(space_of) else None
@@ -223,6 +232,7 @@ class Simulation(gymnasium.Env[Any, Any]):
         infos: Mapping[Any, Any],
         outcome: Outcome | None,
     ) -> Scene:
+        """Builds the ``Scene`` with the observations and action masks of ``agents``."""
         scene = Scene({}, {}, np.zeros(len(self.possible_agents), np.bool_), outcome)
         scene.active[[self._agent_numbers[agent] for agent in self._active]] = True
         for agent in agents:
@@ -243,6 +253,7 @@ class AgentEnvironments(PlainEnvironments):
     """
 
     def reset(self, observation_out: NDArray[Any]) -> None:
+        """Begins the first episodes, and writes every agent's observation [n x A, ...]."""
         cells = (self.num_envs, self.spec.agents)
         self._active = np.zeros(cells, np.bool_)
         # The latest observation of each agent.
@@ -252,6 +263,10 @@ class AgentEnvironments(PlainEnvironments):
         super().reset(self._by_simulation(observation_out))
 
     def step(self, actions: NDArray[Any], row: StepRow) -> list[Episode]:
+        """Steps all simulations, and returns the episodes in which no agent is left.
+
+        ``actions`` and the arrays of ``row`` have one entry for each possible agent, [n x A, ...].
+        """
         agents = StepRow(*map(self._by_simulation, row))
         self._agent_row = agents
         agents.valid[...] = self._active
@@ -269,9 +284,11 @@ class AgentEnvironments(PlainEnvironments):
         super().renew(environment, seed, self._by_simulation(observation_out))
 
     def acting(self) -> NDArray[np.bool_]:
+        """Returns bool[n x A], True for the agents that choose an action in the next step."""
         return self._active.flatten()
 
     def offers_masks(self, seed: Any) -> bool:
+        """Resets the first simulation, and returns whether an agent has a discrete action mask."""
         try:
             scene, _ = self._simulators[0].reset(seed=seed)
         except Exception:  # The next reset reports the error.
@@ -280,11 +297,18 @@ class AgentEnvironments(PlainEnvironments):
         return bool(sizes) and any(mask is not None for mask in scene.masks.values())
 
     def _step_all(self, actions: NDArray[Any], row: StepRow) -> NDArray[np.float64]:
+        """Steps each simulation with its agents' actions, and returns one reward for each."""
         return super()._step_all(self._by_simulation(actions), row)
 
     def _store(
         self, i: int, observation: Scene, info: Any, rows: NDArray[Any], terminated: bool = False
     ) -> None:
+        """Writes the observations of all agents of simulation ``i`` into ``rows[i]`` [A, ...].
+
+        It records which agents are active. After a step, it also writes each agent's reward,
+        ``terminated``, ``truncated`` and final observation into the rollout. The arguments ``info``
+        and ``terminated`` are unused.
+        """
         scene = observation
         if len(scene.active) != self.spec.agents:
             raise UnsupportedEnvironment(
@@ -320,10 +344,11 @@ class AgentEnvironments(PlainEnvironments):
                 raise ValueError(f"{self._name(i, number)}: {problem}, {NOT_FINITE}")
 
     def _name(self, i: int, number: int) -> str:
+        """Returns "agent 'name'" for agent ``number`` of simulation ``i``, for error messages."""
         return f"agent {self._simulators[i].possible_agents[number]!r}"
 
     def _by_simulation(self, columns: NDArray[Any]) -> NDArray[Any]:
-        """Returns a view [n, A, ...] of ``columns`` [n x A, ...]."""
+        """Reshapes an array with an entry per agent, [n x A, ...], to [n simulations, A, ...]."""
         return columns.reshape(self.num_envs, self.spec.agents, *columns.shape[1:])
 
 
@@ -352,6 +377,7 @@ def _dictionaries(call: str, returned: Any) -> list[Mapping[Any, Any]]:
 
 
 def _reward_of(agent: Hashable, rewards: Mapping[Hashable, Any]) -> float:
+    """Returns the reward of ``agent``, or 0 if it has none. Raises unless it is a finite number."""
     reward = single_number(rewards.get(agent, 0.0), f"the step of the agent {agent!r}")
     if not abs(reward) <= _REWARD_MAX:
         raise ValueError(f"the reward of the agent {agent!r} is {reward}, {NOT_FINITE}")

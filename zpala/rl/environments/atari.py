@@ -97,15 +97,22 @@ class AtariEnvironments(VectorEnvironments):
         self._lives = np.zeros(self.num_envs, dtype=np.int32)
 
     def _attribute(self, name: str) -> Any:
+        """Always raises UnsupportedEnvironment, because ``set_args`` can't change Atari games."""
         raise UnsupportedEnvironment(
             f"environment {self.spec.id!r}: Atari games have no attributes that can change"
         )
 
     def reset(self, observation_out: NDArray[Any]) -> None:
+        """Begins the first episodes, and records each game's number of lives."""
         super().reset(observation_out)
         self._lives = self._info["lives"]
 
     def step(self, actions: NDArray[Any], row: StepRow) -> list[Episode]:
+        """Steps all games, and returns the episodes that ended.
+
+        With ``life_loss``, a lost life sets ``terminated`` in ``row``, but the game continues. A
+        game that reaches ``max_episode_steps`` is truncated and reset.
+        """
         episodes = super().step(actions, row)
         # When an episode has ended, ``lives`` already belongs to the next one. Some games (Qbert)
         # have 0 lives for a few frames before the episode ends. That counts as one end, not two, as

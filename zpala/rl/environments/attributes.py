@@ -40,6 +40,8 @@ def _stores(holder: Any, name: str) -> bool:
 def attribute_of(spec: EnvironmentSpec, env: Any, name: str) -> Any:
     """Returns the value of the attribute ``name`` of ``env`` or its wrappers.
 
+    ``spec`` only names the environment in the error.
+
     Raises:
         UnsupportedEnvironment: The attribute doesn't exist or can't be changed.
     """
@@ -62,7 +64,7 @@ def set_attributes(env: Any, pending: dict[str, Any]) -> None:
 
 
 def check_changeable(spec: EnvironmentSpec, name: str, value: Any) -> Any:
-    """Returns ``value``, the value of the attribute ``name``, after checking it.
+    """Returns ``value`` unchanged if the attribute ``name`` exists and is not a method.
 
     Raises:
         UnsupportedEnvironment: ``value`` is ``MISSING`` or a method.

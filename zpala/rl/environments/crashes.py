@@ -78,7 +78,10 @@ class Crash:
         in_step: bool = False,
         fatal: bool = False,
     ) -> Crash:
-        """Returns the crash for the exception ``error``. Its text starts with ``where``."""
+        """Returns the crash for the exception ``error``. Its text starts with ``where``.
+
+        The class describes the other arguments.
+        """
         return cls(
             environment,
             text=f"{where} {type(error).__name__}: {error}{raised_at(error)}",
@@ -89,7 +92,7 @@ class Crash:
         )
 
     def cause(self) -> SimulatorTraceback | None:
-        """Returns the ``__cause__`` for an error about this crash."""
+        """Returns the traceback as an exception for ``raise ... from``, or None without one."""
         return SimulatorTraceback(f"\n{self.traceback}") if self.traceback else None
 
 
@@ -124,7 +127,10 @@ class CrashMonitor:
         self._logged_at = -math.inf
 
     def penalises(self, crash: Crash) -> bool:
-        """Returns whether ``crash`` becomes a terminal step with the penalty."""
+        """Returns whether ``crash`` becomes a terminal step with the reward ``-penalty``.
+
+        That needs a penalty, and a crash in a step of one known environment.
+        """
         return self.penalty is not None and crash.in_step and crash.environment is not None
 
     def episodes_finished(self, count: int) -> None:
@@ -134,7 +140,10 @@ class CrashMonitor:
             self.has_finished = True
 
     def episode_reached(self, length: int) -> None:
-        """Records the length of a running episode. It matters only until one has finished."""
+        """Records that a running episode has reached ``length`` steps.
+
+        Until an episode has finished, this shows whether all episodes crash in the same step.
+        """
         with _lock:
             self._longest_length = max(self._longest_length, length)
 
@@ -186,6 +195,10 @@ class CrashMonitor:
         return bool((lead > _DEVIATIONS * np.sqrt(episodes)).any())
 
     def _advice(self, crash: Crash) -> str:
+        """Returns a hint at settings for an error about ``crash``, or an empty string.
+
+        Only a crash in a step gets the hint, and only if no crash penalty is set.
+        """
         if self.penalty is not None or not crash.in_step:
             return ""
         return (
@@ -194,7 +207,7 @@ class CrashMonitor:
         )
 
     def _log(self, crash: Crash) -> None:
-        """Logs a crash, with its traceback if that is new.
+        """Counts and logs a crash. Only a new traceback is shown, and many repeats are skipped.
 
         Tracebacks are compared by their places in the code, because messages often contain numbers.
         """

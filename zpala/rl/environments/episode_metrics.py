@@ -103,6 +103,7 @@ class MetricFilter:
         self._warned: set[str] = set()
 
     def __call__(self, metrics: Mapping[str, float]) -> dict[str, float]:
+        """Returns the finite ``metrics`` whose names are known or still fit into the limit."""
         kept = {}
         for name, value in metrics.items():
             if name not in self._names and len(self._names) >= NAMES_MAX:
@@ -122,6 +123,7 @@ class MetricFilter:
         return kept
 
     def _warn(self, about: str, text: str) -> None:
+        """Logs ``text`` once for each key ``about``, up to a limited number of keys."""
         if about not in self._warned and len(self._warned) <= NAMES_MAX:
             self._warned.add(about)
             _log.warning("%s", text)

@@ -19,6 +19,7 @@ class InnerRewards(gymnasium.Wrapper[Any, Any, Any, Any]):
     has_non_scalar_rewards = False
 
     def step(self, action: Any) -> Any:
+        """Steps the environment, and adds its raw reward to ``total``."""
         returned = values_of("step", self.env.step(action))
         try:
             self.total += single_number(returned[1], "the step")
@@ -46,6 +47,7 @@ def all_inner_rewards(envs: Sequence[gymnasium.Env[Any, Any]]) -> list[InnerRewa
 
 
 def _inner_rewards(env: gymnasium.Env[Any, Any]) -> InnerRewards | None:
+    """Returns the ``InnerRewards`` among the wrappers of ``env``, or None."""
     while isinstance(env, gymnasium.Wrapper) and not isinstance(env, InnerRewards):
         env = env.env
     return env if isinstance(env, InnerRewards) else None

@@ -61,7 +61,7 @@ class Instance:
 def numbered_instances(
     first: int, count: int, folder: Path, *, evaluation: bool = False
 ) -> list[Instance]:
-    """Returns ``count`` instances with consecutive indices, starting at ``first``.
+    """Returns ``count`` simulator identities with consecutive indices, starting at ``first``.
 
     Their directories are in ``folder``. Each is created only when a factory asks for its instance.
     """
@@ -75,7 +75,10 @@ def numbered_instances(
 def temporary_instances(
     count: int, first: int = FIRST_OF_COMMANDS, *, evaluation: bool = False
 ) -> Iterator[list[Instance]]:
-    """Yields instances whose directories are deleted at the end of the block."""
+    """Yields ``count`` simulator identities whose directories are deleted after the block.
+
+    Their indices start at ``first``. ``evaluation`` marks them as not used for training.
+    """
     folder = temporary_folder()
     try:
         yield numbered_instances(first, count, folder, evaluation=evaluation)

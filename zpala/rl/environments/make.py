@@ -106,6 +106,7 @@ def make_environments(
         action: spaces.Space[Any],
         unwrapped: spaces.Space[Any] | None = None,
     ) -> EnvironmentSpec:
+        """Builds the spec. ``unwrapped`` is the observation space without the wrappers."""
         packing = _packing(env_id, observation)
         actions = action_space(action)
         if actions is None:
@@ -130,6 +131,7 @@ def make_environments(
         return spec.with_masks() if action_masks else spec
 
     def with_indices(environments: Environments) -> Environments:
+        """Gives ``environments`` the indices of their instances for messages, and returns it."""
         environments.indices = [instance.index for instance in instances]
         return environments
 
@@ -153,12 +155,15 @@ def make_environments(
     programs = Programs(num_envs)
 
     def create_here(share: slice, seeds: list[int]) -> Environments:
+        """Creates the slice ``share`` of the environments in this process."""
         return make(len(seeds), seeds=seeds, instances=instances[share], alive=alive)
 
     def create_worker(share: slice, seeds: list[int]) -> Environments:
+        """Starts a worker process for the slice ``share`` of the environments."""
         return WorkerEnvironments(make, env_id, seeds, instances[share], timeout, alive)
 
     def create_simulator(environment: int) -> Any:
+        """Creates the single environment with this index, and tracks programs that it starts."""
         with programs.started_by(environment):
             return plain_environment(
                 env_id, wrappers=wrappers, instance=instances[environment], **shared_options
@@ -241,7 +246,10 @@ def _protocol(
 def _create_simulators(
     create: Callable[[int], Any], count: int, alive: Callable[[], None]
 ) -> list[Any]:
-    """Creates ``count`` single environments, or only one if that is a vector environment."""
+    """Calls ``create(index)`` for ``count`` environments, and ``alive`` after each of them.
+
+    It stops after the first if that is a vector environment. After an error, it closes them all.
+    """
     envs: list[Any] = []
     try:
         for environment in range(count):
@@ -305,7 +313,10 @@ def probed_environment(
 
 
 def _packing(env_id: str, space: spaces.Space[Any]) -> Packing:
-    """Returns the ``Packing`` for ``space``, or raises an error that suggests a wrapper."""
+    """Returns the converter that stores observations of ``space`` in the rollout.
+
+    For an unsupported space, it raises UnsupportedEnvironment and suggests a wrapper.
+    """
     try:
         return Packing(space)
     except ValueError as error:
@@ -340,6 +351,7 @@ def helpful_wrappers(space: spaces.Space[Any]) -> list[str]:
 
 
 def _can_be_stored(space: spaces.Space[Any]) -> bool:
+    """Returns whether zpala can convert observations of ``space`` to the rollout's format."""
     with suppress(ValueError):
         return bool(Packing(space).leaves)
     return False

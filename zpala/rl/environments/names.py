@@ -79,6 +79,7 @@ def resolve(env_id: str) -> AtariGame | Factory | str:
 
 
 def _resolve_in_module(env_id: str) -> Factory | str:
+    """Imports the module of ``module:name``, and returns the factory or Gymnasium id ``name``."""
     attribute = env_id.rpartition(":")[2]
     try:
         loaded = load(env_id)
@@ -99,7 +100,10 @@ def _resolve_in_module(env_id: str) -> Factory | str:
 
 
 def _registered_by(module: ModuleType, env_id: str) -> str:
-    """Returns the id at the end of ``env_id``, after ``module`` has registered it."""
+    """Returns the Gymnasium id after the colon in ``env_id``, or raises ConfigError if unknown.
+
+    If the id isn't registered yet, it calls ``register_envs()`` or ``register()`` of ``module``.
+    """
     module_name, _, attribute = env_id.rpartition(":")
     _register_plugin(attribute)
     # Some packages register their environments only when a function is called.
@@ -142,6 +146,7 @@ def _register_plugin(env_id: str) -> None:
 
 
 def _unknown_name_message(env_id: str) -> str:
+    """Returns the error message for an unknown environment, with similar registered names."""
     names = {name.lower(): name for name in [*gymnasium.registry, *roms.get_all_rom_ids()]}
     matches = difflib.get_close_matches(env_id.lower(), names, n=4, cutoff=0.6)
     close = [names[name] for name in matches]

@@ -165,6 +165,7 @@ class Packing:
         return ""
 
     def _views(self, rows: NDArray[Any]) -> Iterable[NDArray[Any]]:
+        """Returns a view into stored observations ``rows`` for each array of an observation."""
         return unpack(self.parts, rows).values() if self.parts else [rows]
 
 
@@ -302,6 +303,7 @@ class Numbers(Leaf):
                 self.divisor = format_numbers(self.divisors)
 
     def write(self, values: NDArray[Any], into: NDArray[Any]) -> None:
+        """Writes ``values`` to ``into``, divided by ``divisors`` and with image channels first."""
         if self.order is not None:
             values = values.transpose(0, *(axis + 1 for axis in self.order))
         values = values.reshape(into.shape)
@@ -330,6 +332,7 @@ class Choices(Leaf):
         self.shape = (len(self.value),)
 
     def write(self, values: NDArray[Any], into: NDArray[Any]) -> None:
+        """Writes ``values`` to ``into`` as one-hot vectors. Raises for values outside the space."""
         values = values.reshape(len(into), -1)
         one_hot = values[:, self.number] == self.value
         if np.count_nonzero(one_hot) != values.size:

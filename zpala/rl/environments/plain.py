@@ -56,6 +56,10 @@ class PlainEnvironments(Environments):
             self._raw_rewards = np.zeros(len(envs))
 
     def renew(self, environment: int, seed: int, observation_out: NDArray[Any]) -> None:
+        """Replaces the simulator ``environment``, resets it with ``seed``, and writes its row.
+
+        It raises ``Crashed`` only if this replacement fails. Other crashes stay recorded.
+        """
         others = {number: crash for number, crash in self._crashes.items() if number != environment}
         self._crashes = {}
         try:
@@ -90,7 +94,11 @@ class PlainEnvironments(Environments):
         return True
 
     def _begin_anew(self, i: int, seed: int, observation_out: NDArray[Any]) -> None:
-        """Gives a new simulator the state of its predecessor, and begins an episode."""
+        """Gives the replacement of simulator ``i`` the old wrapper state, and begins an episode.
+
+        It also gets the attributes from ``set_args``, and its counters start at 0. Its first
+        observation is written into ``observation_out[i]``.
+        """
         env = self._simulators[i]
         load_wrapper_state(env, self._states[i], fixed=self._statistics_frozen)
         self._env_steps[i] = 0
@@ -108,10 +116,15 @@ class PlainEnvironments(Environments):
         self._check_observations(observation_out, self._all_false, stepped=self._all_false)
 
     def _begin_all(self, observation_out: NDArray[Any]) -> None:
+        """Resets every environment with its seed, and writes the first observations."""
         for i, seed in enumerate(self._seeds):
             self._begin(i, observation_out, seed=seed)
 
     def _step_all(self, actions: NDArray[Any], row: StepRow) -> NDArray[np.float64]:
+        """Steps each environment, writes the results into ``row``, and returns rewards f64[n].
+
+        An environment whose episode ends is reset at once. Exceptions are recorded as crashes.
+        """
         rewards = np.zeros(self.num_envs)
         row.terminated[...] = row.truncated[...] = False
         for i, (env, action) in enumerate(zip(self._simulators, actions, strict=True)):
@@ -138,7 +151,10 @@ class PlainEnvironments(Environments):
         return rewards
 
     def _begin(self, i: int, observation_out: NDArray[Any], **seed: int) -> None:
-        """Resets environment ``i``, and writes its first observation into ``observation_out``."""
+        """Resets environment ``i``, and writes its first observation into ``observation_out``.
+
+        It first sets the pending attributes from ``set_args``. An exception is recorded as a crash.
+        """
         self.before_call(i, False)
         try:
             set_attributes(self._simulators[i], self._pending_args[i])
@@ -159,12 +175,16 @@ class PlainEnvironments(Environments):
         self._alive()
 
     def _attribute(self, name: str) -> Any:
+        """Returns the attribute ``name`` of the first environment, or raises if it is read-only."""
         return attribute_of(self.spec, self._simulators[0], name)
 
     def _store(
         self, i: int, observation: Any, info: Any, rows: NDArray[Any], terminated: bool = False
     ) -> None:
-        """Writes the observation of environment ``i``, and any action mask, into ``rows[i]``."""
+        """Writes the observation of environment ``i``, and any action mask, into ``rows[i]``.
+
+        With ``terminated``, no action follows, so the mask allows all actions.
+        """
         self.pack(observation, rows[i : i + 1])
         if self.spec.masked is not None:
             mask = None if terminated else mask_of(self._simulators[i], observation, info)
@@ -172,6 +192,8 @@ class PlainEnvironments(Environments):
 
     def _fail(self, i: int, error: BaseException, in_step: bool) -> None:
         """Records ``error`` as a crash of environment ``i``.
+
+        ``in_step`` is False if a reset failed. The wrappers' state is kept for the replacement.
 
         Raises:
             UnsupportedEnvironment: ``error`` has this type, so a replacement would not help. The

@@ -35,6 +35,8 @@ _PAUSE_S = 0.2
 class ReplacingEnvironments(Environments):
     """Steps groups of environments. A step returns only after it has replaced crashed simulators.
 
+    A group is the environments of one worker process, or all environments of the calling thread.
+
     Args:
         create: A function that creates a group from the slice of its environments and their seeds.
         seeds: One seed for each environment.
@@ -79,6 +81,7 @@ class ReplacingEnvironments(Environments):
         self._columns = [self._columns_of(share.start, share.stop) for share in self._shares]
 
     def reset(self, observation_out: NDArray[Any]) -> None:
+        """Resets all environments, and replaces those that crash if there is a monitor."""
         for worker in self._workers():
             worker.begin_reset()
         for number, columns in enumerate(self._columns):
@@ -92,6 +95,7 @@ class ReplacingEnvironments(Environments):
         self._collect_wrapper_states()
 
     def step(self, actions: NDArray[Any], row: StepRow) -> list[Episode]:
+        """Steps all environments, replaces crashed ones, and returns the episodes that ended."""
         if len(self._groups) == 1:  # Slicing the arrays would slow fast environments down.
             ended = self._step_group(0, actions, row)
             self.recent_wrapper_states = self._groups[0].recent_wrapper_states
@@ -138,7 +142,7 @@ class ReplacingEnvironments(Environments):
             group.close()
 
     def _wait_until_created(self, number: int) -> None:
-        """Waits until a worker has created its environments, and restarts it if that fails.
+        """Waits until worker ``number`` has created its environments; restarts it on failure.
 
         A second attempt can succeed, because simulators that start together may compete for a port.
         """
@@ -158,12 +162,15 @@ class ReplacingEnvironments(Environments):
             self._groups[number] = self._create(share, self._seeds[share])
 
     def _workers(self) -> list[WorkerEnvironments]:
+        """Returns the groups of environments that run in a worker process."""
         return [group for group in self._groups if isinstance(group, WorkerEnvironments)]
 
     def _columns_of(self, start: int, stop: int) -> slice:
+        """Returns the rollout columns, one per agent, of environments ``start`` to ``stop - 1``."""
         return slice(self.spec.columns(start), self.spec.columns(stop))
 
     def _collect_wrapper_states(self) -> None:
+        """Sets ``recent_wrapper_states`` to the copies that the groups of environments hold."""
         self.recent_wrapper_states = [
             state for group in self._groups for state in group.recent_wrapper_states
         ]
@@ -198,7 +205,10 @@ class ReplacingEnvironments(Environments):
         acting: NDArray[np.bool_],
         row: StepRow,
     ) -> list[Episode]:
-        """Completes a step in which simulators have crashed, and returns the episodes that ended.
+        """Replaces the simulators of group ``number`` that crashed in a step, and repairs ``row``.
+
+        It reports the crashes to ``monitor``. A failed step becomes invalid, or terminal with the
+        crash penalty. The result has the episodes that ended, including those that the crash ended.
 
         ``acting`` marks the columns whose step would have been valid without the crash.
         """
@@ -242,7 +252,10 @@ class ReplacingEnvironments(Environments):
         crashes: Sequence[Crash],
         observation_out: NDArray[Any],
     ) -> set[int]:
-        """Replaces crashed instances of a group, repeatedly, until all have begun an episode.
+        """Replaces the crashed simulators of group ``number``, until all have begun an episode.
+
+        Their first observations go into ``observation_out``. ``monitor`` raises EnvironmentFailed
+        after too many failed attempts.
 
         Returns the indices within the group of all instances that were replaced.
         """
@@ -268,7 +281,10 @@ class ReplacingEnvironments(Environments):
     def _renew(
         self, number: int, environment: int, observation_out: NDArray[Any]
     ) -> Sequence[Crash]:
-        """Replaces one instance of a group. Returns the crashes of this attempt."""
+        """Replaces one simulator of group ``number`` with a new seed, and returns any crashes.
+
+        ``environment`` is its index in the group. ``observation_out`` gets its first observation.
+        """
         position = self._shares[number].start + environment
         self._seeds[position] = next_seed(self._seeds[position])
         try:
@@ -278,7 +294,10 @@ class ReplacingEnvironments(Environments):
         return []
 
     def _replace_group(self, number: int, observation_out: NDArray[Any]) -> Sequence[Crash]:
-        """Replaces all instances of a group. Returns the crashes of this attempt."""
+        """Closes, recreates and resets all simulators of group ``number``; returns any crashes.
+
+        They get new seeds, the old wrapper states and the attributes from ``set_args``.
+        """
         old = self._groups[number]
         share = self._shares[number]
         old.close()  # The new instances need the same ports and licences.
@@ -303,6 +322,7 @@ class ReplacingEnvironments(Environments):
         return crashes
 
     def _pause(self, attempts: int) -> None:
+        """Sleeps before a retry, twice as long for each failed attempt, and calls ``alive``."""
         deadline = time.monotonic() + _PAUSE_S * 2 ** (attempts - 1)
         while time.monotonic() < deadline:
             time.sleep(POLL_INTERVAL_S)

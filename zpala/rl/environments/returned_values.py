@@ -34,7 +34,10 @@ def values_of(call: str, returned: Any, where: str = "") -> Any:
 
 
 def single_number(reward: Any, where: str) -> float:
-    """Converts a reward to a float. It may be a number, or an array or tensor with one element."""
+    """Converts a reward to a float. It may be a number, or an array or tensor with one element.
+
+    Otherwise it raises UnsupportedEnvironment, with a message that starts with ``where``.
+    """
     try:
         if not isinstance(reward, int | float):
             reward = (reward if hasattr(reward, "item") else np.asarray(reward)).item()

@@ -99,6 +99,7 @@ def vector_environment(
 def _vector_of(
     env_id: str, factory: Factory, num_envs: int, args: Mapping[str, Any]
 ) -> VectorEnv[Any, Any, Any]:
+    """Calls ``factory`` with ``num_envs`` and ``args``, and checks that it returns a VectorEnv."""
     with preserve_global_state(), registrations_of(env_id):
         env = factory.make(num_envs=num_envs, **args)
     if not isinstance(env, VectorEnv) or env.num_envs < 1:
@@ -111,6 +112,7 @@ def _vector_of(
 
 
 def _vector_advice(env: object) -> str:
+    """Returns a hint for an error if ``env`` looks like a stable-baselines3 VecEnv, else ""."""
     if hasattr(env, "step_async"):
         return '. With SuperSuit, use base_class="gymnasium", or return the ParallelEnv itself'
     return ""
@@ -225,7 +227,10 @@ def _instance_argument(env_id: str, instance: Instance | None) -> dict[str, Any]
 
 @contextmanager
 def _gymnasium_constructor(env_id: str) -> Iterator[None]:
-    """Guards a call of Gymnasium's constructors; a missing package is an UnsupportedEnvironment."""
+    """Surrounds the creation of a Gymnasium id, and preserves the process's global state.
+
+    Gymnasium's error about a missing package becomes an UnsupportedEnvironment.
+    """
     try:
         with preserve_global_state(), registrations_of(env_id):
             yield
@@ -236,4 +241,5 @@ def _gymnasium_constructor(env_id: str) -> Iterator[None]:
 
 
 def _is_vector_factory(factory: Factory) -> bool:
+    """Returns whether ``factory`` has a parameter ``num_envs``, and so creates a VectorEnv."""
     return "num_envs" in inspect.signature(factory.make).parameters

@@ -106,11 +106,14 @@ class EnvironmentSpec:
     fixed_num_envs: int = 0
 
     def columns(self, num_envs: int) -> int:
-        """Returns the number of rollout columns that ``num_envs`` environments fill."""
+        """Returns the rollout's width for ``num_envs`` environments: one column per agent."""
         return num_envs * self.agents
 
     def node_columns(self, num_envs: int) -> int:
-        """Returns the number of rollout columns of a node with the setting ``num_envs``."""
+        """Returns the width of a node's rollout: its environments times the agents in each.
+
+        The node has ``num_envs`` environments, unless ``fixed_num_envs`` overrides that setting.
+        """
         return self.columns(self.fixed_num_envs or num_envs)
 
     def with_masks(self) -> EnvironmentSpec:
@@ -378,7 +381,10 @@ class Environments:
         )
 
     def acting(self) -> NDArray[np.bool_]:
-        """Returns a mask of the columns whose next step will be valid, unless it crashes."""
+        """Returns a flag for each environment or agent: whether its next action will be used.
+
+        It is False where the next step only resets the environment, or the agent is inactive.
+        """
         return ~self._resetting
 
     def offers_masks(self, seed: Any) -> bool:
@@ -490,7 +496,7 @@ class Environments:
             self._claimed.append(id(part.unwrapped))
 
     def _release(self, env: Any) -> bool:
-        """Undoes ``_claim`` for a single environment. Returns False if it was already undone."""
+        """Unregisters this object as the user of ``env``. Returns False if it wasn't the user."""
         key = id(env.unwrapped)
         if key not in self._claimed:
             return False
@@ -499,7 +505,7 @@ class Environments:
         return True
 
     def _copy_states(self) -> None:
-        """Updates ``recent_wrapper_states``, and schedules the next update.
+        """Copies the wrappers' states to ``recent_wrapper_states``, and schedules the next copy.
 
         A replacement starts from this copy if a simulator dies, or feeds NaN to its wrappers.
         """
@@ -512,6 +518,10 @@ class Environments:
         )
 
     def _raise_crashes(self, episodes: Sequence[Episode] = ()) -> None:
+        """Raises ``Crashed`` if any simulator has a recorded crash.
+
+        The error carries ``episodes``, which ended normally in the same step.
+        """
         if self._crashes:
             crashes = list(self._crashes.values())
             raise Crashed(crashes, episodes) from crashes[0].cause()
@@ -544,7 +554,7 @@ class Environments:
         raise NotImplementedError
 
     def pack(self, observations: Any, rows: NDArray[Any]) -> None:
-        """Writes N observations into ``rows`` [N, ...], without their masks."""
+        """Converts N observations to the rollout's format in ``rows`` [N, ...], without masks."""
         self._packing.pack(observations, self._without_masks(rows))
 
     def pack_mask(self, row: NDArray[Any], mask: Any, terminated: bool = False) -> None:

@@ -40,6 +40,7 @@ class SuperSuitVector(VectorEnv[Any, Any, Any]):
         return observations, _vector_info(infos)
 
     def step(self, actions: Any) -> tuple[Any, Any, Any, Any, dict[str, Any]]:
+        """Steps all environments, and adds "final_obs" and "final_info" if an episode ends."""
         observations, rewards, terminated, truncated, infos = self.env.step(actions)
         vector_info = _vector_info(infos)
         if np.any(terminated) or np.any(truncated):
@@ -53,9 +54,11 @@ class SuperSuitVector(VectorEnv[Any, Any, Any]):
         return observations, rewards, terminated, truncated, vector_info
 
     def render(self) -> Any:
+        """Returns SuperSuit's one frame in a tuple, as Gymnasium's vector environments do."""
         return (self.env.render(),)
 
     def close_extras(self, **kwargs: Any) -> None:
+        """Closes the SuperSuit environment. Gymnasium's ``close`` calls this method."""
         self.env.close()
 
 

@@ -53,6 +53,7 @@ class VectorEnvironments(Environments):
         self._info: dict[str, Any] = {}  # The info of the latest reset or step.
 
     def _attribute(self, name: str) -> Any:
+        """Returns the attribute ``name`` of the first environment, or raises if it can't be set."""
         env = self._simulators[0].unwrapped
         if isinstance(env, SyncVectorEnv):
             return attribute_of(self.spec, env.envs[0], name)
@@ -69,7 +70,7 @@ class VectorEnvironments(Environments):
         return check_changeable(self.spec, name, value)
 
     def _set_args(self, resetting: NDArray[np.bool_]) -> None:
-        """Sets the pending attributes of the environments where ``resetting`` is True."""
+        """Applies the attributes that ``set_args`` has queued, where ``resetting`` is True."""
         if not any(self._pending_args):
             return
         due = [i for i in np.flatnonzero(resetting) if self._pending_args[i]]
@@ -88,6 +89,7 @@ class VectorEnvironments(Environments):
             self._pending_args = [{} for _ in range(self.num_envs)]
 
     def _begin_all(self, observation_out: NDArray[Any]) -> None:
+        """Applies queued attributes, resets all environments, and writes their observations."""
         self._set_args(~self._all_false)
         returned = self._call("reset", seed=self._reset_seed)
         observation, self._info = values_of("reset", returned, f"environment {self.spec.id!r}: ")
@@ -96,6 +98,7 @@ class VectorEnvironments(Environments):
         self._pack_masks(observation_out, self._info, self._all_false)
 
     def _step_all(self, actions: NDArray[Any], row: StepRow) -> NDArray[np.float64]:
+        """Steps the vector environment, writes its results into ``row``, and returns rewards."""
         self._set_args(self._resetting if self.resets_on_next_step else ~self._all_false)
         returned = self._call("step", actions)
         observation, reward, terminated, truncated, self._info = values_of(
@@ -146,7 +149,11 @@ class VectorEnvironments(Environments):
         terminated: NDArray[np.bool_],
         only: int | None = None,
     ) -> None:
-        """Writes the action masks of all environments, or of the environment ``only``."""
+        """Writes the action masks from ``info`` into the stored observations ``rows``.
+
+        With ``only``, it writes just that environment's mask. Where ``terminated``, all actions are
+        stored as legal.
+        """
         if self.spec.masked is None:
             return
         masks = info.get(MASK, [None] * self.num_envs)

@@ -60,7 +60,10 @@ class Step:
 
 @dataclass(frozen=True)
 class Renew:
-    """Asks the worker to replace one crashed simulator. The reply is ``Stepped``."""
+    """Asks the worker to replace one crashed simulator. The reply is ``Stepped``.
+
+    ``environment`` is its index within the worker, and ``seed`` is for the new one's first reset.
+    """
 
     environment: int
     seed: int
@@ -78,7 +81,10 @@ class GetWrapperState:
 
 @dataclass(frozen=True)
 class LoadWrapperState:
-    """Asks the worker to load saved states into its wrappers. The reply is ``Done``."""
+    """Asks the worker to load saved states into its wrappers. The reply is ``Done``.
+
+    ``fixed`` freezes their running statistics, as an evaluation needs.
+    """
 
     states: Sequence[WrapperState]
     fixed: bool
@@ -86,7 +92,10 @@ class LoadWrapperState:
 
 @dataclass(frozen=True)
 class SetArgs:
-    """Asks the worker to call ``Environments.set_args``. The reply is ``Done``."""
+    """Asks the worker to set attributes of its environments at their next reset.
+
+    ``Environments.set_args`` describes the fields. The reply is ``Done``.
+    """
 
     args: Mapping[str, Any]
     kept: Collection[str]
@@ -107,7 +116,10 @@ class Created:
 
 @dataclass(frozen=True)
 class Stepped:
-    """The results of a reset or step, and all that the node needs if the worker dies next."""
+    """A worker's reply to a reset, step or replacement: results, crashes and running episodes.
+
+    It includes all that the node needs to replace the worker if that dies next.
+    """
 
     row: StepRow
     episodes: list[Episode]
@@ -172,7 +184,7 @@ class Timeout:
     limit_s: float
 
     def returned_after(self, seconds: float) -> None:
-        """Raises the limit, if necessary, after a call that took ``seconds``."""
+        """Increases the limit to at least ``PATIENCE`` times a finished call's ``seconds``."""
         self.limit_s = max(self.limit_s, PATIENCE * seconds)
 
 
@@ -251,6 +263,7 @@ class WorkerEnvironments(Environments):
         self._process.connection.close()
 
     def reset(self, observation_out: NDArray[Any]) -> None:
+        """Waits for the worker's reset, and starts it first unless ``begin_reset`` has done so."""
         self.wait_until_created()
         if not self._busy:
             self.begin_reset()
@@ -259,6 +272,10 @@ class WorkerEnvironments(Environments):
         _raise_crashes(reply)
 
     def step(self, actions: NDArray[Any], row: StepRow) -> list[Episode]:
+        """Waits for the worker's step, writes it into ``row``, and returns the ended episodes.
+
+        ``actions`` is ignored if ``begin_step`` has already started the step.
+        """
         if not self._busy:
             self.begin_step(actions)
         reply = self._receive_stepped()
@@ -317,6 +334,10 @@ class WorkerEnvironments(Environments):
                     self._alive()
 
     def _carry_out(self, request: LoadWrapperState | SetArgs) -> None:
+        """Sends ``request`` to the worker, waits until it is done, and raises a refusal's error.
+
+        A crash of the worker is left for the next reset or step to raise.
+        """
         with suppress(Crashed):  # The next reset or step raises the crash again.
             self.wait_until_created()
             self._send(request)
@@ -324,6 +345,7 @@ class WorkerEnvironments(Environments):
                 raise error
 
     def _send(self, request: Request) -> None:
+        """Sends ``request`` and marks the worker as busy. A dead worker raises no error here."""
         self._busy = True
         self._calling = None
         with suppress(OSError):  # The worker has ended, and ``_receive`` reports that.
@@ -332,6 +354,11 @@ class WorkerEnvironments(Environments):
                 self._calling = _FIRST_CALL
 
     def _receive_stepped(self, extra_s: float = 0.0) -> Stepped:
+        """Waits for the reply to a reset, step or replacement, and returns it.
+
+        It remembers the reply's running episodes, acting agents and wrapper states. ``extra_s``
+        extends the timeout.
+        """
         reply = self._receive(Stepped, extra_s)
         self._running = reply.running
         self._acting = reply.acting
@@ -362,6 +389,11 @@ class WorkerEnvironments(Environments):
                 self._lose(message.reason)
 
     def _next_message(self, extra_s: float) -> object:
+        """Waits for the worker's next message. Raises ``Crashed`` if the worker dies or hangs.
+
+        ``extra_s`` extends the timeout. Without it, a slow reply increases the timeout of later
+        calls.
+        """
         connection = self._process.connection
         waited_s = 0.0
         polled_at = time.monotonic()
@@ -423,12 +455,13 @@ class WorkerEnvironments(Environments):
 
 
 def _raise_crashes(reply: Stepped) -> None:
+    """Raises ``Crashed`` if a worker's ``reply`` reports crashed simulators."""
     if reply.crashes:
         raise Crashed(reply.crashes, reply.episodes) from reply.crashes[0].cause()
 
 
 def _limit_transfers(connection: Connection, limit_s: float) -> None:
-    """Makes ``send`` and ``recv`` raise OSError if the other process stalls within a message."""
+    """Makes ``send`` and ``recv`` raise OSError if a message stalls for ``limit_s`` seconds."""
     with socket.fromfd(connection.fileno(), socket.AF_UNIX, socket.SOCK_STREAM) as duplicate:
         duplicate.setblocking(True)  # The user's code may have set a default timeout.
         timeval = struct.pack("ll", int(min(limit_s, 1e6)), 0)
@@ -446,7 +479,7 @@ def _serve(
     seeds: list[int],
     instances: Sequence[Instance],
 ) -> None:
-    """Creates the environments, and answers requests until the node closes the connection."""
+    """Runs a worker process: creates environments, and answers requests until ``node`` closes."""
     # Ignore the signals that end a run. Job schedulers send them to all processes, but the node
     # needs its environments for its last checkpoint.
     for number in ending_signals():
@@ -475,7 +508,7 @@ def _serve(
 
 
 class _Server:
-    """Carries out the node's requests with ``environments``."""
+    """The request loop in a worker process. It resets and steps ``environments`` for the node."""
 
     def __init__(self, node: Connection, environments: Environments) -> None:
         self._node = node
@@ -485,6 +518,7 @@ class _Server:
         environments.before_call = self._announce
 
     def serve(self) -> None:
+        """Sends the environments' spec, then answers requests until the connection closes."""
         self._node.send(Created(self._environments.spec))
         while True:
             try:
@@ -494,6 +528,7 @@ class _Server:
             self._node.send(self._reply(request))
 
     def _announce(self, environment: int, in_step: bool) -> None:
+        """Tells the node which simulator is about to step or reset, in case it hangs or dies."""
         if (calling := Calling(environment, in_step)) != _FIRST_CALL:
             try:
                 self._node.send(calling)
@@ -502,6 +537,7 @@ class _Server:
                 raise KeyboardInterrupt from None
 
     def _reply(self, request: Request) -> Stepped | WrapperStateReply | Done:
+        """Carries out ``request``, and returns the reply without sending it."""
         environments = self._environments
         row = self._row
         match request:
@@ -529,6 +565,7 @@ class _Server:
                 return Done()
 
     def _stepped(self, call: Callable[[], list[Episode] | None]) -> Stepped:
+        """Runs ``call``, a reset, step or replacement, and returns its results and crashes."""
         environments = self._environments
         crashes: Sequence[Crash] = ()
         try:
@@ -543,6 +580,7 @@ class _Server:
 
 
 def _empty_row(environments: Environments) -> StepRow:
+    """Allocates zeroed arrays for the results of one step of ``environments``."""
     spec = environments.spec
     count = spec.columns(environments.num_envs)
     return StepRow(

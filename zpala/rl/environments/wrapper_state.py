@@ -126,7 +126,7 @@ def is_finite(state: Any) -> bool:
 
 @cache
 def _log_shapes(name: str, before: tuple[int, ...], now: tuple[int, ...]) -> None:
-    """Warns that saved statistics don't fit. The cache avoids one warning per environment."""
+    """Warns once that the statistics ``name`` were saved with another shape than they need now."""
     _log.warning(
         "%s starts anew: its statistics had the shape %s, and it needs %s", name, before, now
     )
@@ -154,10 +154,12 @@ def _layers(env: Any, seen: set[int] | None = None) -> Iterator[Any]:
 
 
 def _is_environment(value: Any) -> bool:
+    """Returns whether ``value`` is a Gymnasium, vector or PettingZoo environment, or a wrapper."""
     return isinstance(value, gymnasium.Env | VectorEnv) or is_pettingzoo(value)
 
 
 def _has_state(layer: Any) -> bool:
+    """Returns whether a wrapper or environment has both ``state_dict`` and ``load_state_dict``."""
     if is_pettingzoo(layer):  # PettingZoo's wrappers forward every attribute, so ask the class.
         layer = type(layer)
     can_save = callable(getattr(layer, "state_dict", None))
@@ -176,6 +178,11 @@ def _statistics(layer: Any) -> Iterator[tuple[str, Any]]:
 
 
 def _statistics_below(name: str, holder: Any, depth: int) -> Iterator[tuple[str, Any]]:
+    """Yields the dotted name and the object of running statistics in and below ``holder``.
+
+    These are objects with the numbers ``mean`` and ``count`` (or ``n``). The search goes ``depth``
+    levels of attributes and items deep. ``name`` is the dotted name of ``holder``.
+    """
     fields = _fields(holder)
     if len(fields) > _FIELDS_MAX:
         return
@@ -235,7 +242,7 @@ def encoded(value: Any) -> Any:
 
 
 def decoded(value: Any) -> Any:
-    """Returns the original of a ``value`` that ``encoded`` has converted."""
+    """Converts the JSON form that ``encoded`` made back to arrays, tensors and containers."""
     if isinstance(value, list):
         return [decoded(item) for item in value]
     if not isinstance(value, dict):

@@ -69,6 +69,8 @@ def wrap(env: gymnasium.Env[Any, Any], wrappers: Iterable[str]) -> gymnasium.Env
 def wrap_agents(env: Any, wrappers: Sequence[str], max_episode_steps: int | None) -> Simulation:
     """Applies ``wrappers`` to the ``ParallelEnv`` ``env``, and returns it as a ``Simulation``.
 
+    That is one Gymnasium environment for all agents, truncated after ``max_episode_steps``.
+
     Raises:
         UnsupportedEnvironment: A wrapper fails, or the agents can't share one policy.
     """
@@ -107,4 +109,5 @@ def _apply(text: str, env: Any) -> Any:
 
 
 def _gymnasium_wrappers() -> list[str]:
+    """Returns the names of Gymnasium's wrappers for single environments."""
     return [name for name in gymnasium.wrappers.__all__ if name != "vector"]

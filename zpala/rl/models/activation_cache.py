@@ -33,6 +33,7 @@ class Scaling(nn.Module):
         self._channels_last = channels_last
 
     def forward(self, images: Tensor) -> Tensor:
+        """Returns ``images`` as scaled floats, and writes or reads the cache if it is active."""
         cache = self.activations
         if cache is not None and cache.mode == "recall":
             return cache.recall(self)
@@ -53,6 +54,7 @@ class _Layer(nn.Module):
     bias: Any
 
     def forward(self, x: Tensor) -> Tensor:
+        """Computes the output and caches it in the mode "keep"; "recall" reuses the cached one."""
         cache = self.activations
         if cache is not None and cache.mode == "recall":
             y: Tensor = _Recalled.apply(x, self.weight, self.bias, self, cache)  # type: ignore[no-untyped-call]
@@ -121,7 +123,7 @@ class Activations:
 
     @contextmanager
     def keeping(self, first: int, samples: int) -> Iterator[None]:
-        """Caches the outputs of a forward pass within the block, and disables gradients.
+        """Caches the layer outputs of a forward pass within the block, and disables gradients.
 
         Args:
             first: The index in the rollout of the batch's first sample.
@@ -138,7 +140,11 @@ class Activations:
 
     @contextmanager
     def recalling(self) -> Iterator[None]:
-        """Reuses the cache within the block, for a forward pass of all samples in order."""
+        """Makes layers return their outputs cached in acting, instead of computing them again.
+
+        The forward pass within the block must cover the whole rollout in order. Gradients still
+        work.
+        """
         self.mode = "recall"
         try:
             yield
@@ -175,6 +181,7 @@ class _Recalled(torch.autograd.Function):
     def forward(
         ctx: Any, x: Tensor, weight: Tensor, bias: Tensor, layer: _Layer, cache: Activations
     ) -> Tensor:
+        """Returns the cached outputs of ``layer``, and saves its input ``x`` for ``backward``."""
         ctx.save_for_backward(x)
         ctx.layer = layer
         return cache.recall(layer)
@@ -182,5 +189,6 @@ class _Recalled(torch.autograd.Function):
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
+        """Returns the gradients of the layer's input, weight and bias, as if it had been run."""
         gradients = ctx.layer.gradients(gradient, *ctx.saved_tensors, ctx.needs_input_grad[0])
         return (*gradients, None, None)

@@ -86,7 +86,7 @@ class TwinMLP(nn.Module):
                     nn.init.orthogonal_(weight, gain=gain, generator=generator)
 
     def layers(self) -> str:
-        """Returns a short description of sizes and activation."""
+        """Returns the layer sizes and the activation as a string, such as "14-256-256 relu"."""
         normalisation = " layer norm" if self._layer_norm else ""
         return f"{'-'.join(map(str, self._sizes))}{normalisation} {self._activation}"
 
@@ -111,7 +111,11 @@ class Critics(nn.Module):
     def forward(
         self, parts: Sequence[Tensor], actions: Tensor, dropout: Tensor | None = None
     ) -> Tensor:
-        """Returns the values f32[2, B]. ``features`` and ``TwinMLP`` describe the arguments."""
+        """Returns both critics' Q-values f32[2, B] for ``actions`` f32[B, D] in -1 .. 1.
+
+        ``parts`` is the observation: a vector, then each trunk's input. ``dropout`` has a factor
+        for every hidden unit, or is None.
+        """
         values: Tensor = self.mlp(self.features(parts), actions, dropout)
         return values
 

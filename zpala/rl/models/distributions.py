@@ -27,7 +27,7 @@ from zpala.rl.environments.action_spaces import NO_BOUND, ActionSpace, Box, Disc
 
 
 class Evaluated(NamedTuple):
-    """The log-probabilities of B draws, and the entropies of their distributions.
+    """The log-probabilities of B sampled actions, and the entropies of their distributions.
 
     Both are f32[B], and are differentiable if the policy's outputs are.
     """
@@ -58,18 +58,24 @@ class Distribution(ABC):
 
     @abstractmethod
     def draw(self, outputs: Tensor, noise: Tensor) -> Tensor:
-        """Returns one draw [B, ...] for each row of ``outputs``, with ``noise`` from ``fill``."""
+        """Returns a sample [B, ...] for each row of the policy's ``outputs``.
+
+        ``noise`` comes from ``fill``. The method ``actions`` converts the samples to actions.
+        """
 
     @abstractmethod
     def mode(self, outputs: Tensor) -> Tensor:
-        """Returns the most probable draw [B, ...] for each row of ``outputs``."""
+        """Returns the most probable sample [B, ...] for each row of the policy's ``outputs``."""
 
     @abstractmethod
     def evaluate(self, outputs: Tensor, draws: Tensor) -> Evaluated:
-        """Returns the log-probabilities of ``draws`` (log-densities for a Box) and entropies."""
+        """Returns the log-probabilities of the samples ``draws``, and the entropies.
+
+        ``outputs`` come from the policy head. For a Box, the results are log-densities.
+        """
 
     def actions(self, draws: Tensor) -> Tensor:
-        """Converts draws to actions for the environment."""
+        """Converts samples from ``draw`` or ``mode`` to actions. By default, they are the same."""
         return draws
 
     def choose(self, outputs: Tensor, sampler: torch.Generator | None) -> Tensor:
@@ -96,6 +102,7 @@ class Categorical(Distribution):
         self.noise_shape = (n,)
 
     def fill(self, noise: Tensor, generator: torch.Generator) -> None:
+        """Fills ``noise`` in place with Gumbel noise for ``draw``."""
         # The argmax of logits plus Gumbel noise is a sample of their softmax. Gumbel noise is the
         # negative logarithm of exponential noise.
         noise.exponential_(generator=generator)
@@ -103,6 +110,7 @@ class Categorical(Distribution):
         noise.log_().neg_()
 
     def draw(self, outputs: Tensor, noise: Tensor) -> Tensor:
+        """Samples actions i64[B] as the argmax of the logits ``outputs`` plus Gumbel ``noise``."""
         return torch.argmax(outputs + noise, dim=-1)
 
     def mode(self, outputs: Tensor) -> Tensor:
@@ -114,6 +122,7 @@ class Categorical(Distribution):
         return Evaluated(chosen, -(log_policy.exp() * log_policy).sum(-1))
 
     def describe(self) -> str:
+        """Returns the number of actions as a string."""
         return str(self.outputs)
 
 
@@ -127,9 +136,11 @@ class MultiCategorical(Distribution):
         self.noise_shape = (self.outputs,)
 
     def fill(self, noise: Tensor, generator: torch.Generator) -> None:
+        """Fills ``noise`` in place with Gumbel noise for ``draw``."""
         self._parts[0].fill(noise, generator)  # All choices need the same type of noise.
 
     def draw(self, outputs: Tensor, noise: Tensor) -> Tensor:
+        """Samples actions i64[B, K] from the logits ``outputs`` with Gumbel ``noise``."""
         return self.mode(outputs + noise)
 
     def mode(self, outputs: Tensor) -> Tensor:
@@ -137,6 +148,7 @@ class MultiCategorical(Distribution):
         return torch.stack([part.argmax(dim=-1) for part in logits], dim=-1)
 
     def evaluate(self, outputs: Tensor, draws: Tensor) -> Evaluated:
+        """Returns the log-probabilities of the actions ``draws`` and entropies, summed over K."""
         logits = torch.split(outputs, self._sizes, dim=-1)
         parts = [
             part.evaluate(part_logits, draw)
@@ -148,6 +160,7 @@ class MultiCategorical(Distribution):
         )
 
     def describe(self) -> str:
+        """Returns the sizes of the choices as a string, such as "3+2"."""
         return "+".join(map(str, self._sizes))
 
 
@@ -171,6 +184,7 @@ class Interval:
         return (numbers - middle) / half
 
     def _on(self, device: torch.device) -> tuple[Tensor, Tensor]:
+        """Returns the interval's middle and half width on ``device``, and caches these copies."""
         if device not in self._by_device:
             middle, half = next(iter(self._by_device.values()))
             self._by_device[device] = middle.to(device), half.to(device)
@@ -197,7 +211,7 @@ def unusual_interval(low: Sequence[float], high: Sequence[float]) -> Interval | 
 
 
 class Gaussian(Distribution):
-    """D independent Gaussians. Draws may leave the action space; the environment clips them.
+    """D independent Gaussians. Samples may leave the action space; the environment clips them.
 
     Args:
         dimensions: The number D of action dimensions.
@@ -212,18 +226,22 @@ class Gaussian(Distribution):
         self.noise_shape = (dimensions,)
 
     def fill(self, noise: Tensor, generator: torch.Generator) -> None:
+        """Fills ``noise`` in place with standard normal numbers for ``draw``."""
         noise.normal_(generator=generator)
 
     def draw(self, outputs: Tensor, noise: Tensor) -> Tensor:
+        """Returns the samples mean + std * ``noise`` f32[B, D], scaled to the interval if any."""
         mean, log_std = outputs.chunk(2, dim=-1)
         drawn = torch.addcmul(mean, log_std.exp(), noise)
         return drawn if self._interval is None else self._interval.stretched(drawn)
 
     def mode(self, outputs: Tensor) -> Tensor:
+        """Returns the means f32[B, D], scaled to the interval if there is one."""
         mean = outputs[..., : self._dimensions]
         return mean if self._interval is None else self._interval.stretched(mean)
 
     def evaluate(self, outputs: Tensor, draws: Tensor) -> Evaluated:
+        """Returns the log-densities of the samples ``draws``, and the entropies, both unscaled."""
         mean, log_std = outputs.chunk(2, dim=-1)
         if self._interval is not None:
             draws = self._interval.in_units(draws)
@@ -273,6 +291,7 @@ class SquashedGaussian(Gaussian):
         self.bounds = Interval(ends.mean(0), ((ends[1] - ends[0]) / 2.0).clamp(min=1e-30))
 
     def evaluate(self, outputs: Tensor, draws: Tensor) -> Evaluated:
+        """Returns log-densities and estimated entropies for ``draws``, the samples before tanh."""
         gaussian = super().evaluate(outputs, draws)
         mean, log_std = outputs.chunk(2, dim=-1)
         noise = ((draws - mean) * torch.exp(-log_std)).detach()
@@ -292,6 +311,7 @@ class SquashedGaussian(Gaussian):
         return draws.tanh(), gaussian_log_density - _log_slope(draws)
 
     def actions(self, draws: Tensor) -> Tensor:
+        """Applies tanh to the Gaussian samples ``draws``, and scales them to [low, high]."""
         return self.bounds.stretched(draws.tanh())
 
     def describe(self) -> str:

@@ -166,7 +166,10 @@ class FlatParameters(FlatVector):
         return self._parts(is_averaged)
 
     def _parts(self, chosen: list[bool]) -> list[slice]:
-        """Returns the slices of the chosen entries, with padding. Adjacent slices are merged."""
+        """Returns the flat vector's slices for the parameters whose flag in ``chosen`` is True.
+
+        The slices include padding, and adjacent ones are merged.
+        """
         if all(chosen):
             return [slice(0, self.numel)]
         parts: list[slice] = []

@@ -90,6 +90,7 @@ class LSTM(nn.Module):
         return outputs[position, sequence].view(envs, steps, self.size).transpose(0, 1)
 
     def _step_by_step(self, x: Tensor, begins: Tensor, states: Tensor) -> Tensor:
+        """Computes the same outputs as ``forward``, with a Python loop over the T steps."""
         outputs = []
         state = states[0]
         rows = zip(x.unbind(0), begins.unbind(0), states.unbind(0), strict=True)

@@ -85,6 +85,7 @@ class Inputs(nn.Module):
         self.normalizer = normalizer
 
     def forward(self, observation: Tensor) -> Prepared:
+        """Removes action masks, normalises vectors, and splits a Dict into (vector, *images)."""
         observation = self._without_masks(observation)
         if not self._packed and self.normalizer is None:
             return observation
@@ -94,7 +95,10 @@ class Inputs(nn.Module):
         return (vector, *images) if self._packed else vector
 
     def start(self, observation: Tensor) -> None:
-        """Sets the normaliser's origin, if there is one, from a run's first observations."""
+        """Sets the normaliser's origin, if there is one, from a run's first observations.
+
+        The origin is their median, which is subtracted from all observations for precision.
+        """
         if self.normalizer is not None:
             self.normalizer.start(self._split(self._without_masks(observation))[0])
 
@@ -116,6 +120,7 @@ class Inputs(nn.Module):
         return torch.where(mask != 0, outputs, ILLEGAL)
 
     def describe(self) -> str:
+        """Returns the prefix "normalized " for the network's description, or an empty string."""
         return "" if self.normalizer is None else "normalized "
 
     def _without_masks(self, observation: Tensor) -> Tensor:
@@ -295,7 +300,7 @@ class ActorCritic(Network):
         return values.squeeze(-1)
 
     def step(self, observation: Tensor, fresh: Tensor, state: Tensor) -> Step:
-        """Runs a network with a core on one observation of each of N environments.
+        """Runs a recurrent network on one observation of each of N environments.
 
         Args:
             observation: The observations [N, ...].
@@ -317,7 +322,7 @@ class ActorCritic(Network):
         )
 
     def unroll(self, observations: Tensor, begins: Tensor, states: Tensor) -> Output:
-        """Runs a network with a core on T consecutive observations of N environments.
+        """Runs a recurrent network on T consecutive observations of N environments.
 
         Args:
             observations: The observations [T, N, ...].
@@ -344,11 +349,15 @@ class ActorCritic(Network):
         return f"{trunk}{core}, policy {self.distribution.describe()}, value 1"
 
     def _cores_with_inputs(self, state: Tensor) -> Iterator[tuple[LSTM, Trunk, Tensor]]:
-        """Returns each core together with the trunk before it and its part of ``state``."""
+        """Returns each LSTM together with the trunk before it and its part of ``state``."""
         trunks = [self.trunk] if self.critic is None else [self.trunk, self.critic]
         return zip(self._cores, trunks, state.chunk(len(self._cores), dim=-1), strict=True)
 
     def _policy(self, features: Tensor, observation: Tensor) -> Tensor:
+        """Applies the policy head, then appends a Gaussian's log std or masks illegal actions.
+
+        ``observation`` is needed only for its action masks.
+        """
         outputs: Tensor = self.policy(features)
         if self.log_std is not None:
             return torch.cat([outputs, self.log_std.expand_as(outputs)], dim=-1)
@@ -435,7 +444,7 @@ class TwinCritics(Network):
         return values
 
     def critic_inputs(self, observation: Tensor) -> tuple[Tensor, ...]:
-        """Converts observations [B, ...] to the argument of ``Critics.features``."""
+        """Converts observations [B, ...] to a vector f32[B, V], then each critic trunk's input."""
         x = self.inputs(observation)
         if isinstance(x, tuple):
             return x
@@ -524,12 +533,14 @@ def build_network(
         )
 
     def trunk_for_array(shape: Sequence[int]) -> Trunk:
+        """Creates the image trunk for an array of ``shape`` if it fits, and an MLP otherwise."""
         trunk_class = image_trunk(name, shape)
         if trunk_class is None:
             return MLP(shape, hidden_sizes, activation)
         return trunk_class(shape, channels_last=channels_last, contrast=contrast)
 
     def new_trunk() -> Trunk:
+        """Creates a trunk for the whole observation, from the user's module or built-in layers."""
         if is_user_network:
             return UserTrunk(name, args or {}, spec)
         if not spec.parts:

@@ -125,7 +125,7 @@ class Normalizer(nn.Module):
         return torch.cat([self._collected.cpu(), counts])
 
     def load_state(self, state: Tensor) -> None:
-        """Restores what ``state`` returned."""
+        """Restores the pending sums and the counters from a result of the method ``state``."""
         self._collected.copy_(state[:-2])
         self._added_count = int(state[-2])
         self._collected_count = int(state[-1])

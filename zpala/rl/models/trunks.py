@@ -39,7 +39,7 @@ def as_numbers(x: Tensor) -> Tensor:
 
 
 def part_of(rows: Tensor | Mapping[str, Tensor], part: ObservationPart) -> Tensor:
-    """Returns the values of ``part`` in a batch of observations, flattened to [B, size].
+    """Returns one array of a batch of Dict, Tuple or masked observations, as [B, size].
 
     ``rows`` is either packed, u8[B, row_bytes], or maps names to tensors, as in ``zpala export``.
     """
@@ -169,7 +169,10 @@ class Convolutions(ImageTrunk):
 
     @classmethod
     def layout(cls, side: int) -> tuple[tuple[tuple[int, int, int], ...], int]:
-        """Returns the convolutions and the linear layer's width for an image's shorter side."""
+        """Returns (channels, kernel size, stride) of each convolution, and the linear width.
+
+        ``side`` is the length of the image's shorter side, in pixels.
+        """
         return cls.CONVOLUTIONS, cls.UNITS
 
     def forward(self, observation: Tensor) -> Tensor:
@@ -180,6 +183,7 @@ class Convolutions(ImageTrunk):
         return functional.relu(self.hidden(x), inplace=True)
 
     def adjust_initial_weights(self) -> None:
+        """With ``contrast``, centres each unit's weights, and enlarges those of the first layer."""
         if self.contrast:
             layers: list[nn.Conv2d | nn.Linear] = [*self._convolutions, self.hidden]
             for layer in layers:
@@ -205,6 +209,7 @@ class NatureCNN(Convolutions):
 
     @classmethod
     def layout(cls, side: int) -> tuple[tuple[tuple[int, int, int], ...], int]:
+        """Returns the convolutions and the linear width, smaller if ``side`` is below 36 pixels."""
         if side >= 36:
             return cls.CONVOLUTIONS, cls.UNITS
         if side >= 20:
@@ -292,6 +297,7 @@ class ImpalaResNet(ImageTrunk):
         self.hidden = Linear(self._channels[-1] * height * width, self.size, dtype=torch.float32)
 
     def adjust_initial_weights(self) -> None:
+        """Scales down some convolutions, so that residual blocks don't double the variance."""
         stages = [module for module in self.stages if isinstance(module, Stage)]
         blocks = [block for stage in stages for block in (stage.block1, stage.block2)]
         for stage in stages:
@@ -338,6 +344,7 @@ class Combined(Trunk):
         self.name = "+".join([*(trunk.name for trunk in images.values()), "mlp"])
 
     def forward(self, observation: Any) -> Tensor:
+        """Returns features f32[B, size] for the tuple (vector, *images)."""
         vector, *images = observation
         features = [trunk(image) for trunk, image in zip(self.images, images, strict=True)]
         together: Tensor = self.together(torch.cat([vector, *features], dim=-1))

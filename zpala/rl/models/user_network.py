@@ -71,6 +71,7 @@ class UserTrunk(Trunk):
         self.size = self._check(shape if spec.parts else {"": shape})
 
     def forward(self, observation: Tensor) -> Tensor:
+        """Unpacks observations, scales bytes to [0, 1], and calls the user's module on them."""
         if not self._parts:
             return self._features({"": as_numbers(observation)})
         parts = {
@@ -80,15 +81,19 @@ class UserTrunk(Trunk):
         return self._features(parts)
 
     def layers(self) -> str:
+        """Returns only the number of features as a string, because the layers are the user's."""
         return str(self.size)
 
     def _features(self, observations: dict[str, Tensor]) -> Tensor:
+        """Calls the user's module with the named parts, or with the one tensor under the key ""."""
         features: Tensor = self.module(observations if self._parts else observations[""])
         return features
 
     @torch.enable_grad()
     def _check(self, shapes: Mapping[str, tuple[int, ...]]) -> int:
         """Checks that zpala can train the module, and returns its number of features.
+
+        It runs the module on random observations. ``shapes`` has the shape of each part by name.
 
         Raises:
             ConfigError: The module breaks one of the rules at the top of this file.
@@ -99,9 +104,11 @@ class UserTrunk(Trunk):
         }
 
         def refuse(text: str, cause: Exception | None = None) -> NoReturn:
+            """Raises a ConfigError with the network's name and ``text``."""
             raise ConfigError(f"{self.name}: {text}") from cause
 
         def forward_rows(first: int, end: int) -> Tensor:
+            """Returns the features of rows ``first`` to ``end - 1`` of the random batch."""
             try:
                 return self._features({name: tensor[first:end] for name, tensor in batch.items()})
             except Exception as error:
