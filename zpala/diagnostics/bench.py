@@ -111,7 +111,11 @@ def bench(config: Config, *, as_json: bool = False) -> str:
 
 
 def measure(config: Config) -> NodeSpeed:
-    """Runs a node in a child process until its speed is measured, or raises Error."""
+    """Trains one node with ``config`` in a child process for some seconds, and returns its speed.
+
+    Raises:
+        Error: The node failed or hung.
+    """
     with tempfile.TemporaryDirectory(prefix="zpala-bench-") as name:
         folder = Path(name)
         run_file = folder / "run.toml"
@@ -138,7 +142,11 @@ def measure(config: Config) -> NodeSpeed:
 
 
 def _wait_for_rows(node: ChildProcess, metrics: Path, errors: Path) -> Sequence[Row]:
-    """Waits until the node has written the metrics of the measured interval, and returns them."""
+    """Waits until the file ``metrics`` covers the measured interval, and returns those rows.
+
+    Raises Error if the node hangs or ends. If it ends, the message quotes the file ``errors``,
+    which has its stderr.
+    """
     deadline = time.monotonic() + LIMIT_S
     with progress("measuring a node") as advance:
         while True:
@@ -201,7 +209,7 @@ def measured_rows(rows: Sequence[Row], seconds: float, warmup_s: float) -> Seque
 
 
 def speed_of(rows: Sequence[Row]) -> NodeSpeed:
-    """Returns the speed between the first and the last of ``rows``."""
+    """Returns env_steps per second, time per stage, cores and memory over ``rows`` of metrics."""
     first, last = rows[0], rows[-1]
     seconds: float = last["time_s"] - first["time_s"]
     updates = np.diff([row["updates"] for row in rows])
@@ -221,7 +229,7 @@ def speed_of(rows: Sequence[Row]) -> NodeSpeed:
 
 
 def machine() -> dict[str, Any]:
-    """Returns the facts about this machine and the code that a comparison of speeds needs."""
+    """Returns this machine's CPU, cores and load, and zpala's commit and package versions."""
     facts = process_facts()
     load = round(os.getloadavg()[0], 2)
     return {
@@ -234,7 +242,7 @@ def machine() -> dict[str, Any]:
 
 
 def machine_text(facts: Mapping[str, Any]) -> str:
-    """Returns ``facts`` in one line, with a warning below if other processes used the cores."""
+    """Formats CPU, cores and versions in one line, with a warning below if the load was high."""
     versions = ", ".join(f"{name} {facts['versions'][name]}" for name in ("zpala", "torch"))
     commit = str(facts["commit"] or "unknown")[:9]
     text = f"{facts['cpu']}, {facts['cores']} cores; {versions}, commit {commit}"

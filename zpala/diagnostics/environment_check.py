@@ -75,7 +75,7 @@ _HARMLESS = re.compile(
 
 
 class Stage(StrEnum):
-    """The stages of a check. If the environment crashes or hangs, the report has the value."""
+    """The stages of ``zpala env check``. Each value is the text that reports a crash or hang."""
 
     CREATING = "when it was imported or created"
     STEPPING = "when it was stepped"
@@ -86,12 +86,12 @@ class Stage(StrEnum):
 
 @dataclass(frozen=True)
 class Alive:
-    """The child's message that an environment has returned from a call."""
+    """The checking process's heartbeat to its parent: the environment has returned from a call."""
 
 
 @dataclass(frozen=True)
 class Reached:
-    """The child's message that it begins ``stage``, with the findings so far."""
+    """The checking process's message to its parent: it is at ``stage``, with these findings."""
 
     stage: Stage
     findings: Examination
@@ -99,13 +99,13 @@ class Reached:
 
 @dataclass(frozen=True)
 class Rejected:
-    """The child's message that there is no such environment."""
+    """The checking process's message to its parent that there is no such environment."""
 
     error: ConfigError
 
 
 def _alive() -> None:
-    """Tells the parent that a call has returned. Only the child replaces this empty function."""
+    """Sends a heartbeat to the parent process, once the checking child has replaced this stub."""
 
 
 @dataclass(slots=True)
@@ -210,6 +210,7 @@ def _play(
     returned = threading.Event()
 
     def progress() -> bool:
+        """Returns whether an environment has returned since the last poll, and tells the parent."""
         has_returned = returned.is_set()
         if has_returned:
             returned.clear()
@@ -231,7 +232,13 @@ def _step_randomly(
     steps: int,
     alive: Callable[[], None],
 ) -> RandomPlay:
-    """Creates one environment for each instance, steps them all, and closes them."""
+    """Creates environments, steps them with random actions, closes them, and returns the results.
+
+    Args:
+        instances: The identity (index and folder) of each environment to create.
+        steps: Number of steps in each environment. Stepping ends earlier after ``LIMIT_S``.
+        alive: A function that is called whenever an environment returns from a call.
+    """
     num_envs = len(instances)
     seeds = [_FIRST_SEED + i for i in range(num_envs)]
     masked = spec.masked is not None
@@ -309,7 +316,10 @@ def _has_time_limit(config: EnvironmentConfig) -> bool:
 def _summarise(
     config: EnvironmentConfig, spec: EnvironmentSpec, played: RandomPlay, findings: Examination
 ) -> None:
-    """Adds the statistics of ``played`` to ``findings``, with the warnings that they cause."""
+    """Adds the statistics of the random steps ``played`` to ``findings``, with warnings.
+
+    It warns of episodes that don't end, large observations, large images and slow steps.
+    """
     findings.steps = len(played.rewards)
     findings.episodes = len(played.episodes)
     findings.reward_min, findings.reward_max = min(played.rewards), max(played.rewards)
@@ -359,16 +369,21 @@ def _check_repeatability(
 ) -> None:
     """Repeats the steps of environment 0, and adds a finding if their results differ.
 
+    ``played`` has the results of the first random steps. The finding is an error if environments
+    influence each other, and otherwise a warning that the environment is not deterministic.
+
     The seed and the actions are the same. The environment now runs alone, unless it is part of a
     vector environment, whose members share their random numbers.
     """
 
     def checksums_of_first(config: EnvironmentConfig, num_envs: int) -> list[int]:
+        """Steps ``num_envs`` new environments, and returns a checksum per step of the first one."""
         random.seed(0)
         np.random.seed(0)
         return _play(config, spec, num_envs, len(played.checksums)).checksums
 
     def first_difference(one: list[int], other: list[int]) -> int | None:
+        """Returns the first index at which both lists have different values, or None."""
         return next((t for t, (a, b) in enumerate(zip(one, other, strict=False)) if a != b), None)
 
     together = played.checksums
@@ -431,6 +446,7 @@ class IsolatedRandomState(gymnasium.Wrapper[Any, Any, Any, Any]):
             self._swap_random_state()
 
     def _swap_random_state(self) -> None:
+        """Exchanges the state of Python's and NumPy's global generators with the stored state."""
         others = random.getstate(), np.random.get_state()
         random.setstate(self._stored_state[0])
         np.random.set_state(self._stored_state[1])
@@ -438,7 +454,7 @@ class IsolatedRandomState(gymnasium.Wrapper[Any, Any, Any, Any]):
 
 
 def _find_wrappers(config: EnvironmentConfig) -> list[str]:
-    """Returns the ``--wrapper`` options with which the environment works."""
+    """Tries wrappers on an unsupported environment, and returns ``--wrapper`` options that work."""
     try:
         with temporary_instances(1) as (instance,):
             env = plain_environment(
@@ -462,7 +478,7 @@ def _find_wrappers(config: EnvironmentConfig) -> list[str]:
 
 
 def _find_workers(config: EnvironmentConfig, steps: int) -> list[str]:
-    """Returns the options for one worker process per environment, if the environment works so.
+    """Tries ``steps`` steps with one process per environment. Returns the options if that works.
 
     They help if a process can hold only one such environment, or needs it in the main thread.
     """
@@ -521,7 +537,9 @@ def _plain_text(value: object) -> str:
 
 
 def examine_in_child(config: EnvironmentConfig, steps: int) -> Examination:
-    """Runs ``examine`` in a child process, and prints the environment's last output on stderr.
+    """Checks an environment with ``steps`` random steps in a child process, and returns findings.
+
+    A crash or hang becomes a finding. The environment's last output is printed on stderr.
 
     With ``workers = "auto"``, the environments get the workers that a run would give them.
 
@@ -613,10 +631,14 @@ def _describe_failure(status: int | None, timeout_s: float) -> str:
 
 
 def _examine_for_parent(parent: Connection, config: EnvironmentConfig, steps: int) -> None:
-    """Runs the check in the child, and sends the findings to the parent before each stage."""
+    """Checks the environment in this child process, sends ``parent`` the findings, and exits.
+
+    The findings so far are sent before each stage. ``steps`` is the number of random steps.
+    """
     global _alive
 
     def reached(stage: Stage, findings: Examination) -> None:
+        """Sends the current stage and the findings so far to the parent process."""
         parent.send(Reached(stage, findings))
 
     # With the default handler, the report names SIGTERM instead of the status of a stopped node.

@@ -122,6 +122,7 @@ def listing(word: str = "") -> Listing:
 
 
 def _games() -> Sequence[Game]:
+    """Returns all Atari games, sorted, each with its Gymnasium ids except RAM variants."""
     names: dict[str, list[str]] = {rom: [] for rom in roms.get_all_rom_ids()}
     for name, spec in gymnasium.registry.items():
         if (

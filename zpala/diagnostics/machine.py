@@ -33,7 +33,7 @@ class Finding(NamedTuple):
 
 
 def examine(root: Path = Path("/")) -> list[Finding]:
-    """Returns the findings about this machine.
+    """Returns versions, cores, memory, GPUs and limits of this machine, with advice on problems.
 
     Args:
         root: The root of the file system from which limits are read. Tests pass another folder.
@@ -85,4 +85,5 @@ def as_json(findings: list[Finding]) -> str:
 
 
 def _gigabytes(count: int) -> str:
+    """Formats ``count`` bytes as text such as "1.5 GB"."""
     return f"{count / 1e9:.1f} GB"

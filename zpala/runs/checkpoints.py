@@ -83,14 +83,14 @@ class Content:
     Attributes:
         model: The network's parameters by name, as float32.
         optimizer: The optimiser's state by name, as flat float32 vectors.
-        state: Counters, episode statistics and the ``task`` of the record. It must be serialisable
-            as JSON.
+        state: Counters, episode statistics and ``task``, a checksum of the environment's settings
+            and code. It must be serialisable as JSON.
         local: The algorithm's other state, such as random generators and a target network.
         replay: The replay buffer, if it is to be written. Reading a checkpoint leaves this empty,
             see ``verified_replay``.
         wrapper_states: The state of each environment's wrappers, serialisable as JSON. It is empty
             if the wrappers have no state.
-        record: The node's ``Record`` as TOML.
+        record: The settings, code and versions that the model was trained with, as TOML.
     """
 
     model: Tensors
@@ -173,7 +173,7 @@ class CheckpointFolder:
         return target
 
     def write_model(self, content: Content) -> Path:
-        """Writes a candidate for the best model into a hidden folder, and returns that folder.
+        """Writes a checkpoint for evaluation into a hidden folder, and returns that folder.
 
         Pass the folder to ``keep_as_best``, or remove it.
 
@@ -186,7 +186,7 @@ class CheckpointFolder:
         return path
 
     def keep_as_best(self, path: Path) -> None:
-        """Makes the evaluated result of ``write_model`` the best model. May raise OSError."""
+        """Moves the checkpoint ``path`` to ``best``, replacing the old one. May raise OSError."""
         next_best = self._path / _NEXT_BEST
         if is_checkpoint(next_best):  # the last replacement was interrupted
             _move(next_best, self._path / BEST)
@@ -197,7 +197,7 @@ class CheckpointFolder:
         """Verifies a checkpoint that was copied from another machine, and adds it to this folder.
 
         Args:
-            copy: A hidden folder with the checkpoint's ``portable_files``.
+            copy: A hidden folder with the checkpoint's files, without the replay buffer.
             name: The name that the checkpoint gets.
             edit_record: A function that changes the content of the copy's record.toml.
 
@@ -222,17 +222,23 @@ class CheckpointFolder:
                 _remove(path)
 
     def _next_name(self) -> str:
+        """Returns the folder name of the next numbered checkpoint, such as "000013"."""
         numbers = [int(path.name) for path in self._path.glob("[0-9]*") if path.name.isdecimal()]
         return f"{max(numbers, default=0) + 1:06d}"
 
     def _remove_older_replays(self) -> None:
+        """Deletes the replay buffer from all checkpoints but the newest that has one."""
         newest = checkpoint_with_replay(self._path)
         for path in checkpoint_paths(self._path):
             if path != newest:
                 _remove_replay(path)
 
     def _remove_superseded(self) -> None:
-        """Removes the checkpoints that are no longer needed. One that can't be removed stays."""
+        """Deletes old checkpoints, once ``KEPT`` complete ones exist. Ignores failures.
+
+        It keeps the newest ``KEPT`` complete ones, the very newest, the one with the replay buffer,
+        and the first of every ``keep_every_s`` seconds of training.
+        """
         paths = checkpoint_paths(self._path)
         states = {path: _read_state(path) for path in paths}
         complete = [path for path in paths if states[path] is not None]
@@ -277,7 +283,7 @@ def checkpoint_with_replay(folder: Path) -> Path | None:
 
 
 def verified_replay(path: Path) -> Path:
-    """Returns the safetensors file with the replay buffer of the checkpoint ``path``.
+    """Verifies the checksum of the replay buffer in checkpoint ``path``, and returns its file.
 
     Raises:
         RunDirectoryError: The file is damaged or can't be read.
@@ -300,7 +306,8 @@ def newest_state(node: Path) -> dict[str, Any] | None:
 def best_checkpoint(nodes: Iterable[Path], measure: Measure | None = None) -> Path | None:
     """Returns the checkpoint with the best evaluation during training.
 
-    Evaluations of different tasks can't be compared, so only the models of the newest task count.
+    Only models with the same environment settings and code as the newest checkpoint count, because
+    other evaluations can't be compared.
 
     Args:
         nodes: The directories of the nodes.
@@ -328,17 +335,23 @@ def best_checkpoint(nodes: Iterable[Path], measure: Measure | None = None) -> Pa
 
 
 def task_of(path: Path) -> str | None:
-    """Returns the ``Record.task`` of the checkpoint ``path``, or None if it can't be read."""
+    """Returns the checksum of the environment that checkpoint ``path`` was trained on, or None.
+
+    It covers the environment's arguments, wrappers and code, see ``Record.task``.
+    """
     return (_read_state(path) or {}).get("task")
 
 
 def _best_in(folder: Path) -> Path:
-    """Returns the path of the best evaluated model among the checkpoints in ``folder``."""
+    """Returns the path ``folder/best``, or that of its successor while it is being replaced."""
     return folder / (_NEXT_BEST if is_checkpoint(folder / _NEXT_BEST) else BEST)
 
 
 def evaluated_score(path: Path) -> dict[str, Any] | None:
-    """Returns the checkpoint's ``Score`` as JSON, or None if it wasn't evaluated in training."""
+    """Returns the result of the checkpoint's evaluation during training, or None without one.
+
+    The result is a ``Score`` as parsed JSON, from the checkpoint's evaluation.json.
+    """
     try:
         score = dict(json.loads((path / EVALUATION).read_text(encoding="utf-8"))["scores"][0])
     except (OSError, ValueError, KeyError, TypeError, IndexError):
@@ -361,7 +374,7 @@ def portable_files(path: Path) -> list[Path]:
 
 
 def fingerprint(path: Path) -> str:
-    """Returns a digest that is equal for a checkpoint and its copies, even with an edited record.
+    """Returns a digest of a checkpoint's state.json and evaluation.json, to recognise its copies.
 
     It is empty if ``path`` is not a checkpoint.
     """
@@ -395,10 +408,11 @@ def named_folder(path: Path) -> Path:
 
 
 def result_path(run: Path, name: str) -> Path:
-    """Returns the default path of the file ``name`` that a command makes from ``run``.
+    """Returns the default path for the output file ``name``, such as a video, made from ``run``.
 
-    The file goes into the ``named_folder`` of ``run``. If that is a checkpoint, which may be
-    removed later, the file goes into the directory of the checkpoint's node instead.
+    ``run`` is the path of a run, node or checkpoint, and the file goes into that folder. But a
+    checkpoint may be removed later, so its file goes into the directory of its node, with the
+    checkpoint's name as a prefix. For RUN/best, it is ``RUN/best-<name>``.
     """
     if refers_to_best(run):
         return named_folder(run.parent) / f"{BEST}-{name}"
@@ -439,7 +453,10 @@ def load_checkpoint(directory: Path, *, complete: bool = False) -> Checkpoint:
 
 
 def _read(path: Path, complete: bool) -> Checkpoint:
-    """Reads one checkpoint and verifies its digests. Raises RunDirectoryError if that fails."""
+    """Reads one checkpoint and verifies its digests. Raises RunDirectoryError if that fails.
+
+    With ``complete``, it also reads the optimiser's and the algorithm's state, for resuming.
+    """
     file = path / _MANIFEST
     needed = [_STATE, _RECORD, _MODEL]
     if (path / _WRAPPER_STATES).exists():  # the file may be missing because the disk was full
@@ -575,6 +592,7 @@ def _files_in(path: Path) -> list[Path]:
 
 
 def _load(file: Path) -> Any:
+    """Reads a file of a checkpoint by its suffix: as NumPy arrays by name, as JSON or as text."""
     if file.suffix == ".safetensors":
         return load_file(file)
     text = file.read_text(encoding="utf-8")
@@ -582,7 +600,14 @@ def _load(file: Path) -> Any:
 
 
 def _write_files(folder: Path, content: Content, node: str, *, allow_partial: bool) -> None:
-    """Writes the files of a checkpoint, the most useful first in case the disk becomes full."""
+    """Writes the files of a checkpoint, the most useful first in case the disk becomes full.
+
+    The manifest gets its temporary name, and the replay buffer is not written.
+
+    Args:
+        node: The name of the node, which is stored in state.json.
+        allow_partial: Whether a write error after the model is only logged instead of raised.
+    """
     document = {
         "node": node,
         "zpala_version": __version__,
@@ -660,6 +685,7 @@ def _to_safetensors(arrays: Tensors) -> bytes:
 
 
 def _digest_of(file: Path) -> str:
+    """Returns the xxh3-128 checksum of the file's content, in hex digits."""
     digest = xxhash.xxh3_128()
     with file.open("rb") as stream:
         while chunk := stream.read(_CHUNK):
@@ -668,7 +694,7 @@ def _digest_of(file: Path) -> str:
 
 
 def _read_state(path: Path) -> dict[str, Any] | None:
-    """Returns the content of a checkpoint's state.json, or None if any of its files is missing."""
+    """Returns the state.json of checkpoint ``path``, or None if the checkpoint lacks any file."""
     try:
         names = json.loads((path / _MANIFEST).read_text(encoding="utf-8"))["files"]
         state = json.loads((path / _STATE).read_text(encoding="utf-8"))

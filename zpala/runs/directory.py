@@ -72,10 +72,12 @@ class NodeDirectory:
 
     @property
     def faults_path(self) -> Path:
+        """The folder in which a batch is saved if its loss is NaN or infinite."""
         return self.path / "faults"
 
     @property
     def instances_path(self) -> Path:
+        """The folder that holds a private folder for each simulator of this node."""
         return self.path / "instances"
 
     @property
@@ -100,6 +102,7 @@ class NodeDirectory:
             )
 
     def _record(self, **facts: object) -> None:
+        """Adds ``facts`` to this node's run.json, replacing entries with the same names."""
         document = json.loads((self.path / "run.json").read_text(encoding="utf-8"))
         write_atomically(self.path / "run.json", json.dumps(document | facts, indent=2) + "\n")
 
@@ -139,6 +142,9 @@ def create_node_directory(
     """Creates and locks ``run/nodes/<node>``, and writes the run's shared files unless they exist.
 
     Args:
+        config_toml: The content of config.toml, the resolved settings.
+        hosts_text: The content of hosts.txt, the list of nodes.
+        command: The command line for run.json. The default is that of this process.
         resume: Whether to reuse an existing directory. Then logs and metrics continue, and run.json
             lists the earlier processes.
 
@@ -195,7 +201,7 @@ def _log_checkpoints_of_other_nodes(run: Path, node: str) -> None:
 
 
 def refuse_links(node: Path) -> None:
-    """Raises RunDirectoryError if there is a symbolic link where ``node`` writes or deletes.
+    """Raises RunDirectoryError if the node directory ``node`` has symbolic links where it writes.
 
     In a run that somebody else has sent, a link may lead anywhere.
     """
@@ -255,7 +261,10 @@ def is_locked(path: Path) -> bool:
 
 
 def _try_lock(descriptor: int, operation: int) -> bool:
-    """Takes the lock without waiting. Returns False if it is held by somebody else."""
+    """Tries ``flock`` without waiting. Returns False only if another holder prevents it.
+
+    ``operation`` is ``fcntl.LOCK_EX`` or ``fcntl.LOCK_SH``.
+    """
     try:
         fcntl.flock(descriptor, operation | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -266,7 +275,7 @@ def _try_lock(descriptor: int, operation: int) -> bool:
 
 
 def _earlier_processes(file: Path) -> list[dict[str, object]]:
-    """Returns start, end and exit status of this node's earlier processes, oldest first."""
+    """Returns start, end and exit status of the processes in a node's run.json, oldest first."""
     try:
         last = json.loads(file.read_text(encoding="utf-8"))
         summary = {
@@ -285,9 +294,11 @@ def write_run_files(
     command: list[str] | None = None,
     resume: bool = False,
 ) -> None:
-    """Writes the files that the nodes of a run share, unless they exist.
+    """Writes config.toml, hosts.txt and run.json into ``run``, unless they exist.
 
-    With ``resume``, config.toml and hosts.txt are replaced.
+    With ``resume``, config.toml and hosts.txt are replaced. ``command`` is the command line for
+    run.json, by default that of this process. For a run in ``runs/``, it also updates the link
+    ``runs/latest``.
     """
     run.mkdir(parents=True, exist_ok=True)
     if resume:
@@ -333,6 +344,7 @@ def directory_name(name: str) -> str:
 
 
 def _write_once(path: Path, text: str) -> None:
+    """Creates the file ``path`` with ``text`` unless it exists. Of racing writers, one wins."""
     if path.exists():
         return
     partial = path.with_name(f".{path.name}-{secrets.token_hex(4)}.tmp")
@@ -349,7 +361,7 @@ def _write_once(path: Path, text: str) -> None:
 
 
 def _point_latest(run: Path) -> None:
-    """Points ``runs/latest`` at the newest run, if the file system supports links."""
+    """Points the symbolic link ``latest`` beside ``run`` at ``run``. Ignores failures."""
     link = run.parent / "latest"
     with suppress(OSError):  # also if another node has just made the link
         if link.is_symlink() and link.readlink() != Path(run.name):
@@ -370,6 +382,7 @@ def create_folder_of(out: Path) -> None:
 
 
 def _now() -> str:
+    """Returns the current UTC time in ISO 8601, to the second."""
     return datetime.now(UTC).isoformat(timespec="seconds")  # noqa: TID251
 
 
@@ -398,6 +411,7 @@ def package_versions() -> dict[str, str]:
 
 
 def _version(package: str) -> str:
+    """Returns the installed version of ``package``, or "not installed"."""
     try:
         return metadata.version(package)
     except metadata.PackageNotFoundError:

@@ -13,9 +13,9 @@ from zpala.system.line_buffer import Lines
 
 
 class NodeFollower:
-    """Follows what a node's next process writes into ``directory``.
+    """Reads the metrics and log lines that a node appends in ``directory`` from now on.
 
-    Create it before that process starts.
+    Create it before the node's process starts.
 
     Args:
         started: Whether the process has started already, so that run.json describes it and not an
@@ -43,13 +43,16 @@ class NodeFollower:
         return lines
 
     def facts(self) -> ProcessFacts | None:
-        """Returns the process's run.json, or None if the process has not written it yet."""
+        """Returns host, times and exit status from the followed process's run.json.
+
+        Returns None while the file is missing, or still describes an earlier process.
+        """
         facts = read_process_facts(self._directory)
         return None if facts == self._earlier_facts else facts
 
 
 class _GrowingFile:
-    """A file that grows, and may not exist yet.
+    """Reads the lines that are appended to a file from now on. The file may not exist yet.
 
     It is opened anew for each read, so that following many nodes holds no file descriptors.
     """

@@ -25,7 +25,7 @@ class LogLine(NamedTuple):
 
 
 def parse_log_line(line: str, level: int) -> LogLine:
-    """Parses a line that ``FORMATTER`` has written.
+    """Splits a line of log.txt into its level and its message, dropping time and thread.
 
     Any other line, such as one of a traceback, stays as it is and gets ``level``.
     """
@@ -48,6 +48,7 @@ class LogFile(logging.FileHandler):
         self._cut_off = False  # whether the file may end in the middle of a line
 
     def format(self, record: logging.LogRecord) -> str:
+        """Formats ``record``, with a leading newline if a failed write may have cut a line."""
         text = super().format(record)
         if self._cut_off:
             self._cut_off = False
@@ -61,6 +62,7 @@ class LogFile(logging.FileHandler):
             self.handleError(record)
 
     def handleError(self, record: logging.LogRecord) -> None:  # noqa: N802  # the name is Python's
+        """After an OSError, closes the file and passes ``record`` to the fallback handler."""
         if not isinstance(sys.exception(), OSError):
             super().handleError(record)
             return

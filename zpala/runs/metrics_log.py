@@ -33,7 +33,7 @@ _log = logging.getLogger(__name__)
 
 
 class MetricsLog:
-    """Writes the rows of one node to ``node_directory``.
+    """Writes one node's metrics to metrics.jsonl in ``node_directory``, and to TensorBoard.
 
     Args:
         tensorboard: Whether to also write TensorBoard events under ``tb/``, if the tb extra is
@@ -60,7 +60,7 @@ class MetricsLog:
             self._writer = self._open_tensorboard(node_directory / "tb", hyperparameters, env_steps)
 
     def log(self, row: Row) -> None:
-        """Adds one row. Never raises."""
+        """Writes one row of metrics to metrics.jsonl and TensorBoard. Never raises."""
         try:
             self._append(row)
         except (OSError, ValueError, TypeError) as error:
@@ -93,6 +93,7 @@ class MetricsLog:
         self.close()
 
     def _append(self, row: Row) -> None:
+        """Appends ``row`` to metrics.jsonl as one line. Raises OSError if it doesn't fit."""
         line = json.dumps(jsonable(row), allow_nan=False).encode() + b"\n"
         if self._file is None:
             self._file = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
@@ -103,6 +104,7 @@ class MetricsLog:
         self._cut_off = False
 
     def _warn_once(self, output: str, error: Exception) -> None:
+        """Logs that ``output``, such as "TensorBoard", can't be written, once per output."""
         if output not in self._failed_outputs:
             self._failed_outputs.add(output)
             _log.warning("can't write %s (%s); training continues without it", output, error)
@@ -110,6 +112,11 @@ class MetricsLog:
     def _open_tensorboard(
         self, directory: Path, hyperparameters: str, env_steps: int
     ) -> SummaryWriter | None:
+        """Returns a TensorBoard writer, or None if it is not installed or can't write.
+
+        The writer shows ``hyperparameters`` as text. If the node resumes at ``env_steps``, later
+        points of the earlier process are discarded.
+        """
         try:
             from torch.utils.tensorboard import SummaryWriter
         except ImportError:
@@ -192,6 +199,7 @@ def averaged_with(row: Row) -> str:
 
 
 def format_number(row: Row, key: str, form: str = ",.0f") -> str:
+    """Formats the metric ``row[key]`` with the format spec ``form``, or gives "-" if missing."""
     value = row.get(key)
     return format(value, form) if isinstance(value, int | float) else "-"
 
@@ -223,5 +231,6 @@ def format_evaluation(row: Row, measure: str) -> str:
 
 
 def format_percent(row: Row, key: str) -> str:
+    """Formats the fraction ``row[key]`` as a percentage such as "12.5 %", or "-" if missing."""
     value = row.get(key)
     return f"{100 * value:.1f} %" if isinstance(value, int | float) else "-"

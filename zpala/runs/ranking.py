@@ -21,14 +21,16 @@ Outcome = Mapping[str, float]
 
 
 def is_measured(outcomes: Sequence[Outcome], measure: Measure) -> bool:
-    """Returns whether any of the episodes has a value of ``measure``."""
+    """Returns whether any episode in ``outcomes`` has a value for the metric ``measure``."""
     return any(measure.name in outcome for outcome in outcomes)
 
 
 def best_of(evaluations: Mapping[Path, Sequence[Outcome]], measure: Measure) -> Path | None:
-    """Returns the model with the best evaluation, or None if no evaluation has ``measure``.
+    """Returns the path of the model with the best mean of ``measure``, or None if none has it.
 
-    The first of equally good models wins.
+    ``evaluations`` maps each model's path to the results of its episodes. A crashed episode counts
+    as the worst of all episodes. Above a crashed share of ``CRASHED_MAX``, fewer crashes always
+    win. The first of equally good models wins.
     """
     measured = {
         path: outcomes for path, outcomes in evaluations.items() if is_measured(outcomes, measure)
@@ -48,9 +50,10 @@ def best_of(evaluations: Mapping[Path, Sequence[Outcome]], measure: Measure) -> 
 def _sort_key(
     outcomes: Sequence[Outcome], measure: Measure, worst: float
 ) -> tuple[float, float, float]:
-    """Returns a sort key that is higher for better evaluations.
+    """Returns a sort key for one model's evaluation episodes that is higher for better models.
 
-    ``worst`` is the merit that a crashed episode gets.
+    It compares the share of crashes above ``CRASHED_MAX``, then the mean of ``measure``, then the
+    share of crashes. ``worst`` is the value for a crashed episode, signed so that higher is better.
     """
     crashes = [worst for outcome in outcomes if outcome["crashed"]]
     merits = [

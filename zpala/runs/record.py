@@ -60,7 +60,9 @@ class SourceFile(BaseModel, frozen=True):
 
 
 class Record(BaseModel, frozen=True):
-    """One revision of the record of a node.
+    """The settings, spaces, user code and package versions that a node trains with.
+
+    A node writes a new revision whenever it resumes with a change.
 
     Attributes:
         revision: The revision's number in the node's directory, from 1, or 0 before it is written.
@@ -98,7 +100,10 @@ class Record(BaseModel, frozen=True):
         return {**settings, **self.spaces, **checksums}
 
     def differences(self, now: Record) -> Differences:
-        """Returns the entries of ``learning`` that differ in ``now``. A missing entry is None."""
+        """Returns (old, new) for each setting, space or file that differs in the record ``now``.
+
+        Only entries that affect learning are compared. A missing entry is None.
+        """
         return _differences(self.learning(), now.learning())
 
     def edited_files(self) -> list[str]:
@@ -115,7 +120,10 @@ class Record(BaseModel, frozen=True):
 
 
 def make_record(config: Config, spec: EnvironmentSpec) -> Record:
-    """Returns the record of a run with ``config``. Call it after importing the user's code."""
+    """Collects the settings, spaces, user code and package versions of a run in a ``Record``.
+
+    Call it after importing the user's code.
+    """
     names = config.user_code_names()
     return Record(
         task=_task_checksum(config),
@@ -131,7 +139,7 @@ def make_record(config: Config, spec: EnvironmentSpec) -> Record:
 
 
 def parse_record(text: str, place: Path) -> Record:
-    """Parses a record from TOML.
+    """Parses the TOML ``text`` of a ``Record``: the settings, code and versions of a run.
 
     Raises:
         RunDirectoryError: The text is not a record. The message names the path ``place``.
@@ -146,18 +154,24 @@ def parse_record(text: str, place: Path) -> Record:
 
 
 def read_revisions(node: Path) -> list[Record]:
-    """Returns all revisions in a node's directory, oldest first. May raise RunDirectoryError."""
+    """Returns each ``Record`` (settings, code, versions) in a node's directory, oldest first.
+
+    May raise RunDirectoryError.
+    """
     return [_read(file) for file in _revision_files(node)]
 
 
 def newest_record(node: Path) -> Record | None:
-    """Returns the newest revision in a node's directory, or None. May raise RunDirectoryError."""
+    """Returns the newest ``Record`` (settings, code, versions) in a node's directory, or None.
+
+    May raise RunDirectoryError.
+    """
     files = _revision_files(node)
     return _read(files[-1]) if files else None
 
 
 def add_revision(node: Path, record: Record) -> Record:
-    """Writes ``record`` into the directory of a node, unless the newest revision equals it.
+    """Saves ``record`` as the next numbered file in ``node/records``, unless it is unchanged.
 
     Returns:
         The record with its revision number.
@@ -184,9 +198,10 @@ def add_revision(node: Path, record: Record) -> Record:
 
 
 def check_observation_parts(trained: Record, now: Record, model: str) -> None:
-    """Raises ConfigError if the observation has other parts than when ``model`` was trained.
+    """Raises ConfigError if the observation's named parts (Dict keys) differ from training's.
 
-    The model would mistake one part for another.
+    The model would mistake one part for another. ``trained`` and ``now`` describe the run then and
+    now. ``model`` names the model in the message.
     """
     if trained.spaces.keys() != now.spaces.keys():
         changes = describe_differences(_differences(trained.spaces, now.spaces))
@@ -197,7 +212,10 @@ def check_observation_parts(trained: Record, now: Record, model: str) -> None:
 
 
 def warn_of_changes(trained: Record, now: Record, model: str) -> None:
-    """Warns of spaces, files and versions that have changed since ``model`` was trained."""
+    """Warns of spaces, source files and package versions that differ from those in training.
+
+    ``trained`` and ``now`` describe the run then and now. ``model`` names the model in warnings.
+    """
     if changed := _differences(trained.spaces, now.spaces):
         _log.warning(
             "%s was trained with other spaces, so it may act wrongly: %s",
@@ -227,6 +245,10 @@ def digest(value: object) -> str:
 
 
 def _task_checksum(config: Config) -> str:
+    """Returns a checksum of the environment's settings and code, which decide a policy's return.
+
+    It includes wrappers and evaluation arguments, but not ``num_envs``, workers or the timeout.
+    """
     settings = {
         name: _comparable(value)
         for name, value in config.values().items()
@@ -238,6 +260,7 @@ def _task_checksum(config: Config) -> str:
 
 
 def _source_file(path: Path) -> SourceFile:
+    """Reads a Python file, and returns its path, checksum and text."""
     return SourceFile(
         path=str(path), checksum=checksum(path), text=decode_source(path.read_bytes())
     )
@@ -258,6 +281,7 @@ def _comparable(value: object) -> object:
 
 
 def _differences(before: Mapping[str, object], now: Mapping[str, object]) -> Differences:
+    """Returns (old, new) by name for the entries that differ. A missing entry is None."""
     pairs = {name: (before.get(name), now.get(name)) for name in sorted(before.keys() | now.keys())}
     # The digests are compared, too, because NaN != NaN.
     return {
@@ -268,10 +292,12 @@ def _differences(before: Mapping[str, object], now: Mapping[str, object]) -> Dif
 
 
 def _revision_files(node: Path) -> list[Path]:
+    """Returns the numbered TOML files in the folder ``node/records``, oldest first."""
     return sorted((node / _RECORDS).glob("[0-9]*.toml"))
 
 
 def _read(file: Path) -> Record:
+    """Reads a ``Record`` from a TOML file. Raises RunDirectoryError if that fails."""
     try:
         return parse_record(file.read_text(encoding="utf-8", errors="replace"), file)
     except OSError as error:

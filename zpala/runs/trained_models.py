@@ -105,7 +105,9 @@ def find_agents(
 
 
 def _best_model(run: Path, directories: Sequence[Path]) -> Path:
-    """Returns the best model in the ``directories`` of nodes. Warns if ``run`` has more nodes.
+    """Returns the checkpoint with the best evaluation in the node folders ``directories``.
+
+    Warns if the run's hosts.txt has more nodes. ``run`` is used only in messages.
 
     Raises:
         ConfigError: There is no best model.
@@ -138,7 +140,10 @@ def _best_model(run: Path, directories: Sequence[Path]) -> Path:
 
 
 def _agents_in(folder: Path) -> list[tuple[str, Path]]:
-    """Returns the node name and the folder of each agent in a run, node or checkpoint folder."""
+    """Returns (node name, folder) for each node of a run, or for one node or checkpoint.
+
+    ``folder`` is the directory of that run, node or checkpoint.
+    """
     resolved = folder.resolve()
     if is_checkpoint(folder):
         name = resolved.parents[1].name if resolved.parent.name == "checkpoints" else resolved.name
@@ -205,7 +210,10 @@ def load_trained(
 def load_agents(
     runs: Sequence[Path], node: str | None = None, checkpoint: str | None = None
 ) -> tuple[list[Checkpoint], list[str]]:
-    """Loads the checkpoints that ``find_agents`` selects.
+    """Loads one checkpoint for each node of the run directories ``runs``.
+
+    ``node`` selects a single node. ``checkpoint`` is "best" or a checkpoint's name; the default is
+    the newest.
 
     It raises the errors of ``find_agents`` and ``load_checkpoints``.
 
@@ -234,7 +242,11 @@ def load_agents(
 def load_with_warnings(
     run: Path, node: str | None = None, checkpoint: str | None = None
 ) -> list[Checkpoint]:
-    """Returns the checkpoints of ``load_agents``, and logs a warning for missing nodes."""
+    """Loads one checkpoint for each node of ``run``, and warns of nodes that are left out.
+
+    ``node`` selects a single node. ``checkpoint`` is "best" or a checkpoint's name; the default is
+    the newest.
+    """
     checkpoints, missing = load_agents([run], node, checkpoint)
     for reason in missing:
         _log.warning("the model lacks a part of the run: %s", reason)
@@ -305,15 +317,23 @@ def load_checkpoints(directories: Sequence[Path]) -> tuple[list[Checkpoint], lis
 
 
 def _cluster_env_steps(checkpoint: Checkpoint) -> int:
-    """Returns the run's progress at a checkpoint. Times won't do: the machines' clocks differ."""
+    """Returns the env_steps of all nodes together at the time of ``checkpoint``.
+
+    They order checkpoints. Times won't do, because the machines' clocks differ.
+    """
     return int(checkpoint.state.get("cluster_env_steps", 0))
 
 
 def _run_id(checkpoint: Checkpoint) -> str:
+    """Returns the random id of the run that wrote ``checkpoint``, or "" if it has none."""
     return str(checkpoint.state.get("run", {}).get("nonce", ""))
 
 
 def _finished(checkpoint: Checkpoint) -> bool:
+    """Returns whether the run had finished at ``checkpoint``, and was not just interrupted.
+
+    A run finishes by its budget, its target, its patience or a request to stop.
+    """
     return checkpoint.state.get("finish_reason") in FINISH_REASONS
 
 
@@ -336,7 +356,10 @@ def _node_names(directory: Path) -> list[str]:
 
 
 def record_of(*checkpoints: Checkpoint) -> Record:
-    """Returns the record in the newest of ``checkpoints``. May raise RunDirectoryError."""
+    """Returns the settings, code and versions stored in the checkpoint with the most env_steps.
+
+    May raise RunDirectoryError.
+    """
     newest = max(checkpoints, key=_cluster_env_steps)
     return parse_record(newest.record, newest.path)
 

@@ -45,9 +45,10 @@ _log = logging.getLogger(__name__)
 
 
 def note_as_trusted(record: Record) -> None:
-    """Notes that this user trains with ``record``, so that loading it needs no ``--trust``.
+    """Saves checksums of a run's settings and code, so that loading it needs no ``--trust``.
 
-    Never raises.
+    Call it when this user trains with ``record``. The checksums go into the user's state folder,
+    outside the run. Never raises.
     """
     if not _needing_trust(record.settings):
         return
@@ -109,7 +110,12 @@ def settings_for_resuming(
 ) -> Config:
     """Returns the settings in the config.toml of ``run``, with the command's options and variables.
 
-    Stored objects and copies of missing source files come from the run's record.
+    Pickled objects and copies of missing source files come from the run's record.
+
+    Args:
+        overrides: Values from the command line that replace the run's settings, by dotted name.
+        environ: The environment variables, whose ``ZPALA_*`` also replace settings.
+        trust: Whether the run's code may be executed, even if this user hasn't trained it here.
 
     Raises:
         RunDirectoryError: The settings need trust.
@@ -134,10 +140,14 @@ def settings_for_resuming(
 def _without_code(
     settings: Mapping[str, Any], given: Mapping[str, object], place: Path
 ) -> dict[str, Any]:
-    """Returns ``settings`` without those that need trust.
+    """Returns an untrusted run's ``settings`` without those that could run code.
+
+    Args:
+        given: The settings that the user has passed to the current command.
+        place: The run's path, for the message.
 
     Raises:
-        RunDirectoryError: One of them is not replaced by the settings ``given`` to the command.
+        RunDirectoryError: ``given`` doesn't replace one of the removed settings.
     """
     replaced = _flattened(given)
     untrusted = _needing_trust(settings)
@@ -154,6 +164,9 @@ def _refuse_unknown_files(
     settings: Mapping[str, Any], given: Mapping[str, object], place: Path
 ) -> None:
     """Raises RunDirectoryError if ``settings`` import a file that this user hasn't trained with.
+
+    Settings in ``given``, which the user has passed to the command, are not checked. ``place`` is
+    the run's path, for the message.
 
     A name such as ``env:make`` is easy to guess, and means another file in the folder that a
     stranger has sent. Edited and new files are accepted in a folder that the user has trained from.
@@ -174,6 +187,7 @@ def _refuse_unknown_files(
 
 
 def _needing_trust(settings: Mapping[str, Any]) -> dict[str, object]:
+    """Returns the settings that import code, pass arguments to it or use the network."""
     return {
         name: value for name, value in _flattened(settings).items() if _needs_trust(name, value)
     }
@@ -221,6 +235,7 @@ def _is_harmless_wrapper(text: object) -> bool:
 
 
 def _has_only_numbers(value: object) -> bool:
+    """Returns whether ``value`` is a number, None, or nested lists or tuples of only those."""
     if isinstance(value, list | tuple):
         return all(map(_has_only_numbers, value))
     return value is None or isinstance(value, int | float)
@@ -233,6 +248,7 @@ def _was_trained_here(settings: Mapping[str, Any], record: Record | None) -> boo
 
 
 def _is_noted(checksum: str) -> bool:
+    """Returns whether this user's training on this machine has saved ``checksum`` as trusted."""
     try:
         return checksum in _noted or (_notes_folder() / checksum).exists()
     except OSError:
@@ -245,29 +261,37 @@ def _notes_folder() -> Path:
 
 
 def _settings_checksum(settings: Mapping[str, Any]) -> str:
+    """Returns one checksum of those settings that could run code or use the network."""
     return digest(_needing_trust(settings))
 
 
 def _object_checksums(record: Record) -> list[str]:
+    """Returns a checksum of the name and pickle of each pickled object in ``record``."""
     return [digest(["object", name, pickle]) for name, pickle in record.objects.items()]
 
 
 def _source_checksums(record: Record) -> list[str]:
+    """Returns a checksum of the name and text of each of the user's files in ``record``."""
     return [_source_checksum(name, file.text) for name, file in record.sources.items()]
 
 
 def _source_checksum(name: str, text: str) -> str:
+    """Returns a checksum of a source file's relative name and text."""
     return digest(["source", name, text])
 
 
 def _folder_checksum(file: Path) -> str:
+    """Returns a checksum of the path of the folder that holds ``file`` or its outermost package."""
     return digest(["folder", str(import_root(file))])
 
 
 def _with_recorded_code(
     settings: Mapping[str, Any], record: Record, place: Path, *, trust: bool
 ) -> dict[str, Any]:
-    """Makes the stored objects of a trusted record loadable, and restores its missing files.
+    """Makes a trusted run's pickled objects loadable, and writes copies of its missing files.
+
+    Without ``trust`` (``--trust``), it raises RunDirectoryError if files are missing and this user
+    hasn't trained with the copies in ``record``. ``place`` is the run's path, for messages.
 
     Returns:
         ``settings`` with the paths of missing files replaced by those of their copies.
@@ -285,7 +309,9 @@ def _with_recorded_code(
 
 
 def _write_copies(record: Record, place: Path) -> dict[str, Path]:
-    """Writes the recorded files into a temporary folder, which imports search last.
+    """Writes the source files in ``record`` into a temporary folder at the end of ``sys.path``.
+
+    Warns that the originals are missing. ``place`` is the run's path, for messages.
 
     Returns:
         The paths of the copies, keyed by the paths of their originals.
@@ -321,9 +347,10 @@ def _write_copies(record: Record, place: Path) -> dict[str, Path]:
 
 
 def _with_copies(value: object, copies: Mapping[str, Path]) -> object:
-    """Returns a setting's value with the path of the copy for a file that can't be found.
+    """Returns a setting's value with the path of a missing source file replaced by its copy's.
 
-    ``value`` is a name such as ``/path/to/file.py:Class(1)``, or a list of such names.
+    ``value`` is a name such as ``/path/to/file.py:Class(1)``, or a list of such names. ``copies``
+    maps original paths to copies. A matching file in the working directory is preferred to a copy.
     """
     if isinstance(value, list):
         return [_with_copies(entry, copies) for entry in value]

@@ -26,7 +26,7 @@ _log = logging.getLogger(__name__)
 
 
 class WandbUpload:
-    """Uploads the rows of ``node_directory`` to its W&B run in ``project``, until ``close``.
+    """Uploads a node's metrics.jsonl to Weights & Biases in a thread, until ``close``.
 
     It logs only the first failure, and never raises. Create it before the node connects to its
     peers, because importing wandb takes a second.
@@ -55,6 +55,7 @@ class WandbUpload:
             self._warn(TimeoutError(f"no answer for {NETWORK_TIMEOUT_S:g} s"))
 
     def _upload(self) -> None:
+        """Connects to W&B, and keeps sending the metrics that it lacks until ``close``."""
         try:
             run = self._connect()
             if run is None:
@@ -126,6 +127,7 @@ class WandbUpload:
             yield from parse_rows(file)
 
     def _warn(self, error: Exception) -> None:
+        """Logs a warning that the upload has failed, only for the first error."""
         if not self._warned:
             self._warned = True
             reason = " ".join(str(error).split()) or type(error).__name__
@@ -135,7 +137,7 @@ class WandbUpload:
 
 
 def with_growing_steps(rows: Iterable[Row]) -> Iterator[tuple[int, dict[str, float]]]:
-    """Yields the step and the numbers of each row whose env_steps have grown.
+    """Yields (W&B step, numeric metrics) for each row with more env_steps than all before.
 
     W&B ignores steps that don't grow. A node repeats env_steps after a crash, and in the rows of
     its last evaluations. Such an evaluation gets the next free step.

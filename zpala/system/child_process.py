@@ -150,7 +150,7 @@ class ChildProcess:
         return code
 
     def wait(self, limit_s: float) -> int | None:
-        """Waits at most ``limit_s`` seconds for the child to end. Returns what ``poll`` does."""
+        """Waits at most ``limit_s`` seconds. Returns the exit status, or None if it still runs."""
         deadline = time.monotonic() + limit_s
         while self.poll() is None and time.monotonic() < deadline:
             # ``Process.join`` would also wait for the processes that the child has started.
@@ -172,7 +172,7 @@ class ChildProcess:
             kill_marked(self._mark)
 
     def close(self) -> None:
-        """Kills the rest of the process group and closes the pipes. ``poll`` keeps working."""
+        """Kills the child and all it has started, and closes the pipes. ``poll`` keeps working."""
         self.kill()
         if self._process is not None:
             # The child may have left its group, or not have joined it yet.
@@ -185,7 +185,11 @@ class ChildProcess:
     def _open_stream(
         self, target: int, child_ends: ExitStack
     ) -> tuple[BinaryIO | None, Connection]:
-        """Opens an output stream of the child.
+        """Opens the pipe or file that becomes the child's stdout or stderr.
+
+        Args:
+            target: ``subprocess.PIPE``, ``subprocess.DEVNULL`` or a file descriptor.
+            child_ends: The stack that closes the writing end once the child has started.
 
         Returns:
             The reading end if ``target`` asks for a pipe, else None; and the writing end, wrapped
@@ -202,9 +206,10 @@ class ChildProcess:
         return reader, child_ends.enter_context(Connection(writing))
 
     def _send_function(self, function: Callable[..., object], arguments: Sequence[object]) -> None:
-        """Sends the function to the child once the child is in its group and handles signals.
+        """Waits until the child is ready, and sends it the function to run and the user's pickles.
 
-        So the slow import of the function's module happens only after that.
+        So the slow import of the function's module happens only once the child is in its process
+        group and handles signals.
         """
         if not self.connection.poll(START_LIMIT_S):
             raise TimeoutError(f"a child process did not start within {START_LIMIT_S:g} s")
@@ -303,6 +308,10 @@ class _Setup:
 
 
 def _environment(variables: Mapping[str, str]) -> dict[str, str]:
+    """Returns a child's environment variables: PyTorch defaults, inherited ones, ``variables``.
+
+    Later ones win. ``ZPALA_*`` is not inherited.
+    """
     with _lock:  # another thread may be within ``_program_hidden``
         inherited = {
             name: value for name, value in os.environ.items() if not name.startswith("ZPALA_")
@@ -311,6 +320,12 @@ def _environment(variables: Mapping[str, str]) -> dict[str, str]:
 
 
 def _start_watchdog(grace_s: float, mark: str) -> subprocess.Popen[bytes]:
+    """Starts, in a new process group, the program that kills a child when this process ends.
+
+    Args:
+        grace_s: The seconds that the child gets to end after SIGTERM.
+        mark: Processes with this value in the environment variable ``MARK`` are killed, too.
+    """
     command = [sys.executable, "-I", "-S", str(_WATCHDOG), str(grace_s), mark]
     null = subprocess.DEVNULL
     return subprocess.Popen(
@@ -321,6 +336,7 @@ def _start_watchdog(grace_s: float, mark: str) -> subprocess.Popen[bytes]:
 def _start(
     start_method: StartMethod, setup: _Setup, connection: Connection
 ) -> multiprocessing.Process:
+    """Starts a child process that applies ``setup`` and awaits its function on ``connection``."""
     context: Any = multiprocessing.get_context(start_method)
     process: multiprocessing.Process = context.Process(
         target=_run, args=(setup, connection), daemon=False
@@ -336,7 +352,9 @@ def _start(
 
 
 def _in_new_thread(start: Callable[[], Any]) -> Any:
-    """Calls ``start``, which starts a process, in a new thread, and returns its result.
+    """Calls ``start``, which starts a process, in a thread that blocks Ctrl-C and SIGTERM.
+
+    It waits for the call, and returns its result.
 
     The process inherits the thread's blocked signals, so Ctrl-C doesn't end it before it has
     installed its handlers.
@@ -344,6 +362,7 @@ def _in_new_thread(start: Callable[[], Any]) -> Any:
     result: Future[Any] = Future()
 
     def run() -> None:
+        """Blocks the signals that end a process, calls ``start``, and stores the outcome."""
         try:
             signal.pthread_sigmask(signal.SIG_BLOCK, ending_signals())
             # Otherwise multiprocessing starts the tracker later, which unblocks the signals.
@@ -424,6 +443,7 @@ os.register_at_fork(after_in_child=_close_parent_ends)
 
 
 def _run(setup: _Setup, connection: Connection) -> None:
+    """Sets up the new child process, then receives a function from the parent and calls it."""
     os.setpgid(0, setup.process_group)
     end_on_signals()
     signal.pthread_sigmask(signal.SIG_SETMASK, ())

@@ -16,7 +16,7 @@ _SERVER = os.getpid()
 
 
 def _exit_at_once() -> None:
-    """Skips the interpreter's shutdown, which takes 0.6 s with PyTorch.
+    """Ends the fork server without the interpreter's shutdown, which takes 0.6 s with PyTorch.
 
     As long as the server runs, it keeps the program's stdout and stderr open.
     """
@@ -24,6 +24,7 @@ def _exit_at_once() -> None:
 
 
 def _before_fork() -> None:
+    """Freezes the garbage collector's objects in the fork server, so children share its memory."""
     if os.getpid() == _SERVER:
         # Otherwise a child's first garbage collection would copy most of the memory pages that it
         # shares with the server.
@@ -31,6 +32,7 @@ def _before_fork() -> None:
 
 
 def _after_fork_in_child() -> None:
+    """Unblocks signals and restores the normal exit in a direct child of the fork server."""
     if os.getppid() == _SERVER:  # these hooks also run when a child forks
         atexit.unregister(_exit_at_once)
         signal.pthread_sigmask(signal.SIG_SETMASK, ())

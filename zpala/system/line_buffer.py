@@ -32,7 +32,7 @@ class Lines:
         return [text for line in lines if (text := _text(line))]
 
     def end(self) -> list[str]:
-        """Ends the stream, and returns its last line if that has no newline."""
+        """Ends the stream, and returns a list with its last line if that has no newline."""
         return self.take(b"\n")
 
 
@@ -72,7 +72,7 @@ class ProcessOutput:
         return shown
 
     def last_hidden(self) -> list[str]:
-        """Returns the last lines, at most ``KEPT_LINES``, if they were not shown."""
+        """Returns the lines suppressed since the last shown one, at most ``KEPT_LINES``."""
         return list(self._hidden)
 
 

@@ -23,4 +23,5 @@ class ForkSafeLock:
         self._lock.release()
 
     def _renew(self) -> None:
+        """Replaces the lock by a new, unlocked one."""
         self._lock = threading.RLock()

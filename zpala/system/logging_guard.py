@@ -30,7 +30,10 @@ def set_handlers(*handlers: logging.Handler) -> None:
 
 
 def restore_loggers() -> None:
-    """Undoes all changes that would keep messages from the handlers of ``set_handlers``, if any."""
+    """Enables zpala's loggers and handlers again after the user's code has configured logging.
+
+    It does nothing unless ``set_handlers`` has installed handlers.
+    """
     if not _handlers:
         return
     if silenced_level := logging.root.manager.disable:
@@ -47,6 +50,7 @@ def restore_loggers() -> None:
 
 
 def _enable(logger: logging.Logger, level: int, *, propagate: bool) -> None:
+    """Enables ``logger``, and sets its level and whether it passes messages to its parent."""
     logger.disabled = False
     logger.propagate = propagate
     if logger.level != level:  # ``setLevel`` clears the caches of all loggers

@@ -40,7 +40,7 @@ def available_bytes(root: Path = Path("/")) -> int:
 
 
 def free_bytes(root: Path = Path("/")) -> int:
-    """Returns how many bytes this process can still get from the machine and its control groups."""
+    """Returns how many more bytes of RAM this process can get, within its cgroup limits."""
     free = [limit - used for limit, used in _control_groups(root)]
     with suppress(OSError, ValueError, KeyError):
         free.append(1024 * int(_numbers(root / "proc/meminfo")["MemAvailable:"]))
@@ -107,7 +107,7 @@ class MemoryLimit:
         self._next_check_at = 0.0
 
     def exceeded(self, now: float) -> bool:
-        """Returns whether the limit has ever been exceeded.
+        """Returns whether memory has ever been too low, so that the node must stop.
 
         Measures at most every ``POLL_INTERVAL_S`` seconds.
 
@@ -120,7 +120,7 @@ class MemoryLimit:
         return self._exceeded
 
     def _measure(self) -> None:
-        """Updates ``_exceeded``. Warns when the limit is exceeded, and once when it is near."""
+        """Measures memory, and notes if it is too low. Warns then, and once shortly before."""
         used = used_bytes()
         text = f"this node's memory is {used / 1e6:.0f} MB; "
         if self._limit is not None:

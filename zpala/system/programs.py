@@ -14,7 +14,7 @@ from pathlib import Path
 
 
 class Programs:
-    """The child processes of ``count`` simulators.
+    """Tracks which of ``count`` simulators has started which child processes, to kill them.
 
     Only the thread that calls the simulators may use this object.
 
@@ -28,7 +28,10 @@ class Programs:
 
     @contextmanager
     def started_by(self, simulator: int) -> Iterator[None]:
-        """Assigns the programs that this thread starts within the block to ``simulator``."""
+        """Records the processes that this thread starts in the block as those of ``simulator``.
+
+        ``simulator`` is the simulator's index.
+        """
         before = _children_of_this_thread()
         try:
             yield
@@ -41,7 +44,7 @@ class Programs:
 
     @contextmanager
     def killed_after(self, simulator: int) -> Iterator[None]:
-        """Kills the programs of ``simulator`` and their descendants at the end of the block.
+        """Kills the child processes of ``simulator`` and their descendants when the block ends.
 
         If it has started more programs than any other simulator, one of them may serve all
         simulators, such as a display server. Then none is killed.
@@ -62,10 +65,12 @@ class Programs:
 
 
 def _children_of_this_thread() -> set[int]:
+    """Returns the ids of the child processes that the calling thread has started (Linux only)."""
     return _listed_in(Path("/proc/thread-self/children"))
 
 
 def _with_descendants(pids: Iterable[int]) -> list[int]:
+    """Returns ``pids`` and the process ids of all their children, grandchildren and so on."""
     family = list(pids)
     for pid in family:  # the list grows during the loop
         with suppress(OSError):
@@ -75,6 +80,7 @@ def _with_descendants(pids: Iterable[int]) -> list[int]:
 
 
 def _listed_in(file: Path) -> set[int]:
+    """Returns the process ids in a ``children`` file of /proc, or none if it can't be read."""
     try:
         return {int(word) for word in file.read_bytes().split()}
     except OSError:

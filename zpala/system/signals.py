@@ -26,7 +26,7 @@ def signal_name(number: int) -> str:
 
 
 def exit_status_after(number: int) -> int:
-    """Returns the exit status after signal ``number``.
+    """Returns the exit status of a process that signal ``number`` stops, usually 128 + number.
 
     It is 75 after SIGTERM and SIGUSR1, because batch schedulers restart a job that ends with 75.
     """

@@ -25,6 +25,8 @@ STDOUT, STDERR = 1, 2  # file descriptors
 
 @dataclass(frozen=True, slots=True)
 class _Streams:
+    """The copies of the original stdout and stderr that only zpala writes to."""
+
     stdout: IO[str]
     stderr: IO[str]
 
@@ -58,12 +60,12 @@ def separate_output() -> None:
 
 
 def own_stdout() -> IO[str]:
-    """Returns zpala's stream for results. It can encode any text."""
+    """Returns zpala's stream for results: the real stdout, even after ``separate_output``."""
     return sys.stdout if _own is None else _own.stdout
 
 
 def own_stderr() -> IO[str]:
-    """Returns zpala's stream for errors and log lines. It can encode any text."""
+    """Returns zpala's stream for errors and log lines: its copy of stderr, or ``sys.stderr``."""
     return sys.stderr if _own is None else _own.stderr
 
 
@@ -127,6 +129,7 @@ def reopen_standard_streams() -> None:
 
 
 def _print(stream: IO[str], text: str) -> bool:
+    """Writes and flushes one line. After a broken pipe, mutes the stream and returns False."""
     with _lock:
         try:
             stream.write(text + "\n")

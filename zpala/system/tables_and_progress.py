@@ -43,7 +43,7 @@ def console_for(stream: IO[str], **options: Any) -> Console:
 
 
 def render_table(table: Table) -> str:
-    """Renders ``table`` as wide as the terminal, or wider if a word or number would be cut."""
+    """Returns ``table`` as text, as wide as the terminal, or wider if a word would be cut."""
     terminal = console_for(own_stdout())
     file = StringIO()
     console = Console(

@@ -70,7 +70,7 @@ class Worker:
             self._thread.start()
 
     def start(self, limit_s: float = 10.0, progress: Callable[[], bool] = lambda: False) -> None:
-        """Starts the thread, and waits until its body has called ``ready()``.
+        """Starts the thread, and waits until its function ``body`` has called ``ready()``.
 
         Args:
             limit_s: The timeout in seconds.
@@ -93,11 +93,11 @@ class Worker:
             raise self._start_error
 
     def ready(self) -> None:
-        """Reports that the setup is complete. The body calls this."""
+        """Tells the waiting ``start`` that the setup is complete. The thread itself calls this."""
         self._started.set()
 
     def join(self, limit_s: float = 10.0) -> None:
-        """Stops the thread and waits for its end. Raises ``failure`` after ``limit_s`` seconds."""
+        """Asks the thread to stop, and waits for its end. Raises an Error after ``limit_s`` s."""
         self.stopping.set()
         if self._thread.ident is not None:
             self._thread.join(limit_s)
@@ -105,6 +105,10 @@ class Worker:
             raise self._failure(f"{self.name}: did not stop within {limit_s:g} s")
 
     def _run(self) -> None:
+        """Runs the thread's function, and passes its failure to ``start`` or to the supervisor.
+
+        ``start`` gets a failure before ``ready()``. Returning unasked is a failure, too.
+        """
         torch.set_flush_denormal(True)  # arithmetic on denormal numbers is tens of times slower
         try:
             self._body(self)
@@ -119,7 +123,7 @@ class Worker:
                 self._started.set()
 
     def _failure_from(self, error: BaseException) -> Error:
-        """Wraps ``error`` in a failure that names the thread. An ``Error`` keeps its exit code."""
+        """Wraps ``error`` in a zpala error that names the thread. An exit code is kept."""
         exit_code = error.exit_code if isinstance(error, Error) else None
         failure = self._failure(f"{self.name}: {type(error).__name__}: {error}", exit_code)
         failure.__cause__ = error
@@ -133,12 +137,17 @@ def call_in_thread(
 
     Returns the function's result, or raises its exception.
 
+    Args:
+        progress: A function that is polled while waiting. If it returns True, the timeout starts
+            again.
+
     Raises:
-        TimeoutError: ``limit_s`` seconds have passed without ``progress``, see ``Worker.start``.
+        TimeoutError: ``limit_s`` seconds have passed without progress. The thread keeps running.
     """
     results: list[T] = []
 
     def body(worker: Worker) -> None:
+        """Calls ``function``, stores its result, and wakes the waiting caller."""
         results.append(function())
         worker.stopping.set()  # this thread may end
         worker.ready()

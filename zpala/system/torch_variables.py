@@ -23,7 +23,10 @@ def torch_variables() -> dict[str, str]:
 
 
 def prepare_import() -> None:
-    """Sets the ``torch_variables`` that the user hasn't set, unless PyTorch is imported already."""
+    """Sets default environment variables for PyTorch and OpenMP, unless PyTorch is imported.
+
+    Variables that the user has set stay as they are.
+    """
     if "torch" not in sys.modules:
         for name, value in torch_variables().items():
             os.environ.setdefault(name, value)

@@ -22,7 +22,7 @@ _SEARCHES_MAX = 20  # a program may start another between the search and its own
 
 
 def kill_marked(mark: str) -> None:
-    """Kills all processes that were started with the value ``mark`` in the variable ``MARK``."""
+    """Kills all processes that were started with ``mark`` in the environment variable ``MARK``."""
     entry = f"{MARK}={mark}".encode()
     for _ in range(_SEARCHES_MAX):
         names = os.listdir("/proc") if os.path.isdir("/proc") else []
@@ -35,6 +35,7 @@ def kill_marked(mark: str) -> None:
 
 
 def _variables_of(pid: str) -> list[bytes]:
+    """Returns the environment variables of process ``pid`` as ``NAME=value``, if readable."""
     try:
         with open(f"/proc/{pid}/environ", "rb") as file:
             return file.read().split(b"\0")
@@ -43,9 +44,13 @@ def _variables_of(pid: str) -> list[bytes]:
 
 
 def watch(grace_s: float, mark: str) -> None:
-    """Waits until the parent has ended, then kills the child and all its programs.
+    """Waits until the parent has ended, then kills the child, its programs and this watchdog.
 
-    The child first gets SIGTERM and ``grace_s`` seconds to end.
+    The parent writes the child's process id to stdin, and stdin closes when the parent ends.
+
+    Args:
+        grace_s: The seconds that the child gets to end after SIGTERM.
+        mark: The value of the environment variable ``MARK`` in the child's programs.
     """
     try:
         with suppress(OSError, ValueError):  # the child has ended, or there is none

@@ -50,7 +50,7 @@ __path__: list[str] = []  # lets modules lie below this one; ``_Finder`` finds t
 
 
 class ImportStopped(BaseException):
-    """Ends the import of a script where it begins to train."""
+    """Raised to end the import of the user's script at the line where it would start training."""
 
 
 def file_label(name: str) -> str:
@@ -94,6 +94,7 @@ def belongs_to_user(path: Path) -> bool:
 
 
 def _names_file(name: str) -> bool:
+    """Returns whether ``name`` has the form ``path/to/file.py:attribute``."""
     return name.rpartition(":")[0].endswith(".py")
 
 
@@ -106,6 +107,7 @@ def script_attribute(name: str) -> Any:
 
 
 def _is_script(path: Path) -> bool:
+    """Returns whether ``path`` is the file of the running program's ``__main__`` module."""
     file = getattr(SCRIPT, "__file__", None)  # a notebook has none
     return file is not None and os.path.realpath(file) == os.path.realpath(path)
 
@@ -183,10 +185,10 @@ def searched_first(*folders: str) -> Iterator[None]:
 
 
 class _Loader(SourceFileLoader):
-    """Runs a file that can import modules from its folder."""
+    """Imports a file of the user, without bytecode cache and with its folder on ``sys.path``."""
 
     def get_code(self, fullname: str) -> CodeType:
-        """Compiles the file without Python's bytecode cache.
+        """Compiles the file without the bytecode cache, and keeps its text to notice edits.
 
         The cache misses an edit that keeps the file's size and is made in the same second as the
         previous one.
@@ -196,6 +198,10 @@ class _Loader(SourceFileLoader):
         return self.source_to_code(text, self.path)
 
     def exec_module(self, module: ModuleType) -> None:
+        """Runs the file with its folder first in ``sys.path`` and without zpala's ``sys.argv``.
+
+        If the file starts training, the import ends there without an error.
+        """
         _importing.depth = getattr(_importing, "depth", 0) + 1
         arguments = sys.argv
         sys.argv = [self.path]  # a script would not understand zpala's arguments
@@ -213,6 +219,7 @@ class _Finder(MetaPathFinder):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
+        """Finds a user's module named ``<this module>.<folder digest>.<file>``, and no others."""
         if not fullname.startswith(f"{__name__}."):
             return None
         name = fullname.removeprefix(f"{__name__}.")
@@ -230,6 +237,7 @@ class _Finder(MetaPathFinder):
 
 
 def _digest(folder: str) -> str:
+    """Returns a short hash of the path ``folder``, which serves as the folder's package name."""
     return f"f{hashlib.blake2b(os.fsencode(folder), digest_size=4).hexdigest()}"
 
 

@@ -27,9 +27,10 @@ _INCIDENTAL = {
 
 
 def fingerprint_value(value: Any) -> Any:
-    """Returns what a fingerprint contains in place of ``value``, or None to keep ``value``.
+    """Returns a substitute for ``value`` that is equal in all programs, for hashing a pickle.
 
-    This is the convention of ``Pickler.persistent_id``.
+    For example, code loses its file name and line numbers, and sets are sorted. None means that
+    ``value`` is pickled as it is, which is the convention of ``Pickler.persistent_id``.
     """
     if isinstance(value, str):  # a pickle shows whether two equal strings are one object
         return value.encode(errors="surrogatepass")

@@ -27,7 +27,7 @@ from zpala.system.user_code.objects import is_stored_object, stored_object
 
 
 class NotDefined(ConfigError):
-    """A file or module has been imported, but lacks the attribute.
+    """The error for ``file.py:attribute`` or ``module:attribute`` if the attribute is missing.
 
     Attributes:
         module: The imported module, from which the caller can suggest another attribute.
@@ -38,7 +38,9 @@ class NotDefined(ConfigError):
 
 @preserve_global_state(importing=True)
 def load(name: str) -> Any:
-    """Returns the function, class or object called ``name``.
+    """Returns the user's function, class or object called ``name``, importing it if needed.
+
+    ``name`` is ``module:attribute``, ``path/to/file.py:attribute``, or ``object:...`` for a pickle.
 
     A file, a module or a pickle is loaded only once.
 
@@ -129,6 +131,10 @@ def raised_at(error: BaseException) -> str:
 
 
 def _import_module(name: str, attribute: str) -> ModuleType:
+    """Imports module ``name``, searching the working directory first.
+
+    Raises ConfigError if it is missing. ``attribute`` is used only in that message.
+    """
     try:
         with searched_first():
             return importlib.import_module(name)
@@ -142,6 +148,7 @@ def _import_module(name: str, attribute: str) -> ModuleType:
 
 
 def _import_file(name: str) -> ModuleType:
+    """Imports the Python file at the path ``name``. Raises ConfigError if it is missing."""
     path = user_path(name)
     if not path.is_file():
         searched_in = "" if path.is_absolute() else f" in {Path.cwd()}"

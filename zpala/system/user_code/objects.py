@@ -63,7 +63,7 @@ _lock = threading.Lock()  # held while cloudpickle's settings are changed
 
 @dataclasses.dataclass(frozen=True)
 class Header:
-    """Describes a pickle.
+    """The line of JSON before a pickle of the user's objects, readable without running code.
 
     Attributes:
         python: The version of Python that wrote it.
@@ -79,7 +79,10 @@ class Header:
 
 
 def name_of(value: Any) -> str:
-    """Returns the name that settings store for ``value``.
+    """Returns a string by which other processes can load the function or object ``value``.
+
+    It is ``file.py:attribute`` or ``module:attribute`` if ``value`` can be imported. Otherwise
+    ``value`` is pickled, this process keeps the pickle, and the name is ``object:...``.
 
     Raises:
         ConfigError: The value has to be pickled, and can't be.
@@ -89,7 +92,10 @@ def name_of(value: Any) -> str:
 
 
 def names_of(values: Mapping[str, Any]) -> dict[str, str]:
-    """Returns the name that settings store for each of ``values``, which are keyed by setting.
+    """Returns, for each setting in ``values``, a string by which other processes load its value.
+
+    It is ``file.py:attribute`` or ``module:attribute`` if the value can be imported. All other
+    values go into one pickle, which this process keeps, and get names ``object:...``.
 
     Raises:
         ConfigError: A value has to be pickled, and can't be. The message names its setting.
@@ -107,12 +113,12 @@ def names_of(values: Mapping[str, Any]) -> dict[str, str]:
 
 
 def is_stored_object(name: str) -> bool:
-    """Returns whether ``name`` stands for an object that is stored by value."""
+    """Returns whether ``name`` has the form ``object:...``, which stands for a pickled object."""
     return STORED_NAME.fullmatch(name) is not None
 
 
 def comparable_name(name: str) -> str:
-    """Returns a stored object's name without the digest of its pickle, and other names unchanged.
+    """Returns a pickled object's name without its final digest, and other names unchanged.
 
     The digest can differ for equal code.
     """
@@ -120,7 +126,7 @@ def comparable_name(name: str) -> str:
 
 
 def pickle_of(name: str) -> bytes:
-    """Returns the pickle of the stored object ``name``.
+    """Returns the pickle that contains the user's object called ``name`` (``object:...``).
 
     Raises:
         ConfigError: This process has neither created nor received the pickle.
@@ -139,7 +145,7 @@ def known_pickles() -> dict[str, bytes]:
 
 
 def add_pickles(pickles: Mapping[str, bytes]) -> None:
-    """Makes the names in ``pickles`` loadable.
+    """Registers pickles of the user's objects by name, so that this process can load them.
 
     Nothing is unpickled until a name is used, and a known name keeps its meaning.
     """
@@ -148,7 +154,7 @@ def add_pickles(pickles: Mapping[str, bytes]) -> None:
 
 
 def header_of(name: str) -> Header:
-    """Returns the header of the stored object ``name``.
+    """Verifies the pickle of the object called ``name``, and returns its JSON header.
 
     Raises:
         ConfigError: The pickle is missing or damaged.
@@ -167,7 +173,7 @@ def header_of(name: str) -> Header:
 
 
 def stored_object(name: str) -> Any:
-    """Returns this process's copy of the stored object ``name``.
+    """Returns the user's pickled object called ``name``, and unpickles it on first use.
 
     The exceptions of the modules that it imports are passed on.
 
@@ -186,9 +192,10 @@ def stored_object(name: str) -> Any:
 
 @contextmanager
 def registrations_of(name: str) -> Iterator[None]:
-    """Puts the entries that were stored with ``name`` into Gymnasium's registry for the block.
+    """Puts the Gymnasium registrations pickled with the object ``name`` into the registry.
 
-    Load the object first. If ``name`` is not a stored object, nothing happens.
+    Entries that they replace are restored after the block. Load the object first. If ``name`` is
+    not the name of a pickled object, nothing happens.
 
     This matters in the program that stored the object: its own entries may have changed since, and
     their classes are not the stored copies.
@@ -244,6 +251,7 @@ def _scripts() -> set[str]:
 
 
 def _label(value: Any) -> str:
+    """Returns a readable word for ``value``, such as its function or class name, for names."""
     if isinstance(value, str):
         return re.sub(r"\W", "_", value)
     if isinstance(value, functools.partial):
@@ -253,6 +261,7 @@ def _label(value: Any) -> str:
 
 
 def _names_in(pickled: bytes) -> list[str]:
+    """Returns the names (``object:...``) of the objects in ``pickled``, without unpickling it."""
     digest = hashlib.sha256(pickled).hexdigest()
     names = []
     for index, stem in enumerate(_header(pickled).stems):
@@ -262,6 +271,7 @@ def _names_in(pickled: bytes) -> list[str]:
 
 
 def _header(pickled: bytes) -> Header:
+    """Parses the JSON line that begins ``pickled``. On a remote machine, adjusts its folders."""
     header = Header(**json.loads(io.BytesIO(pickled).readline()))
     root = os.environ.get(SHIPPED_VARIABLE, "")
     return dataclasses.replace(header, folders=[root + folder for folder in header.folders])
@@ -271,7 +281,13 @@ def _header(pickled: bytes) -> Header:
 
 
 def _pickle(values: Mapping[str, Any]) -> bytes:
-    """Returns the header and the pickle of ``values`` and of the environments that they mention."""
+    """Pickles ``values``, keyed by setting, with the Gymnasium registrations that they mention.
+
+    The result begins with the ``Header`` as a line of JSON.
+
+    Raises:
+        ConfigError: A value can't be pickled.
+    """
     registrations: dict[str, EnvSpec] = {}
     stems = []
     for setting, value in values.items():
@@ -348,6 +364,7 @@ def _dump(value: Any) -> tuple[bytes, set[str]]:
 
 
 def _fingerprint(value: Any) -> str:
+    """Returns eight hex digits that are equal for equal code and values, in any program."""
     file = io.BytesIO()
     with _scripts_by_value():
         _FingerprintPickler(file).dump(value)
@@ -356,7 +373,10 @@ def _fingerprint(value: Any) -> str:
 
 @contextmanager
 def _scripts_by_value() -> Iterator[None]:
-    """Makes cloudpickle treat all ``_scripts`` like ``__main__`` within the block."""
+    """Makes cloudpickle copy the code of running scripts within the block, not refer to it.
+
+    By default it does so only for ``__main__``. The other scripts are listed by ``_scripts``.
+    """
     with _lock, ExitStack() as registered:
         for name in _scripts() - {"__main__"} - cloudpickle.list_registry_pickle_by_value():
             module = sys.modules.get(name)
@@ -379,6 +399,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         self.modules: set[str] = set()
 
     def reducer_override(self, value: Any) -> Any:
+        """Pickles like cloudpickle, but notes the needed modules and drops the ids of classes."""
         reduced = super().reducer_override(value)
         by_reference = reduced is NotImplemented
         if isinstance(value, ModuleType):
@@ -394,13 +415,15 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
 
 class _FingerprintPickler(_Pickler):
-    """Writes the bytes from which a fingerprint is computed. They can't be unpickled."""
+    """Pickles an object without file names, line numbers and addresses, only for hashing."""
 
     def persistent_id(self, value: Any) -> Any:
+        """Returns a substitute for ``value`` that is equal in all programs, or None to keep it."""
         return fingerprint_value(value)
 
 
 def _without_id(arguments: Sequence[Any]) -> tuple[Any, ...]:
+    """Returns the arguments that rebuild a class, with None in place of cloudpickle's class id."""
     return tuple(
         None if isinstance(argument, str) and _CLASS_ID.fullmatch(argument) else argument
         for argument in arguments

@@ -85,7 +85,11 @@ def checksum(path: Path) -> str:
 
 
 def _named(name: str) -> Iterator[_Source]:
-    """Yields the files that loading ``name`` runs first."""
+    """Yields the files that a setting's value, such as ``file.py:Class``, refers to directly.
+
+    ``name`` may also be ``module:attribute``, a Gymnasium id or the name of a pickled object.
+    The ``__init__.py`` of the packages around a file are included, but its imports are not.
+    """
     import gymnasium
 
     if is_stored_object(name):
@@ -150,7 +154,10 @@ def _imports(tree: ast.AST) -> Iterator[str]:
 
 
 def _module_files(module: str, folders: Sequence[str]) -> Iterator[_Source]:
-    """Yields the files of ``module`` and of the packages around it, without importing them."""
+    """Yields the files of ``module`` and of the packages around it, without importing them.
+
+    The module is searched in ``folders`` first.
+    """
     top, *parts = module.split(".")
     spec = _top_level_spec(top, folders)
     if spec is None:
@@ -161,6 +168,10 @@ def _module_files(module: str, folders: Sequence[str]) -> Iterator[_Source]:
 
 
 def _top_level_spec(name: str, folders: Sequence[str]) -> ModuleSpec | None:
+    """Finds the top-level module ``name`` without importing it, searching ``folders`` first.
+
+    Returns None for ``__main__``, a missing module, or a library that is imported already.
+    """
     if not name or name == "__main__":
         return None
     imported = getattr(sys.modules.get(name), "__file__", None)
@@ -182,7 +193,11 @@ def _files_along(
 ) -> Iterator[_Source]:
     """Yields the files of ``package.a``, ``package.a.b`` and so on, as far as they exist.
 
-    ``parts`` is ``["a", "b", ...]``, and ``locations`` are the folders of ``package``.
+    Args:
+        parts: The rest of the dotted name, ``["a", "b", ...]``.
+        locations: The folders of ``package``.
+        package: The package's dotted name as a relative path.
+        folders: The folders in which the imports of the yielded files are searched first.
     """
     for part in parts:
         spec = PathFinder.find_spec(part, locations)
@@ -194,7 +209,11 @@ def _files_along(
 
 
 def _file_of(spec: ModuleSpec, module: PurePosixPath, folders: Sequence[str]) -> Iterator[_Source]:
-    """Yields the file of a module or package. A namespace package has none."""
+    """Yields the file of the module or package ``spec``. A namespace package has none.
+
+    ``module`` is its dotted name as a relative path. The file's imports are searched in ``folders``
+    first.
+    """
     if spec.origin is None or not spec.has_location:
         return
     path = Path(spec.origin)
