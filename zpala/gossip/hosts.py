@@ -178,7 +178,7 @@ def parse_hosts(text: str, source: str) -> HostList:
 
 
 def agreed_node_count(text: str) -> int:
-    """Returns the number of nodes in a result of ``HostList.agreed``, or 0 if it is invalid."""
+    """Returns N from the text "N lines DIGEST" that nodes compare, or 0 if it is invalid."""
     match = _AGREED.fullmatch(text)
     return int(match[1]) if match else 0
 

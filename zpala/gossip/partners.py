@@ -70,7 +70,7 @@ class Pacing:
         return self.news and self._saved_s > 0
 
     def wake_at(self, urgent: bool) -> float:
-        """Returns the time at which ``allows`` may become true without an event, or inf.
+        """Returns when this node may next offer to average, or inf if it has to publish first.
 
         ``urgent`` offers wait only for the back-off after a declined offer, not for CPU time.
         """
@@ -100,7 +100,7 @@ class Divergence:
         self._rejoin = rejoin
         self._far: set[int] = set()  # The ranks that were too far in the last exchange with them.
 
-    def near(self, rank: int) -> None:
+    def mark_near(self, rank: int) -> None:
         """Forgets that the parameters of ``rank`` were too far from this node's to average."""
         self._far.discard(rank)
 
@@ -157,7 +157,7 @@ class Drain:
         """Returns the given ranks whose parameters are not known to be near this node's."""
         return set(neighbours) - self._close
 
-    def close(self, neighbours: Collection[Member]) -> bool:
+    def is_complete(self, neighbours: Collection[Member]) -> bool:
         """Returns whether these neighbours have finished, with nearly this node's parameters."""
         if not all(member.condition.phase in ENDED for member in neighbours):
             return False
@@ -197,7 +197,7 @@ class Partners:
         if not self._exchanges.can_start:
             return
         draining = node.phase in ENDED
-        if draining and self.drain.close(node.live()):
+        if draining and self.drain.is_complete(node.live()):
             return  # Another exchange would only delay the end.
         if node.round.learning and not node.learner_waits:
             return  # In a round, the staleness limit alone decides how much averaging costs.
@@ -286,7 +286,7 @@ class Partners:
         member.averaged_at = now
         member.strikes = 0
         member.unanswered = 0
-        self.divergence.near(member.rank)
+        self.divergence.mark_near(member.rank)
         if exchange.final:
             self.drain.exchanged(member.rank, exchange.distance)
         if exchange.peer_version > member.mixed_version:

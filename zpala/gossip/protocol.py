@@ -273,7 +273,7 @@ class Protocol:
         self._warn_if_isolated(now)
 
     def _warn_if_isolated(self, now: float) -> None:
-        """Warns once when this node learns, but has not averaged with any peer for a long time."""
+        """Warns once per long period in which this node learns without averaging with a peer."""
         node = self._node
         should_average = (
             node.phase is Phase.RUNNING
@@ -499,7 +499,7 @@ class Protocol:
         return self._advance(now)
 
     def on_link_lost(self, link: bytes | None, rank: int | None, now: float) -> list[Action]:
-        """Ends a session after a ``SendDown`` to ``link`` or a ``SendUp`` to ``rank`` failed.
+        """Handles a failed send on a peer's connection ``link``, or on the own one to ``rank``.
 
         Sending fails if the peer is not connected or doesn't read.
         """
@@ -566,7 +566,7 @@ class Protocol:
         self._node.out.log("info", f"{self._node.name(member)} has restarted")
         self._exchanges.on_disconnected(member, now)
         self._partners.drain.forget(member.rank)
-        self._partners.divergence.near(member.rank)
+        self._partners.divergence.mark_near(member.rank)
         self._node.changed = True
 
     def _rejoin(self, member: Member, now: float) -> None:

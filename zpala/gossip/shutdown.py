@@ -116,7 +116,7 @@ class Shutdown:
         if now >= self._drain_until:
             self.stop("timeout", now)
             return
-        close = not node.settings.enabled or self._drain.close(node.live())
+        close = not node.settings.enabled or self._drain.is_complete(node.live())
         # The node is settled when its last snapshot contains every delta.
         settled = self._exchanges.current is None and not self._shadow.queued
         if node.phase is Phase.DRAINED and not close:

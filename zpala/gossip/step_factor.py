@@ -73,7 +73,8 @@ class StepFactor:
         Args:
             live: The number of live nodes, this one included; at least 2.
             square_distance: The squared distance D^2 between the two snapshots.
-            square_moved: The sum of |u|^2 over the updates since the last exchange.
+            square_moved: The sum of the squared lengths of this node's changes of its parameters
+                since the last exchange.
         """
         self._exchanges += SMOOTHING * (1.0 - self._exchanges)
         self._updates_per_exchange += SMOOTHING * (self._updates - self._updates_per_exchange)

@@ -334,7 +334,8 @@ def build_collector(
 ) -> Collector:
     """Creates the rollout buffer, and the collector that fills it with environment steps.
 
-    With several workers, none waits for another, unless the run or its algorithm needs that.
+    With several workers, none waits for another, unless the run is deterministic or the algorithm
+    lacks ``SUPPORTS_UNEVEN_STEPS``.
     """
     settings = config.environment
     device = algorithm.device

@@ -291,7 +291,7 @@ def _reset_another(task: _Task, alive: Callable[[], None]) -> None:
 
 
 def _probe_in_thread(task: _Task) -> Probe:
-    """Creates the environment in a thread of this process, and decides on workers by its speed."""
+    """Creates the environment in a thread, and times it to decide whether it needs workers."""
     returned = threading.Event()
 
     def probe() -> Probe:

@@ -204,6 +204,8 @@ class OffPolicy(Algorithm):
     ) -> None:
         """Checks that the full replay buffer fits into memory, because it is allocated at once.
 
+        ``num_envs`` counts the columns of a rollout, one for each agent of each environment.
+
         Raises:
             ConfigError: The capacity needs too much memory, or is less than one rollout.
         """

@@ -85,7 +85,7 @@ class TwinMLP(nn.Module):
                 for weight in layer.weight:
                     nn.init.orthogonal_(weight, gain=gain, generator=generator)
 
-    def layers(self) -> str:
+    def describe_layers(self) -> str:
         """Returns the layer sizes and the activation as a string, such as "14-256-256 relu"."""
         normalisation = " layer norm" if self._layer_norm else ""
         return f"{'-'.join(map(str, self._sizes))}{normalisation} {self._activation}"
@@ -131,6 +131,8 @@ class Critics(nn.Module):
             features.append(torch.stack([first(image), second(image)]))
         return torch.cat(features, dim=-1)
 
-    def layers(self) -> str:
+    def describe_layers(self) -> str:
         """Returns a short description of one critic."""
-        return ", ".join([*(trunk.layers() for trunk in self._trunks[0]), self.mlp.layers()])
+        return ", ".join(
+            [*(trunk.describe_layers() for trunk in self._trunks[0]), self.mlp.describe_layers()]
+        )

@@ -345,7 +345,7 @@ class ActorCritic(Network):
     def describe(self) -> str:
         twice = "" if self.critic is None else "2 x "
         core = f", lstm {self.core.size}" if self.core is not None else ""
-        trunk = f"{self.inputs.describe()}{self.trunk.name} {twice}{self.trunk.layers()}"
+        trunk = f"{self.inputs.describe()}{self.trunk.name} {twice}{self.trunk.describe_layers()}"
         return f"{trunk}{core}, policy {self.distribution.describe()}, value 1"
 
     def _cores_with_inputs(self, state: Tensor) -> Iterator[tuple[LSTM, Trunk, Tensor]]:
@@ -397,7 +397,7 @@ class ActionValues(Network):
 
     def describe(self) -> str:
         dueling = "" if self.value is None else "dueling "
-        trunk = f"{self.inputs.describe()}{self.trunk.name} {self.trunk.layers()}"
+        trunk = f"{self.inputs.describe()}{self.trunk.name} {self.trunk.describe_layers()}"
         return f"{trunk}, {dueling}values {self.advantage.out_features}"
 
 
@@ -459,8 +459,8 @@ class TwinCritics(Network):
 
     def describe(self) -> str:
         policy = self.distribution.describe()
-        trunk = f"{self.inputs.describe()}{self.trunk.name} {self.trunk.layers()}"
-        return f"{trunk}, policy {policy}, 2 critics {self.critics.layers()}"
+        trunk = f"{self.inputs.describe()}{self.trunk.name} {self.trunk.describe_layers()}"
+        return f"{trunk}, policy {policy}, 2 critics {self.critics.describe_layers()}"
 
 
 # PyTorch's layers draw weights from the global generator, whose state must not change here.

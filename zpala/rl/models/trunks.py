@@ -65,7 +65,7 @@ class Trunk(nn.Module, ABC):
         """Returns features f32[B, size] for observations [B, ...]. ``Combined`` takes a tuple."""
 
     @abstractmethod
-    def layers(self) -> str:
+    def describe_layers(self) -> str:
         """Returns a short description: the layer sizes, input first, and the activation."""
 
     def adjust_initial_weights(self) -> None:
@@ -99,7 +99,7 @@ class MLP(Trunk):
             x = self._activation(layer(x))
         return x
 
-    def layers(self) -> str:
+    def describe_layers(self) -> str:
         return f"{'-'.join(map(str, self._sizes))} {self._activation_name}"
 
 
@@ -190,7 +190,7 @@ class Convolutions(ImageTrunk):
                 layer.weight -= layer.weight.mean(tuple(range(1, layer.weight.dim())), keepdim=True)
             self.convolution1.weight *= CONTRAST
 
-    def layers(self) -> str:
+    def describe_layers(self) -> str:
         return f"{'-'.join(map(str, self._channels))}-{self.hidden.in_features}-{self.size} relu"
 
 
@@ -311,7 +311,7 @@ class ImpalaResNet(ImageTrunk):
             x = stage(x)
         return functional.relu(self.hidden(functional.relu(x).flatten(1)))
 
-    def layers(self) -> str:
+    def describe_layers(self) -> str:
         return f"{'-'.join(map(str, self._channels))}-{self.hidden.in_features}-{self.size} relu"
 
 
@@ -350,9 +350,9 @@ class Combined(Trunk):
         together: Tensor = self.together(torch.cat([vector, *features], dim=-1))
         return together
 
-    def layers(self) -> str:
-        images = [trunk.layers() for trunk in self.images if isinstance(trunk, Trunk)]
-        return ", ".join([*images, self.together.layers()])
+    def describe_layers(self) -> str:
+        images = [trunk.describe_layers() for trunk in self.images if isinstance(trunk, Trunk)]
+        return ", ".join([*images, self.together.describe_layers()])
 
 
 IMAGE_TRUNKS: Mapping[str, type[NatureCNN | NipsCNN | ImpalaResNet]] = {

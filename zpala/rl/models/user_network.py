@@ -80,7 +80,7 @@ class UserTrunk(Trunk):
         }
         return self._features(parts)
 
-    def layers(self) -> str:
+    def describe_layers(self) -> str:
         """Returns only the number of features as a string, because the layers are the user's."""
         return str(self.size)
 
