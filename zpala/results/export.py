@@ -342,9 +342,9 @@ def _agent_episode(simulation: Any, policy: Policy, seed: int) -> Iterator[Decis
     """
     scene, _ = simulation.reset(seed=seed)
     names = simulation.possible_agents
-    followed = int(scene.present.argmax())
-    while scene.present[followed]:
-        active = np.flatnonzero(scene.present)
+    followed = int(scene.active.argmax())
+    while scene.active[followed]:
+        active = np.flatnonzero(scene.active)
         observations = {names[number]: scene.observations[number] for number in active}
         actions = policy(observations, {names[number]: scene.masks[number] for number in active})
         action = actions[names[followed]]
