@@ -240,13 +240,16 @@ def test_n_step_targets_follow_an_environment_through_columns_and_rollouts() -> 
     collector = collector_for("dqn")
     replay = Replay(collector.rollout.spec, 200, len(STEP_S))
     stored = [0] * len(STEP_S)
+    rollout_of: dict[tuple[int, int], int] = {}  # by the numbers of environment and step
     with running(collector) as (_, actors):
-        for rollout in rollouts(collector, actors, 20):
+        for index, rollout in enumerate(rollouts(collector, actors, 20)):
             replay.add(rollout)
-            for _, number, _ in steps_of(rollout):
+            for _, number, step in steps_of(rollout):
                 stored[number] += 1
+                rollout_of[number, step] = index
     batch = replay.sample(2000, torch.Generator().manual_seed(0), n_steps=3, gamma=0.5)
-    shortened = 0
+    sampled: set[int] = set()
+    shortened: set[int] = set()
     for observation, reward, following, discount in zip(
         batch.observations, batch.rewards, batch.next_observations, batch.discounts, strict=True
     ):
@@ -254,8 +257,10 @@ def test_n_step_targets_follow_an_environment_through_columns_and_rollouts() -> 
         count = round(float(-discount.log2()))
         assert reward == sum(0.5**k * (first + k) for k in range(count))
         assert terminates(first + count - 1) or following.tolist() == observation_after(number, first + count - 1).tolist()
-        shortened += count != min(3, EPISODE_STEPS - position, stored[number] - first)
-    assert shortened < 0.03 * len(batch.rewards), "only in the oldest rollout, of which the buffer has dropped a part"
+        sampled.add(rollout_of[number, first])
+        if count != min(3, EPISODE_STEPS - position, stored[number] - first):
+            shortened.add(rollout_of[number, first])
+    assert shortened <= {min(sampled)}, "only in the oldest rollout, of which the buffer has dropped a part"
 
 
 def test_a_rollout_that_ends_early_has_only_complete_segments() -> None:
