@@ -279,6 +279,24 @@ def test_a_rollout_that_ends_early_has_only_complete_segments() -> None:
     assert rollout.observations[4, 0, 0] == 5
 
 
+def test_a_shorter_rollout_has_no_truncations_from_the_longer_one_before_it() -> None:
+    longer = Rollout(environment_spec(f"{__name__}:Numbered"), 4, 2)
+    queue = step_queue.StepQueue(longer, {}, torch.device("cpu"))
+    queue.current.valid.fill_(True)
+    queue.current.terminated.fill_(False)
+    for column in [0, 0, 1, 1, 0, 0, 0, 0]:
+        queue.add(range(column, column + 1))
+    queue.fill_rollout()
+    assert longer.split[1, 1], "the first environment's surplus steps follow in this column"
+    shorter = longer.head(2)
+    queue.resize(shorter, ends_early=False)
+    for column in [0, 1, 0, 1]:
+        queue.add(range(column, column + 1))
+    queue.fill_rollout()
+    assert shorter.valid.all()
+    assert not shorter.truncated.any()
+
+
 class OwnActing(PPO):
     def act(self, rollout: Rollout, t: int, start: int, stop: int) -> torch.Tensor:
         return super().act(rollout, t, start, stop)

@@ -215,6 +215,7 @@ class StepQueue:
         continues = arrays["valid"] & ~arrays["terminated"] & ~arrays["truncated"]
         cells_above = np.arange(self._cells - rollout.num_envs).reshape(-1, rollout.num_envs)
         rollout.split[:-1] = continues[:-1] & (rollout.predecessors[1:] != cells_above)
+        rollout.split[-1] = False  # A longer rollout may have left marks in this row.
         arrays["truncated"] |= rollout.split
         split = rollout.split.reshape(-1)[cells]
         next_observations = self._finished.observations[1, torch.from_numpy(positions[split])]
