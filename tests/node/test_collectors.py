@@ -190,6 +190,18 @@ def test_a_step_that_lasts_for_several_updates_holds_up_nothing_and_is_kept() ->
         assert any(all(env.level == 3 for env in envs) for _ in rollouts(collector, actors, 500))
 
 
+def test_new_arguments_while_all_simulators_step_stop_none_of_them() -> None:
+    collector = collector_for("ppo")
+    with running(collector) as (envs, actors):
+        for env, actor in zip(envs, actors, strict=True):
+            env.running.clear()
+            actor.send_actions(0)  # All are busy if a peer ends the rollout between two of their steps.
+        for env in envs:
+            env.running.set()
+        set_args_of(actors, {"level": 3}, [])
+        assert any(min(len(env.actions) for env in envs) > 1 for _ in rollouts(collector, actors, 200))
+
+
 def test_a_simulator_that_hangs_gets_the_last_of_thousands_of_new_arguments() -> None:
     collector = collector_for("ppo")
     with running(collector) as (envs, actors):

@@ -66,6 +66,8 @@ class Actor:
 
     Attributes:
         busy: Whether the actor has received actions, and ``wait`` has not returned yet.
+        step_reported: Whether the thread's answer to the current step has been received, and
+            ``wait`` has not returned yet.
         step_s: The mean duration of a step of all its environments, in seconds. The actor's thread
             writes it.
         socket: The learner's end of the connection to the thread.
@@ -87,6 +89,7 @@ class Actor:
         self.name = name
         self.columns = columns
         self.busy = False
+        self.step_reported = False
         self.step_s = 0.0
         self._uses_workers = uses_workers
         # Other threads may read only the attribute ``recent_wrapper_states`` of the environments.
@@ -149,7 +152,9 @@ class Actor:
 
     def time_left(self) -> float:
         """Estimates the seconds until the current step ends. Returns 0 if it has ended."""
-        return 0.0 if self.socket.poll(0) else self._sent_at + self.step_s - time.monotonic()
+        if self.step_reported or self.socket.poll(0):
+            return 0.0
+        return self._sent_at + self.step_s - time.monotonic()
 
     def wait(self) -> list[Episode]:
         """Waits until the environments have stepped, and returns the episodes that have ended.
@@ -166,11 +171,11 @@ class Actor:
         calls = self._calls
         while True:
             try:
-                # An answer that isn't empty belongs to a request that has timed out.
-                if not self.socket.recv():
-                    self.busy = False
-                    return self._episodes
-                continue
+                while not self.step_reported:
+                    self._receive()  # Other answers belong to requests that have timed out.
+                self.step_reported = False
+                self.busy = False
+                return self._episodes
             except zmq.Again:
                 self.check()
             now = time.monotonic()
@@ -201,10 +206,9 @@ class Actor:
         answer = b""
         with suppress(zmq.Again):
             self.socket.send(_WRAPPER_STATES, zmq.DONTWAIT)
-        # The answer to a step may come first.
         while answer != _WRAPPER_STATES and not self._failed and time.monotonic() < deadline:
             with suppress(zmq.Again):
-                answer = self.socket.recv()
+                answer = self._receive()
         return self._wrapper_states
 
     def set_args(self, args: Mapping[str, Any], kept: Sequence[str]) -> None:
@@ -225,7 +229,7 @@ class Actor:
         answer = b""
         while not answer.startswith(_ARGS):
             with suppress(zmq.Again):
-                answer = self.socket.recv()
+                answer = self._receive()
                 continue
             self.check()
             if time.monotonic() > deadline:
@@ -260,6 +264,16 @@ class Actor:
             self._worker.join(limit_s)
         finally:
             self.socket.close()
+
+    def _receive(self) -> bytes:
+        """Returns the next answer of the actor's thread. Raises ``zmq.Again`` if none comes soon.
+
+        The empty answer to a step may precede the answer to a request, so it is noted for ``wait``.
+        """
+        answer: bytes = self.socket.recv()
+        if not answer:
+            self.step_reported = True
+        return answer
 
     def _run(self, worker: Worker) -> None:
         """Runs ``_serve`` as the body of the thread, and treats ``Interrupted`` as a normal end."""
@@ -374,8 +388,10 @@ def ready_actors(actors: Sequence[Actor], limit_s: float) -> list[Actor]:
     poller = zmq.Poller()
     for actor in actors:
         poller.register(actor.socket, zmq.POLLIN)
+        if actor.step_reported:
+            limit_s = 0.0
     answered = dict(poller.poll(round(1000 * limit_s)))
-    return [actor for actor in actors if actor.socket in answered]
+    return [actor for actor in actors if actor.step_reported or actor.socket in answered]
 
 
 def set_args_of(actors: Sequence[Actor], args: Mapping[str, Any], kept: Sequence[str]) -> None:
