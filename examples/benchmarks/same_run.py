@@ -72,10 +72,13 @@ class Task:
 PPO = ("--preset", "ppo-mujoco")
 A2C = (str(HERE / "minatar.toml"), "--total-env-steps", "1000000")
 DQN = (str(HERE / "minatar-dqn.toml"), "--total-env-steps", "100000")
+SUMO = (str(HERE.parent / "traffic_lights.toml"), "--total-env-steps", "1000000", "--eval-every", "1000000")
 TASKS = {
     "hopper": Task("Hopper-v4", PPO, 250_000, 5.0),
     "walker2d": Task("Walker2d-v4", PPO, 250_000, 5.0),
     "halfcheetah": Task("HalfCheetah-v4", PPO, 250_000, 5.0),
+    "pendulum": Task("InvertedPendulum-v4", PPO, 40_000, 150.0),
+    "traffic-lights": Task(f"{HERE.parent}/traffic_lights.py:TrafficLights", SUMO, 50_000, 0.0),
     "breakout-a2c": Task("MinAtar/Breakout-v1", A2C, 100_000, 4.0),
     "invaders-a2c": Task("MinAtar/SpaceInvaders-v1", A2C, 100_000, 4.0),
     "breakout-dqn": Task("MinAtar/Breakout-v1", DQN, 20_000, 400.0, alone_step_ms=50.0),
@@ -208,10 +211,16 @@ def env_steps_until(results: Sequence[Result], level: float) -> float | None:
     return float(reached[0]) if len(reached) else None
 
 
+def level_to_reach(returns: NDArray[Any]) -> float:
+    """Returns 80 % of the last of ``returns``. If that return is negative, it is 80 % of the way from the lowest one."""
+    start = 0.0 if returns[-1] > 0 else returns.min()
+    return float(start + NEAR * (returns[-1] - start))
+
+
 def table(arms: dict[Arm, list[Result]]) -> str:
     """Returns a Markdown table. The first arm has one node."""
     alone = next(iter(arms.values()))
-    level = NEAR * mean_curve(alone)[1][-1]
+    level = level_to_reach(mean_curve(alone)[1])
     alone_env_steps = env_steps_until(alone, level) or 0.0
     lines = ["| nodes | final returns | speed-up | env_steps/s of the first node | simulating : learning : waiting |"]
     lines.append("|---|---|---|---|---|")
