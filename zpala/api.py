@@ -305,7 +305,7 @@ class Run(os.PathLike[str]):
     def plot(
         self, out: AnyPath | None = None, *, over: str = "env_steps", metric: str | None = None
     ) -> Path:
-        """Draws the learning curve of this run.
+        """Draws the learning curve of this run, and writes its points to a .csv file too.
 
         The other arguments and the errors are those of ``zpala.plot``.
 
@@ -600,6 +600,8 @@ def plot(
     metric: str | None = None,
 ) -> None:
     """Draws the learning curves of one or several runs, as ``zpala plot`` does.
+
+    It also writes the plotted points to a .csv file with the same name as ``out``.
 
     Args:
         runs: One run directory, or several.

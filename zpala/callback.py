@@ -48,7 +48,7 @@ class FinishedEpisode(Protocol):
 
 
 class TrainingRun(Protocol):
-    """The interface through which a callback reads and changes its run. See ``Callback``."""
+    """The running training as a ``Callback`` sees it: metrics, progress, and ways to steer it."""
 
     metrics: Mapping[str, Any]
     progress: float
@@ -70,7 +70,10 @@ class TrainingRun(Protocol):
         ...
 
     def stop(self) -> None:
-        """Ends the run on all nodes after this update, if this live node has the lowest rank."""
+        """Ends the run on all nodes after this update.
+
+        Only the call on the live node with the lowest rank has an effect.
+        """
         ...
 
 
@@ -148,7 +151,7 @@ class Callback:
 
     @property
     def env_args(self) -> dict[str, Any]:
-        """The values that ``set_env_args`` has set in this run, on any node; empty at first."""
+        """The environment attributes that ``set_env_args`` has set on any node; empty at first."""
         return self._require_run().env_args
 
     def set_env_args(self, **args: Any) -> None:
@@ -195,7 +198,7 @@ class Callback:
         self._require_run().stop()
 
     def _require_run(self) -> TrainingRun:
-        """Returns the interface to the run, or raises RuntimeError if it has not started yet."""
+        """Returns this callback's training run, or raises RuntimeError if it hasn't started."""
         if self._run is None:
             raise RuntimeError("the run has not started: use on_run_start instead of __init__")
         return self._run

@@ -168,7 +168,7 @@ class EnvironmentFailed(Error):
 
 
 class Interrupted(Exception):
-    """A signal or the memory limit has ended a wait.
+    """Raised to end a blocking wait early, after a signal or at the memory limit.
 
     It is not an ``Error``, because the node catches it and shuts down normally.
     """

@@ -56,7 +56,11 @@ class Section(BaseModel):
 
 
 def _changes_number(value: object, converted: object) -> bool:
-    """Returns whether pydantic made a number or boolean from another type, except int to float."""
+    """Returns whether validation turned ``value`` into a number or boolean of another type.
+
+    ``converted`` is pydantic's result, such as 5 for "5". An int that became a float doesn't count.
+    Lists are compared item by item.
+    """
     if isinstance(converted, tuple | list) and isinstance(value, tuple | list):
         return any(map(_changes_number, value, converted))
     if not isinstance(converted, int | float) or type(converted) is type(value):

@@ -1,8 +1,8 @@
 """Averages a model with peers: the learner's side of gossip.
 
 The thread that owns the model uses this module: a node's learner, or your own training loop
-(``zpala.Gossip``). The proxy thread lends it buffers by number, and gets them back. A buffer
-belongs to one thread at a time, so there are no locks.
+(``zpala.Gossip``). The network thread (``Proxy``) lends it buffers by number, and gets them back. A
+buffer belongs to one thread at a time, so there are no locks.
 
 Terms:
 
@@ -82,13 +82,13 @@ class Progress:
 
 @dataclass(frozen=True, slots=True)
 class LiveModel:
-    """The model that is being trained. A ``Connection`` changes it in place.
+    """The flat vectors of the model in training, which averaging with peers changes in place.
 
     Attributes:
         schema: The layout of the parameters.
         vectors: Flat float32 vectors by name: "parameters" first, then the optimiser's vectors,
             which only new nodes copy.
-        averaged: Returns the parts of the parameters that peers may change.
+        averaged: Returns the slices of the parameter vector that peers may change.
     """
 
     schema: Schema
@@ -98,7 +98,7 @@ class LiveModel:
 
 @dataclass(frozen=True, slots=True)
 class ProcessControl:
-    """The ways in which the process of a ``Connection`` may end early.
+    """The hooks by which a ``Connection`` notices failures and signals, and can end its process.
 
     Attributes:
         supervisor: Collects the failures of threads.
@@ -208,9 +208,7 @@ class Connection:
         self._state_wanted: int | None = None
         self._adoption: events.AdoptState | None = None
         self._finished = False  # the proxy knows that the run is over for this learner
-        self._learner_waits = (
-            False  # whether the learner waits for a peer, as last told to the proxy
-        )
+        self._learner_waits = False  # whether the proxy was told that the learner waits for a peer
         self._changed = True  # the parameters have changed since the last snapshot
         self._published_at = float("-inf")
         self._published_through = 0  # number of the last delta that a snapshot contains
@@ -222,7 +220,7 @@ class Connection:
         self._slow_exchanges_logged = False
 
     def __enter__(self) -> Connection:
-        """Starts the proxy thread, which talks to the peers, and the watcher of the hosts file."""
+        """Starts the threads that talk to the peers and watch the hosts file."""
         self.proxy.start()
         if self._hosts_file is not None:
             self._hosts_watcher.start()
@@ -268,10 +266,11 @@ class Connection:
                 deadline = self._clock() + limit_s
 
     def boundary(self, progress: Progress) -> int:
-        """Averages between two updates, and waits for a peer if the staleness limit is reached.
+        """Averages with peers between two updates, and waits if none has been heard for too long.
 
-        Averaging means that it adds the changes (deltas) from finished exchanges to the parameters,
-        and offers the parameters and ``progress`` to the peers.
+        It adds the changes from finished exchanges to the parameters, and offers the parameters and
+        ``progress`` to the peers. It waits for a peer after ``max_staleness`` updates without new
+        parameters from any.
 
         Returns:
             The staleness: the number of updates since the last new parameters from a neighbour, or
@@ -296,10 +295,12 @@ class Connection:
             self._parameters[part].add_(delta[part])
 
     def average(self, progress: Progress) -> None:
-        """Averages with the peers as ``poll`` does. Call it after an optimiser step.
+        """Averages with the peers after an optimiser step within an update.
 
-        In a round, it also waits until the staleness limit allows the next step. Outside of rounds
-        it doesn't, because the peers may not be learning now. Raises the errors of ``boundary``.
+        It adds the changes from finished exchanges to the parameters, and offers the result and
+        ``progress`` to the peers. While the nodes learn from one batch together, it also waits for
+        a peer after ``max_staleness`` steps without averaging. Otherwise it never waits, because
+        the peers may not be learning now. Raises the errors of ``boundary``.
         """
         self._changed = True
         if self.rounds.current.learning or not self._staleness_is_auto:
@@ -321,9 +322,10 @@ class Connection:
             self._announce_round()
 
     def poll(self, progress: Progress) -> None:
-        """Adds the results of finished exchanges to the parameters, and offers those to peers.
+        """Averages with the peers without waiting. It may be called at any time.
 
-        It never waits, and may be called at any time. ``progress`` is sent with the parameters.
+        It adds the changes from finished exchanges to the parameters, and offers the new parameters
+        and ``progress`` to the peers.
         """
         self.applied.clear()
         while not self.proxy.events.empty():
@@ -333,13 +335,13 @@ class Connection:
             self._publish(progress, urgent=False)
 
     def collected(self, progress: Progress, shares: float) -> bool:
-        """Tells the peers how much this node has collected, and returns whether to learn now.
+        """Tells the peers how much of a shared batch this node has. Returns whether to learn now.
 
-        Call it between the steps of a rollout for a round, in which the nodes learn from one batch
-        at the same time. It also averages as ``poll`` does.
+        Call it between the steps of a rollout when the nodes divide one batch among them. It also
+        averages with the peers, without waiting.
 
         Args:
-            shares: The size of the rollout so far, as a multiple of this node's share of the batch.
+            shares: The size of the rollout so far. 1.0 is this node's planned part of the batch.
         """
         self.poll(progress)
         before = self.rounds.current
@@ -349,14 +351,14 @@ class Connection:
         return self.rounds.is_due()
 
     def begin_round(self, progress: Progress, shares: float, limit_s: float) -> None:
-        """Begins or joins a round, and waits at most ``limit_s`` seconds for the neighbours.
+        """Waits until the nodes can start a round: a joint update, each on its part of one batch.
 
-        In a round, the nodes learn at the same time, each from its part of one batch.
-        If the rollout is full before the round is due, the node first waits for the others to
-        complete the batch; see ``Rounds.patience_s``. Raises the errors of ``boundary``.
+        It first waits for the others to complete the batch; see ``Rounds.patience_s``. Then it
+        announces its start, and waits at most ``limit_s`` seconds for that of its neighbours. It
+        averages while it waits, and raises the errors of ``boundary``.
 
         Args:
-            shares: The size of the rollout, as a multiple of this node's share of the batch.
+            shares: The size of the rollout. 1.0 is this node's planned part of the batch.
         """
         self.collected(progress, shares)
         self._wait_until(self.rounds.is_due, progress, self.rounds.patience_s)
@@ -365,12 +367,13 @@ class Connection:
         self._wait_until(lambda: not self.rounds.late(), progress, lambda now: limit_s)
 
     def end_round(self, working_s: float) -> None:
-        """Tells the peers that this node's part of their joint update (round) is done.
+        """Tells the peers that this node has finished learning from its part of their shared batch.
 
-        It also adapts an automatic staleness limit.
+        With ``max_staleness = "auto"``, it also chooses how many optimiser steps may pass without
+        averaging: more if exchanges are slow.
 
         Args:
-            working_s: The duration of the round's rollout and update, without the waits for peers.
+            working_s: The time for collecting and learning, without the waits for peers.
         """
         self.rounds.end(self._clock())
         self._announce_round()
@@ -401,26 +404,33 @@ class Connection:
             self.staleness_limit.max_staleness = AUTO_UPDATES
 
     def decide(self, args: str) -> None:
-        """Sends the environment attributes that callbacks have set (``args``, JSON) to peers."""
+        """Sends the peers the attributes that callbacks have set for the environments of all nodes.
+
+        ``args`` has them as JSON. They replace all earlier ones in ``decision``.
+        """
         self.decision = Decision(self.decision.number + 1, args)
         self.proxy.call(self.protocol.on_decided, self.decision)
 
     def adopt(self, state: Mapping[str, torch.Tensor]) -> None:
-        """Copies another node's ``state``, from ``capture``, into the model and its optimiser."""
+        """Overwrites the parameters and the optimiser's state with a peer's ``state``."""
         for name, vector in self._vectors.items():
             vector.copy_(state[name])
 
     def capture(self, state: Mapping[str, torch.Tensor]) -> None:
-        """Copies the model and its optimiser into ``state``, a tensor for each of their vectors."""
+        """Copies the parameters and the optimiser's state into ``state``, for a node that joins."""
         for name, vector in self._vectors.items():
             state[name].copy_(vector)
 
     def copy_parameters(self, out: torch.Tensor) -> None:
-        """Copies the live parameters into ``out``, f32[numel], which peers will get."""
+        """Copies the model's current parameters into ``out``, f32[numel], for sending to peers."""
         out.copy_(self._parameters)
 
     def updated(self, optimizer_steps: int = 0) -> None:
-        """Counts an update. ``optimizer_steps`` is the optimiser's total, if there is one."""
+        """Records that an update has changed the parameters, so that peers will get the new ones.
+
+        ``optimizer_steps`` is the total number of optimiser steps so far, which a joining node
+        copies.
+        """
         if self._position == self._update_began:
             self._count_step()
         self._update_began = self._position
@@ -432,13 +442,18 @@ class Connection:
         self._changed = True
 
     def end_run(self, reason: str) -> None:
-        """Ends the run for all nodes; ``view.finish_reason`` will have the reason."""
+        """Asks all nodes to end the run, and returns at once.
+
+        ``reason`` is an ``EndReason``, such as "patience". It later appears in
+        ``view.finish_reason``.
+        """
         self.proxy.call(self.protocol.end_run, reason)
 
     def drain(self, reason: str, progress: Progress, limit_s: float) -> None:
-        """Ends this node's training: averages until the neighbours' parameters are close.
+        """Keeps averaging after training has ended, until the neighbours' parameters are close.
 
-        It tells the peers the ``reason`` for the end, and takes at most ``limit_s`` seconds.
+        It tells the peers the ``reason`` for the end, such as "budget", and takes at most
+        ``limit_s`` seconds.
         """
         deadline = self._clock() + limit_s
         while self.drained is None and self._clock() < deadline:
@@ -451,7 +466,10 @@ class Connection:
         self._apply_deltas()
 
     def _count_step(self) -> None:
-        """Counts one optimiser step or update, for the staleness and for the model's version."""
+        """Counts one optimiser step or update.
+
+        That raises the model's ``version``, and the number of steps since the last averaging.
+        """
         self._position += 1
         self.version += 1
 
@@ -460,15 +478,19 @@ class Connection:
         return self.drained is not None or bool(self.view.finish_reason)
 
     def _announce_round(self) -> None:
-        """Tells the peers this node's state in the current round (a joint update of the nodes).
+        """Tells the peers how far this node is with collecting or learning from their shared batch.
 
-        It also updates the neighbours that this node may wait for, which depend on that state.
+        It also updates the set of neighbours that this node may wait for, which depends on that.
         """
         self._update_eligible()
         self.proxy.call(self.protocol.on_round, self.rounds.current)
 
     def _update_eligible(self) -> None:
-        """Updates the set of neighbours that this node may wait for at its staleness limit."""
+        """Chooses the neighbours that this node may wait for if it hasn't averaged for too long.
+
+        If the nodes share a batch, only those count that learn from it, and none while this node
+        collects.
+        """
         if self.rounds.current == NO_ROUND:
             self.staleness_limit.set_eligible(self.view.eligible)
         elif self.rounds.current.learning:
@@ -479,7 +501,7 @@ class Connection:
     def _wait_until(
         self, condition: Callable[[], bool], progress: Progress, limit_s: Callable[[float], float]
     ) -> None:
-        """Averages until ``condition`` holds, the run is over, or the wait times out.
+        """Keeps averaging with peers until ``condition`` holds, the run is over, or time runs out.
 
         Args:
             limit_s: Takes the current time, and returns the longest duration of the whole wait.
@@ -493,7 +515,7 @@ class Connection:
             self._add_deltas()
 
     def _wait(self, progress: Progress, until: float) -> None:
-        """Offers the parameters to the peers, then waits briefly for an event of the proxy thread.
+        """Offers the parameters to the peers, then waits briefly for news from the network thread.
 
         The wait ends at the time ``until`` or after ``WAIT_SLICE_S``, whichever comes first.
         """
@@ -501,9 +523,10 @@ class Connection:
         self._receive(min(max(until - self._clock(), 0.0), WAIT_SLICE_S))
 
     def _check_staleness(self) -> float | None:
-        """Returns the time until which the learner has to wait for a peer, or None to continue.
+        """Returns the deadline of a wait for a peer's parameters, or None if training may continue.
 
-        Also tells the proxy whether the learner waits, because exchanges are urgent then.
+        A wait is due after ``max_staleness`` steps without averaging. It also tells the network
+        thread whether the learner waits, because exchanges are urgent then.
         """
         until = self.staleness_limit.ask(self._position, self._clock())
         must_wait = until is not None
@@ -513,7 +536,7 @@ class Connection:
         return until
 
     def _receive(self, limit_s: float = 0.0) -> None:
-        """Handles all events of the proxy thread, waiting up to ``limit_s`` seconds for one.
+        """Handles all events from the network thread, waiting up to ``limit_s`` seconds for one.
 
         Raises ``Interrupted`` if the process has to stop, and the ``Error`` of any failed thread.
         """
@@ -528,7 +551,10 @@ class Connection:
             pass
 
     def _handle_event(self, event: events.ToLearnerEvent) -> None:
-        """Stores an event of the proxy thread, without changing the model. ``Fatal`` raises."""
+        """Records one event from the network thread, such as the result of averaging with a peer.
+
+        The model is changed only later. A ``Fatal`` event raises ``Error``.
+        """
         match event:
             case events.DeltaQueued():
                 self._deltas.append(event)
@@ -562,10 +588,11 @@ class Connection:
 
     @torch.no_grad()
     def _apply_deltas(self) -> None:
-        """Adds the queued changes from averaging to the model, and serves requests for its state.
+        """Adds the queued changes from averaging to the model, and loads or sends whole models.
 
-        The proxy thread may ask to replace model and optimiser by those of another node, or to copy
-        them for a new node.
+        If a peer's model and optimiser state have arrived, they replace this node's, and the queued
+        changes are dropped. If a joining node has asked for this node's, it copies them for
+        sending.
         """
         if self._adoption is not None and not self._finished:
             adoption = self._adoption
@@ -596,7 +623,10 @@ class Connection:
 
     @torch.no_grad()
     def _add_deltas(self) -> None:
-        """Adds the queued changes from averaging to the model, unless it will be replaced."""
+        """Adds the queued changes from averaging to the parameters.
+
+        It does nothing while a peer's model is about to replace them.
+        """
         # Before an adoption, the deltas belong to parameters that are about to be replaced.
         if self._adoption is not None and not self._finished:
             return
@@ -611,7 +641,7 @@ class Connection:
 
     @torch.no_grad()
     def _publish(self, progress: Progress, *, urgent: bool) -> None:
-        """Hands a copy of the parameters, and ``progress``, to the proxy thread for the peers.
+        """Hands a copy of the parameters, and ``progress``, to the network thread for the peers.
 
         It does nothing if the parameters are unchanged or no buffer is free. Unless it is
         ``urgent``, it also skips a copy if copying would take more than ``PUBLISH_SHARE`` of the
@@ -643,7 +673,7 @@ class Connection:
         self._copy_s = self._clock() - now
 
     def _watch_hosts(self, worker: Worker) -> None:
-        """Polls the hosts file, and tells the proxy thread of new hosts, until ``worker`` stops.
+        """Polls the hosts file, and tells the network thread of new hosts, until ``worker`` stops.
 
         It has its own thread, because a file system may hang.
         """

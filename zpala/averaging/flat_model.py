@@ -71,9 +71,11 @@ class FlatModel(FlatVector):
         self.read_buffers()
 
     def _is_averaged(self, name: str, buffer: Tensor, device: torch.device) -> bool:
-        """Returns whether ``buffer`` is averaged: floating-point, and neither a mask nor frozen.
+        """Returns whether the model's ``buffer`` is to be averaged with peers.
 
-        ``device`` is that of the trainable parameters.
+        It must be a dense floating-point tensor, and no mask (with infinite values). If the model
+        has frozen parameters, a buffer in half precision or outside ``device``, that of the
+        trainable parameters, counts as frozen, too.
         """
         if buffer.dtype not in BUFFER_DTYPES or buffer.is_meta or buffer.layout != torch.strided:
             return False
@@ -89,9 +91,10 @@ class FlatModel(FlatVector):
         return f"{sum(entry.size for entry in self.entries):,} elements ({', '.join(shapes)})"
 
     def frozen_checksum(self) -> Tensor:
-        """Returns a checksum of the names and some elements of the frozen parameters.
+        """Returns a checksum of the frozen parameters, for comparison between processes.
 
-        The result is f32[4], and holds integers below 2**16.
+        It covers their names and a sample of their elements. The result is f32[4], and holds
+        integers below 2**16.
         """
         digest = xxhash.xxh3_64()
         for name, parameter in self.frozen.items():
@@ -140,10 +143,10 @@ class FlatModel(FlatVector):
 
     @torch.inference_mode()  # the model may have created a buffer in this mode
     def read_buffers(self) -> None:
-        """Copies the buffers into the vector, which keeps its value where a buffer is not finite.
+        """Copies the model's buffers, such as batch norm's statistics, into the flat vector.
 
-        A running statistic would never recover from such a value, so it gets the vector's values
-        back.
+        Elements that are not finite are skipped. A running statistic with such elements would never
+        recover, so it is reset to the vector's values, with a warning.
         """
         for name, view, buffer in self._buffers():
             values = buffer.to(view)
@@ -160,9 +163,10 @@ class FlatModel(FlatVector):
 
     @torch.inference_mode()
     def write_buffers(self) -> None:
-        """Copies the elements that have changed in the vector into the buffers.
+        """Copies the flat vector's values back into the model's buffers, such as batch norm's.
 
-        The other elements keep their precision, and those that are not finite stay as they are.
+        It writes only elements that differ, so the others keep their precision. Elements of a
+        buffer that are not finite stay as they are.
         """
         for _, view, buffer in self._buffers():
             values = buffer.to(view)
@@ -171,7 +175,7 @@ class FlatModel(FlatVector):
                 buffer.copy_(torch.where(changed.to(buffer.device), view.to(buffer), buffer))
 
     def _buffers(self) -> Iterator[tuple[str, Tensor, Tensor]]:
-        """Yields the name of each buffer, its part of the vector, and its data.
+        """Yields the name, the part of the flat vector, and the data of each averaged buffer.
 
         A buffer whose shape has changed, such as a table that has grown for longer inputs, is left
         out.
@@ -207,7 +211,10 @@ class FlatModel(FlatVector):
         self._owners = [self._owner(name) for name in self._views]
 
     def tensors(self) -> list[Tensor | None]:
-        """Returns the model's tensors in the order of ``entries``, with None for a removed one."""
+        """Returns the model's averaged buffers and parameters, in the order of the flat vector.
+
+        The list has None for a tensor that was removed from the model.
+        """
         return [getattr(module, name, None) for module, name in self._owners]
 
     def _owner(self, name: str) -> tuple[nn.Module, str]:

@@ -26,7 +26,10 @@ class FlatEntry(NamedTuple):
 
     @property
     def stop(self) -> int:
-        """The offset of the next tensor. An empty tensor takes ``ALIGNMENT`` floats, too."""
+        """The index in the flat vector at which the next tensor starts, after this one's padding.
+
+        Even an empty tensor takes ``ALIGNMENT`` floats.
+        """
         return self.offset + ALIGNMENT * max(1, math.ceil(self.size / ALIGNMENT))
 
     def view(self, vector: Tensor) -> Tensor:
@@ -35,11 +38,10 @@ class FlatEntry(NamedTuple):
 
 
 class FlatVector:
-    """A vector of zeros with a place for each of ``tensors``.
+    """One flat float32 vector with room for all ``tensors`` of a model. It starts as zeros.
 
-    The places keep the order of the tensors. Each is contiguous and starts at a multiple of 64
-    bytes. A subclass copies the values into the vector, and makes the tensors of its model views of
-    it.
+    The tensors keep their order. Each is contiguous and starts at a multiple of 64 bytes. A
+    subclass copies the values into the vector, and makes the tensors of its model views of it.
 
     Args:
         statistics: The names of the tensors that are running statistics. They must precede the
@@ -67,7 +69,7 @@ class FlatVector:
         self.parameters = torch.zeros(self.numel, dtype=torch.float32, device=device)
 
     def views(self, vector: Tensor) -> dict[str, Tensor]:
-        """Cuts any f32[numel] vector of this layout into its named tensors, without copying."""
+        """Splits ``vector``, f32[numel], into named views that are shaped like the tensors."""
         if vector.shape != (self.numel,):
             raise ValueError(
                 f"expected a vector of {self.numel} floats, not of shape {tuple(vector.shape)}"

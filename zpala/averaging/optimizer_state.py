@@ -42,16 +42,16 @@ class StateLayout:
 
     @property
     def names(self) -> set[str]:
-        """The names of all entries of the state."""
+        """The keys of the optimiser's state for one parameter, such as "step" and "exp_avg"."""
         return {*self.tensors, *self.numbers, *self.constants}
 
 
 class OptimizerStates:
-    """The state that ``optimizers`` keep for the parameters of ``model``, as float32 vectors.
+    """Copies the state of ``optimizers`` to and from float32 vectors, for processes that join late.
 
     The state tensors of a parameter are sorted by name. The first one goes into the vector
     ``state 0``, the second into ``state 1``, and so on, at the offset that the parameter has in the
-    model's vector. Scalars, such as the step counter, go into the vector ``numbers``.
+    vector of ``model``. Scalars, such as the step counter, go into the vector ``numbers``.
 
     Attributes:
         names: The names of all copied entries, as one string. It is equal in all processes that run
@@ -104,7 +104,7 @@ class OptimizerStates:
                     slots[slot] = float(state[name])
 
     def adopt(self, vectors: Mapping[str, Tensor]) -> None:
-        """Gives the optimisers the state that ``capture`` has copied in another process."""
+        """Replaces the optimisers' state by the one that a peer has copied into ``vectors``."""
         for optimizer, layout, parameter, index in self._parameters():
             if layout is None or not layout.names or NUMBERS not in vectors:
                 continue
@@ -130,7 +130,11 @@ class OptimizerStates:
                     state[name] = type(example)(slots[slot].item())
 
     def _places(self, vectors: Mapping[str, Tensor], index: int) -> tuple[Tensor, list[Tensor]]:
-        """Returns the views of ``vectors`` for the scalars and tensors of parameter ``index``."""
+        """Returns the views of ``vectors`` that hold the optimiser state of parameter ``index``.
+
+        The first result holds a status flag and the scalars, such as the step counter. The list has
+        a view for each state tensor, such as Adam's moments.
+        """
         entry = self._model.entries[index]
         tensors = [
             entry.view(vector) for name, vector in vectors.items() if name.startswith("state ")
@@ -187,11 +191,11 @@ def _unwrapped(optimizer: Optimizer) -> Optimizer:
 def _state_layout(
     optimizer: Optimizer, group: Mapping[str, Any], parameter: Tensor, shape: tuple[int, ...]
 ) -> StateLayout | None:
-    """Returns the layout of the state for ``parameter``, or None if the state can't be copied.
+    """Finds out which tensors and scalars ``optimizer`` keeps as its state for ``parameter``.
 
-    A trial step shows the layout. It uses a copy of the optimiser and a small parameter of
-    ``shape``. An optimiser that holds another optimiser is not tried, because its step would change
-    the model.
+    It makes a trial step with a copy of the optimiser, the options of the parameter ``group``, and
+    a small parameter of ``shape``. Returns None if the state can't be copied. That includes an
+    optimiser that holds another optimiser, because its trial step would change the model.
     """
     if any(isinstance(value, Optimizer) for value in vars(optimizer).values()):
         return None
@@ -245,7 +249,10 @@ def _is_number(value: object) -> bool:
 
 
 def _fits(state: Mapping[str, Any], layout: StateLayout, parameter: Tensor) -> bool:
-    """Returns whether ``state`` has the entries of ``layout``, with ``parameter``'s shape."""
+    """Returns whether one parameter's optimiser ``state`` has the expected keys and shapes.
+
+    The keys must be those of ``layout``, and its tensors must have the shape of ``parameter``.
+    """
     return state.keys() == layout.names and all(
         state[name].shape == parameter.shape for name in layout.tensors
     )

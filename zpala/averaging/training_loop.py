@@ -305,7 +305,7 @@ def rank(
 
 
 def _peers_key(peers: str | Path) -> str:
-    """Returns a string that identifies ``peers``, however the path of a file is written."""
+    """Returns a dictionary key for ``peers``: a hosts file's absolute path, or else the string."""
     return str(user_path(peers).absolute()) if is_file(Path(peers)) else str(peers)
 
 
@@ -355,9 +355,10 @@ def _claim(
 
 
 def _leave(connection: Connection, claim: Claim, listener: int, owner_pid: int) -> None:
-    """Closes ``connection`` and the port of ``claim``, whose file descriptor is ``listener``.
+    """Disconnects from the peers, and closes this process's listening port (``claim``).
 
-    It does nothing in a forked child of the process ``owner_pid``.
+    ``listener`` is the port's file descriptor. It does nothing in a forked child of the process
+    ``owner_pid``.
     """
     if os.getpid() != owner_pid:  # A forked child has the objects, but not their threads.
         return
@@ -367,10 +368,10 @@ def _leave(connection: Connection, claim: Claim, listener: int, owner_pid: int) 
 
 
 class TrainingLoopConnection(Connection):
-    """The connection of a ``Gossip`` object.
+    """Averages the model of a user's own training loop with peers, for ``zpala.Gossip``.
 
-    It copies the state of ``optimizers`` only when a new process needs it, and it warns if the
-    first steps equal those of a peer.
+    It copies the state of ``optimizers`` only when a new process needs it. It warns if the first
+    steps equal those of a peer, as they do with equal seeds and data.
     """
 
     def __init__(
@@ -415,9 +416,10 @@ class TrainingLoopConnection(Connection):
         )
 
     def add(self, delta: Tensor) -> None:
-        """Adds the change from averaging, but lets no running variance fall below half.
+        """Adds ``delta``, the change from averaging with a peer, to the parameters and buffers.
 
-        ``delta`` was computed from an older variance, which may have been much larger.
+        Batch norm's running variances fall by at most half, because ``delta`` was computed from
+        older variances, which may have been much larger.
         """
         self._model.read_buffers()
         limits = [0.5 * variance for variance in self._variances]
@@ -427,6 +429,7 @@ class TrainingLoopConnection(Connection):
         self._model.write_buffers()
 
     def copy_parameters(self, out: Tensor) -> None:
+        """Copies the model's parameters and buffers into ``out``, f32[numel], for the peers."""
         self._model.read_buffers()
         super().copy_parameters(out)
 
@@ -452,7 +455,10 @@ class TrainingLoopConnection(Connection):
             )
 
     def open(self, limit_s: float) -> None:
-        """Connects to the peers, and waits for the start as ``join`` does."""
+        """Connects to the peers, and waits until all start from the same parameters.
+
+        Raises NetworkError if that takes longer than ``limit_s`` seconds.
+        """
         self.__enter__()
         self.join(limit_s)
         self._initial = self._trainable().clone()
@@ -462,18 +468,25 @@ class TrainingLoopConnection(Connection):
         return self._parameters[self._model.trainable_from :]
 
     def _publish(self, progress: Progress, *, urgent: bool) -> None:
-        """Offers the parameters to peers, unless the check for equal seeds holds them back."""
+        """Offers a copy of the parameters, and ``progress``, to the peers for averaging.
+
+        In the first steps it may offer nothing, while it checks whether a peer has the same seed.
+        ``urgent`` means that this process waits for a peer, and ends that check.
+        """
         if self._initial is not None and self._advance_comparison(self._initial, urgent):
             return
         super()._publish(progress, urgent=urgent)
 
     def _advance_comparison(self, initial: Tensor, urgent: bool) -> bool:
-        """Warns if a peer computes the same model as this process, as it does with equal seeds.
+        """Continues the check whether a peer has the same seed and data, and warns if it has.
 
-        ``initial`` has the trainable parameters at the start. ``urgent`` means that the learner
-        waits for a peer, and ends the check. Both processes offer the model of their third step
-        until they have averaged. If those models are equal, so are seeds and data. The first step
-        can't tell: with Adam, its length is the same for all gradients.
+        Both processes offer the model of their third step until they have averaged. If those models
+        are equal, so are seeds and data. The first step can't tell: with Adam, its length is the
+        same for all gradients.
+
+        Args:
+            initial: The trainable parameters at the start.
+            urgent: Whether this process waits for a peer, which ends the check.
 
         Returns:
             Whether the current parameters must be held back from the peers.

@@ -747,7 +747,7 @@ for _commands in (app, env_app, config_app, keys_app):
 
 
 def main() -> NoReturn:
-    """Runs the command that ``sys.argv`` names, and exits with its status."""
+    """Runs the ``zpala`` command line in ``sys.argv``, and exits with the command's status."""
     app()
     sys.exit(ExitCode.FINISHED)
 

@@ -54,7 +54,7 @@ class Command(TyperCommand):
         typer.echo(help_text(self, ctx))
 
     def parse_args(self, ctx: Any, args: list[str]) -> Any:
-        """Parses ``args``. For an unknown option, the error names the setting that it stands for.
+        """Parses ``args``. If an option is unknown, the error suggests the setting that was meant.
 
         Typer would suggest options that only look similar.
         """
@@ -100,9 +100,10 @@ class Command(TyperCommand):
 
 
 def _explain(error: BaseException) -> tuple[str, ExitCode]:
-    """Returns the message and the exit status for an exception that is not zpala's.
+    """Returns the message for the user and the exit status for an unexpected exception.
 
-    The message is advice if the user can correct the cause, and otherwise the traceback.
+    The message is advice for a denied permission, a missing temporary folder or a full disk.
+    Otherwise it is the traceback.
     """
     if isinstance(error, PermissionError) and error.filename is not None:
         return (

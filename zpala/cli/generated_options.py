@@ -45,7 +45,10 @@ _HEADINGS = {
 
 
 class _RepeatableOption(NamedTuple):
-    """An option that adds one entry to a list or table of settings each time that it is given."""
+    """Describes a command-line option that may be given several times, such as ``--env-arg``.
+
+    ``metavar`` is the placeholder for its value in --help, and ``heading`` its section there.
+    """
 
     name: str
     metavar: str
@@ -81,10 +84,11 @@ _REPEATABLE_OPTIONS = (
 def with_settings(
     command: Callable[..., None], shown: Collection[str] | None = None
 ) -> Callable[..., None]:
-    """Adds the options of all settings to ``command``.
+    """Decorates a typer command, so that it accepts options for the settings, such as ``--lr``.
 
     Args:
-        command: The function of a command. It receives the settings as the argument ``overrides``.
+        command: The command's function. Its argument ``overrides`` receives the values that the
+            user gave, by the dotted names of the settings.
         shown: Names of the added options that --help lists. By default, it lists them all.
     """
 
@@ -189,7 +193,7 @@ def _flag(option: str) -> str:
 
 
 def _metavar(annotation: object) -> str:
-    """Returns the placeholder that --help shows for a value of this type, such as N."""
+    """Returns the placeholder in --help for a value of the type ``annotation``: "N" for int."""
     type_name = str(annotation)
     if "all" in type_name:
         return "all|N"
@@ -205,7 +209,10 @@ def _metavar(annotation: object) -> str:
 
 
 def _overrides(given: dict[str, Any]) -> dict[str, object]:
-    """Returns the values of the options that the user gave, by the dotted names of the settings."""
+    """Converts the values of command-line options to settings, such as {"algorithm.lr": ...}.
+
+    ``given`` has typer's value for every generated option. Those that the user omitted are dropped.
+    """
     overrides: dict[str, object] = {}
     for option, value in given.items():
         field = OPTION_FIELDS.get(OPTION_ALIASES.get(option, option))

@@ -18,11 +18,11 @@ MAX_WIDTH = 100
 
 
 class Overview(NamedTuple):
-    """The first screen of the help of a command that has many options.
+    """The examples and common options at the top of the --help of a command with many options.
 
     Attributes:
         examples: Complete command lines.
-        summaries: The options that most people need, each with a description of one line.
+        summaries: A one-line description for each option that most people need.
     """
 
     examples: tuple[str, ...]
@@ -123,7 +123,7 @@ def _label(parameter: Any) -> str:
 
 
 def _description(parameter: Any) -> str:
-    """Returns the help of an option or argument, followed by its default and its variable."""
+    """Returns an option's or argument's help text, plus its default and environment variable."""
     default = parameter.default
     if isinstance(default, Enum):
         default = default.value
@@ -138,7 +138,10 @@ def _description(parameter: Any) -> str:
 
 
 def _row(label: str, description: str, width: int) -> str:
-    """Returns ``label`` with ``description`` beside it, or below it if the label is too long."""
+    """Formats one entry of --help: ``label`` on the left, ``description`` wrapped on the right.
+
+    After a long label, the description begins on the next line. ``width`` is the line length.
+    """
     indent = " " * HELP_COLUMN
     lines = _wrap(description, width - HELP_COLUMN)
     left_column = f"  {label}  "

@@ -11,14 +11,16 @@ from zpala.network.keys import default_folder, new_key, secret_keys
 
 
 def create_key_pair(folder: Path | None, name: str | None) -> tuple[str, str]:
-    """Creates a key pair, and saves the secret key as ``name``.key in ``folder``.
+    """Creates a key pair for a node's connections, and saves the secret key as folder/name.key.
+
+    The defaults are ~/.config/zpala and this machine's name.
 
     Returns:
         The public key as 64 hex digits, and a paragraph that tells the user where the secret key is
-            and what to do next.
+        and what to do next.
 
     Raises:
-        ConfigError: The file exists already, or can't be written.
+        ConfigError: The name is invalid, or the file exists already or can't be written.
     """
     key = new_key(folder, name)
     key_advice = ""

@@ -49,7 +49,7 @@ ASK_S = 1.0
 ANSWER_S = 2.0
 READ_S = 2.0  # minimum pause between two readings of the metrics
 READ_SHARE = 0.05  # Reading the metrics takes at most this share of the time.
-ALONE_S = 30.0  # A node that has trained for this long has averaged, if it can.
+ALONE_S = 30.0  # A node is reported as not averaging only after it has trained for this long.
 POINTS = 200  # number of points per line in a chart
 ROWS_MAX = 1_000  # number of rows to keep for a node whose metrics are on another machine
 # For each chart: the field of ``Curve`` for a node's line, and the field for the run's line.
@@ -73,14 +73,13 @@ def serve(runs: Sequence[Path], *, peers: Path | None, key: Path | None, port: i
     """Serves the dashboard's web page on 127.0.0.1 until Ctrl-C.
 
     Args:
-        runs: The directories of finished or running runs.
-        peers: The nodes of a further run, as for ``zpala node --peers``. That run needs no files on
-            this machine.
-        key: The value of ``--key``, for nodes that require a key.
+        runs: The directories of the runs to show, finished or not.
+        peers: The hosts.txt of one more run to show, which needs no files on this machine.
+        key: The secret key file or folder, for nodes that require a key.
         port: The port to listen on. With 0, any free port is used.
 
     Raises:
-        ConfigError: The extra ``dashboard`` is not installed, or a list of nodes is invalid.
+        ConfigError: The extra ``dashboard`` is not installed, or a hosts.txt is invalid.
         RunDirectoryError: A run can't be read.
         NetworkError: The port is in use.
     """
@@ -146,16 +145,17 @@ def serve(runs: Sequence[Path], *, peers: Path | None, key: Path | None, port: i
 
 
 class WatchedRun:
-    """Keeps the newest state of one run.
+    """Collects the dashboard's data about one run, in background threads that ``start`` starts.
 
     Args:
-        peers: The run's nodes, as for ``zpala node --peers``.
-        key: The value of ``--key``, for nodes that require a key.
-        directory: The run directory. With None, the curves are built from the nodes' answers.
+        peers: The hosts.txt that lists the run's nodes.
+        key: The secret key file or folder, for nodes that require a key.
+        directory: The run directory. With None, the curves are built from the nodes' status replies
+            instead of their metrics files.
 
     Attributes:
         curves: The learning curves of the run's nodes.
-        state: The run's entry in the page's state.json.
+        state: The run's progress and the state of each node, as /state.json serves them.
     """
 
     def __init__(self, peers: Path, key: Path | None, directory: Path | None = None) -> None:
@@ -195,10 +195,10 @@ class WatchedRun:
             ).start()
 
     def _repeat(self, work: Callable[[], None], pause_s: float, share: float) -> None:
-        """Calls ``work`` forever, and shows its exceptions on the page.
+        """Calls ``work`` in an endless loop, and shows its exceptions on the dashboard's page.
 
-        It pauses for at least ``pause_s`` seconds, and so long that ``work`` takes at most
-        ``share`` of the time.
+        The pause between two calls is at least ``pause_s`` seconds. It is longer if ``work`` would
+        otherwise take more than the fraction ``share`` of the time.
         """
         while True:
             began = time.monotonic()
@@ -210,7 +210,7 @@ class WatchedRun:
             time.sleep(max(pause_s, (time.monotonic() - began) * (1 / share - 1)))
 
     def _read(self) -> None:
-        """Reads the curves again if a metrics file has changed its size."""
+        """Reloads the learning curves from the run directory if a metrics file has changed size."""
         if self._directory is None:
             return
         sizes = [
@@ -222,22 +222,22 @@ class WatchedRun:
             self._sizes = sizes
 
     def _ask(self) -> None:
-        """Queries the nodes for their status, and rebuilds ``state``, which the page shows."""
+        """Queries the nodes for their status, and rebuilds the page's data in ``self.state``."""
         config: dict[str, Any] = {}
         if self._directory is not None:
             config = tomllib.loads((self._directory / "config.toml").read_text(encoding="utf-8"))
         reports = look(self._directory or self._peers, self._key, ANSWER_S, control=self._control)
         answers = [report.answer for report in reports]
         if self._directory is None:
-            self._remember(answers)
-        edges = dict.fromkeys(_topology(config, len(reports)), False)
+            self._extend_curves(answers)
+        edges = dict.fromkeys(_topology_edges(config, len(reports)), False)
         # For each rank: the node's liveness according to its peers.
         seen: defaultdict[int, set[str]] = defaultdict(set)
         for answer in answers:
             for peer in _peers(answer):
                 seen[peer.rank].add(peer.liveness)
                 pair = min(answer.host.rank, peer.rank), max(answer.host.rank, peer.rank)
-                edges[pair] = edges.get(pair, False) or _averages(peer)
+                edges[pair] = edges.get(pair, False) or _has_averaged_with(peer)
         curves = {node_curve.node: node_curve for node_curve in self.curves.curves}
         newest = max(
             curves.values(), key=lambda node_curve: node_curve.cluster_env_steps[-1], default=None
@@ -258,26 +258,26 @@ class WatchedRun:
             )
             self._states[name] = state
             env_steps = 0
-            return_ = _last(node_curve, "returns")
-            crashed_share = _last(node_curve, "crashed_shares")
+            return_ = _last_value(node_curve, "returns")
+            crashed_share = _last_value(node_curve, "crashed_shares")
             if (status := answer.status) is not None:
                 env_steps = status.condition.env_steps
                 if status.condition.return_count:  # as ``zpala status`` shows it
                     return_ = status.condition.return_mean
                     crashed_share = status.condition.crashed_share
             shows_speed = bool(peers) or state in (Phase.RUNNING, State.FINISHED)
-            averaging = sum(map(_averages, peers))
+            averaging = sum(map(_has_averaged_with, peers))
             remaining = sum(peer.liveness != Liveness.LEFT for peer in peers)
             nodes.append(
                 {
                     "name": name,
                     "state": replace(report, state=state).label,
                     "advice": advice,
-                    "env_steps": max(env_steps, int(_last(node_curve, "env_steps") or 0)),
+                    "env_steps": max(env_steps, int(_last_value(node_curve, "env_steps") or 0)),
                     "return": return_,
                     "crashed_share": crashed_share,
-                    "sps": _last(node_curve, "sps") if shows_speed else None,
-                    "distance": _last(node_curve, "distances"),
+                    "sps": _last_value(node_curve, "sps") if shows_speed else None,
+                    "distance": _last_value(node_curve, "distances"),
                     "peers": f"{averaging}/{remaining}" if peers else "",
                 }
             )
@@ -288,16 +288,20 @@ class WatchedRun:
             "budget": config.get("run", {}).get("total_env_steps"),
             "env_steps": max(
                 sum(node["env_steps"] for node in nodes),
-                int(_last(newest, "cluster_env_steps") or 0),
+                int(_last_value(newest, "cluster_env_steps") or 0),
             ),
-            "return": _last(newest, "cluster_returns"),
-            "crashed_share": _last(newest, "cluster_crashed_shares"),
+            "return": _last_value(newest, "cluster_returns"),
+            "crashed_share": _last_value(newest, "cluster_crashed_shares"),
             "nodes": nodes,
             "edges": [[*pair, averaged] for pair, averaged in edges.items()],
         }
 
-    def _remember(self, answers: Iterable[Answer]) -> None:
-        """Adds the nodes' status replies to ``curves``, for a run without metrics files."""
+    def _extend_curves(self, answers: Iterable[Answer]) -> None:
+        """Appends a point to each node's learning curve, from its status reply in ``answers``.
+
+        This serves runs whose metrics files are not on this machine. A node without new env_steps
+        gets no point.
+        """
         conditions = {
             answer.host.name: answer.status.condition
             for answer in answers
@@ -345,14 +349,18 @@ def watched_state(
     seen: Collection[str],
     hears: Collection[str],
 ) -> tuple[State | Phase | NoAnswer, str]:
-    """Returns a node's state and advice, refined with its past and with its peers' answers.
+    """Returns the state that the dashboard shows for a node, and advice for the user or "".
+
+    One status query can be ambiguous: a closed port may mean "not started yet" or "killed". The
+    node's previous state and the reports of its peers decide such cases.
 
     Args:
-        report: The node's current report.
+        report: The result of the current status query.
         before: The node's state at the previous query.
         trained_s: Seconds that the node has trained.
-        seen: The node's ``Liveness`` according to the peers that answer.
-        hears: The ``Liveness`` of those peers according to the node.
+        seen: The ``Liveness`` values (alive, dead, left, ...) that other nodes report for this
+            node.
+        hears: The ``Liveness`` values that this node reports for the other nodes that answer.
     """
     if report.process is not None and report.process.exit_code is not None:
         return exit_state(report.process.exit_code)
@@ -391,16 +399,17 @@ def watched_state(
 def chart_lines(
     runs: Sequence[RunCurves], *, over_time: bool, metric: str | None = None
 ) -> dict[str, object]:
-    """Returns the data of the page's charts: the curves of all nodes at the same x values.
-
-    The last line of each run is the mean of its nodes, and its "node" is "". Missing values are
-    None.
+    """Returns the JSON data of the dashboard's charts: all learning curves on one common x axis.
 
     Args:
         runs: The curves of the runs.
-        over_time: Whether x is in minutes instead of the cluster's env_steps.
-        metric: The additional metric to show: one of the environment or of evaluations, or a share
-            of crashed episodes. The default is the first of "metrics" in the result.
+        over_time: Whether x is in minutes instead of the env_steps of all nodes together.
+        metric: The metric for the extra chart. The default is the first available one.
+
+    Returns:
+        "x" has the x values, and "metrics" the names that ``metric`` can have. "lines" has a dict
+        for each node with its "return", "sps", "distance" and "metric" at every x (None if
+        unknown). After the nodes of each run comes their mean, whose "node" is "".
     """
 
     def x(node_curve: Curve, name: str | None = None) -> Vector:
@@ -430,19 +439,19 @@ def chart_lines(
         for node_curve in run.curves:
             lines.append({"run": index, "node": node_curve.node})
             lines[-1] |= {
-                name: _values(grid, x(node_curve), getattr(node_curve, node_field))
+                name: _interpolate(grid, x(node_curve), getattr(node_curve, node_field))
                 for name, (node_field, _) in MEASURES.items()
             }
-            lines[-1]["metric"] = _values(grid, x(node_curve, shown), node_curve.metric(shown))
+            lines[-1]["metric"] = _interpolate(grid, x(node_curve, shown), node_curve.metric(shown))
         lines.append({"run": index, "node": ""})
         for name, (_, run_field) in MEASURES.items():
-            lines[-1][name] = _values(
+            lines[-1][name] = _interpolate(
                 grid,
                 *mean_curve(
                     [(x(node_curve), getattr(node_curve, run_field)) for node_curve in run.curves]
                 ),
             )
-        lines[-1]["metric"] = _values(
+        lines[-1]["metric"] = _interpolate(
             grid,
             *mean_curve(
                 [(x(node_curve, shown), node_curve.metric(shown)) for node_curve in run.curves]
@@ -451,7 +460,7 @@ def chart_lines(
     return {"x": [float(f"{value:.6g}") for value in grid], "lines": lines, "metrics": metrics}
 
 
-def _values(grid: Vector, x: Vector, y: Vector) -> list[float | None]:
+def _interpolate(grid: Vector, x: Vector, y: Vector) -> list[float | None]:
     """Interpolates the curve (x, y) at the positions ``grid``, with None outside its range."""
     known = ~np.isnan(y)
     if not known.any():
@@ -460,28 +469,28 @@ def _values(grid: Vector, x: Vector, y: Vector) -> list[float | None]:
     return [None if np.isnan(value) else float(f"{value:.5g}") for value in values]
 
 
-def _last(node_curve: Curve | None, field: str) -> float | None:
-    """Returns the newest value that is not NaN in the vector ``field`` of a curve, or None."""
+def _last_value(node_curve: Curve | None, field: str) -> float | None:
+    """Returns the last non-NaN value of a learning curve's ``field`` (e.g. "sps"), or None."""
     vector = np.empty(0) if node_curve is None else getattr(node_curve, field)
     known = vector[~np.isnan(vector)]
     return float(known[-1]) if len(known) else None
 
 
 def _peers(answer: Answer) -> tuple[PeerStatus, ...]:
-    """Returns the states of a node's peers from its status reply, or nothing without a reply."""
+    """Returns the state of each peer as a node reports it, or () if the node has not replied."""
     return () if answer.status is None else answer.status.peers
 
 
-def _averages(peer: PeerStatus) -> bool:
-    """Returns whether ``peer`` is alive, and the reporting node has averaged with it recently."""
+def _has_averaged_with(peer: PeerStatus) -> bool:
+    """Returns whether ``peer`` is alive, and the node recently averaged its parameters with it."""
     return peer.averaged and peer.liveness == Liveness.ALIVE
 
 
-def _topology(config: Mapping[str, Any], size: int) -> list[tuple[int, int]]:
-    """Returns the pairs of ranks that may average with each other, in a run of ``size`` nodes.
+def _topology_edges(config: Mapping[str, Any], size: int) -> list[tuple[int, int]]:
+    """Returns the edges of the gossip topology for ``size`` nodes, as pairs of ranks.
 
-    The list is empty for a user's own topology, because only nodes execute the user's code. Their
-    answers contain the pairs.
+    ``config`` is the parsed config.toml. The list is empty if gossip is off. It is also empty for a
+    user's own topology, because the dashboard must not execute the user's code.
     """
     gossip = config.get("gossip", {})
     if gossip.get("enabled") is False or gossip.get("topology") not in shipped_topologies():

@@ -58,11 +58,9 @@ NodeMain = Callable[[Connection, Sequence[str]], object]
 
 
 class Outcome(NamedTuple):
-    """The result of ``launch``.
+    """The run directory and the exit status of a finished ``launch``.
 
-    Attributes:
-        run: The run directory.
-        status: The exit status of the first node that failed, 130 or 75 after a signal, else 0.
+    ``status`` is that of the first node that failed, 130 after Ctrl-C, 75 after SIGTERM, or else 0.
     """
 
     run: Path
@@ -72,18 +70,19 @@ class Outcome(NamedTuple):
 def choose_nodes(
     nodes: int | None, machines: Machines, resumed: Path | None
 ) -> int | Machines | None:
-    """Converts the options of a command to the argument ``nodes`` of ``launch``.
+    """Decides from the command-line options whether a run uses this machine or other machines.
 
     Args:
         nodes: The number of local nodes (``-n``), if it was given.
-        machines: The options for nodes on other machines.
-        resumed: The directory of the run that the command resumes.
+        machines: The options --peers, --python, --data and --detach.
+        resumed: The directory of the run to resume, if any.
 
     Returns:
-        ``machines`` for a run on other machines, else ``nodes``, which may be None.
+        ``machines`` if it has --peers or the resumed run had it. Otherwise ``nodes``, which may be
+        None.
 
     Raises:
-        ConfigError: The options contradict each other.
+        ConfigError: Options for local nodes are mixed with options for other machines.
     """
     if machines.peers is not None or (resumed is not None and is_on_machines(resumed)):
         if nodes is not None:
@@ -109,15 +108,16 @@ def launch(
     node_main: NodeMain = run_command,
     output: IO[str] | None = None,
 ) -> Outcome:
-    """Starts the nodes and waits until all of them have ended.
+    """Starts the nodes of a run, shows their progress, and waits until all have ended.
 
-    It raises its errors before any node trains.
+    The errors below are raised before any node trains. A later failure shows in the exit status.
 
     Args:
         config: The run's settings.
         nodes: The number of nodes on this machine (1 to 256), or the machines that run one each.
         resume: True resumes the run in ``config.run.directory``, and additional nodes join it.
-            False starts a new run. None follows the rule of ``zpala.node.resume``.
+            False starts a new run. None resumes the last run with the same settings if it is
+            unfinished (see ``zpala.node.resume``), and otherwise starts a new one.
         verbose: Whether to show every column, and the nodes' INFO lines. Their log.txt always has
             these lines.
         node_main: The function that runs in the process of each local node. Tests replace it.
@@ -142,7 +142,9 @@ def launch(
     load_topology(config.gossip.topology, size)
     preload_nodes()  # the fork server prepares while the settings are checked
     with progress("loading PyTorch"):
-        probe, record = _check_parts(config, size, bool(resume), local=isinstance(nodes, int))
+        probe, record = _check_before_start(
+            config, size, bool(resume), local=isinstance(nodes, int)
+        )
     spec = probe.spec
     images = "images " if spec.images else ""
     spaces = f"observations {images}{spec.observation()}, actions {spec.actions.describe()}"
@@ -172,7 +174,7 @@ def launch(
                 state.row.update(_counts_before(run, state.name))
         if isinstance(nodes, Machines):
             return Outcome(
-                run, _watch_machines(command, run, nodes, display, limit_s + REMOTE_MARGIN_S)
+                run, _run_remote_nodes(command, run, nodes, display, limit_s + REMOTE_MARGIN_S)
             )
         _write_run(command, run, resume)
         with signals() as received, display, closing(Watch(display, received, limit_s)) as watch:
@@ -186,21 +188,20 @@ def launch(
 
 
 def _hosts_of(machines: Machines, config: Config) -> HostList:
-    """Returns the nodes of ``--peers``, or else those of the resumed run."""
+    """Reads the node list from the file ``machines.peers``, or else from the run being resumed."""
     if machines.peers is not None:
         return read_hosts(machines.peers)[1]
     assert config.run.directory is not None  # noqa: S101  # see ``choose_nodes``
     return load_plan(config.run.directory).hosts
 
 
-def _watch_machines(
+def _run_remote_nodes(
     command: Command, run: Path, machines: Machines, display: Display, limit_s: float
 ) -> int:
-    """Watches the nodes on other machines, and returns the exit status.
+    """Starts the nodes on other machines, shows their progress, and returns the run's exit status.
 
-    It starts the nodes, or attaches to them if they are running already.
-
-    ``limit_s`` is the time in seconds that a node has to end after a signal, before it is killed.
+    Nodes that are running already are only watched. With ``machines.detach``, it returns right
+    after the start. A node that still runs ``limit_s`` seconds after a stop signal is killed.
     """
     with closing(RemoteRun(command, run, machines)) as remote:
         with progress("checking the machines"):
@@ -222,15 +223,20 @@ def _watch_machines(
                     display.leave()
                     return ExitCode.FINISHED
                 for node in remote.nodes:
-                    watch.add(_watched_node(remote, node, run, display))
+                    watch.add(_follow_remote_node(remote, node, run, display))
                 status = watch.run()
         if watch.complete:
             remote.note_fetched()
         return status
 
 
-def _watched_node(remote: RemoteRun, node: RemoteNode, run: Path, display: Display) -> WatchedNode:
-    """Begins to follow ``node``, and starts it again if the run is going on without it."""
+def _follow_remote_node(
+    remote: RemoteRun, node: RemoteNode, run: Path, display: Display
+) -> WatchedNode:
+    """Starts a thread that polls the remote ``node``, and returns the handle for the watch loop.
+
+    If the node has ended while the rest of the run still trains, it is restarted.
+    """
 
     def start_again() -> RemoteProcess:
         remote.note_start(node)
@@ -255,10 +261,10 @@ def _watched_node(remote: RemoteRun, node: RemoteNode, run: Path, display: Displ
 def _start_child(
     node_main: NodeMain, probe: Probe, limit_s: float, arguments: Sequence[str]
 ) -> ChildProcess:
-    """Starts a local node's process, which calls ``node_main`` with the command's ``arguments``.
+    """Starts a local node as a child process that calls ``node_main`` with the CLI ``arguments``.
 
-    ``probe`` is the launcher's result of trying the environment, which the node reuses. ``limit_s``
-    is the time in seconds that the node has to end if the launcher is killed.
+    ``probe`` is the result of testing the environment, so that the node needn't repeat the test. If
+    this process is killed, the node has ``limit_s`` seconds to save a checkpoint and exit.
     """
     return ChildProcess(
         _run_node,
@@ -274,7 +280,10 @@ def _start_child(
 
 
 def _counts_before(run: Path, node: str) -> dict[str, object]:
-    """Returns a resumed node's last logged counts, to display until its first new row arrives."""
+    """Returns the env_steps, returns and crash rates in the last row of a node's metrics.jsonl.
+
+    The display shows them for a resumed node until it logs again. Without rows, the result is {}.
+    """
     file = node_path(run, node) / "metrics.jsonl"
     last = deque(read_rows(file), maxlen=1) if file.exists() else ()
     shown = (
@@ -290,9 +299,14 @@ def _counts_before(run: Path, node: str) -> dict[str, object]:
 
 @contextmanager
 def _taken_run(command: Command, resume: Resume) -> Iterator[Path]:
-    """Chooses the run directory of ``command``, and locks it against other launches.
+    """Yields the run directory for ``command``, locked so that no other ``zpala launch`` uses it.
 
-    The nodes' own locks are not enough, because the nodes need seconds to take them.
+    ``resume`` decides between an earlier run and a new one. The nodes' own locks are not enough,
+    because the nodes need seconds to take them.
+
+    Raises:
+        RunDirectoryError: Another launch has the lock, and this command can't start a new run
+            instead.
     """
     run = choose_run(command, resume)
     reserve_run(run, command.hosts_text)
@@ -316,10 +330,13 @@ def _taken_run(command: Command, resume: Resume) -> Iterator[Path]:
 
 
 def _write_run(command: Command, run: Path, resume: bool) -> None:
-    """Writes the run's hosts.txt and config.toml, unless a node is running in ``run``.
+    """Writes the hosts.txt and config.toml of ``command`` into the run directory ``run``.
 
-    ``resume`` tells whether an existing run is continued. It raises RunDirectoryError if the files
-    don't have the content of ``command`` afterwards.
+    ``resume`` tells whether an existing run is continued.
+
+    Raises:
+        RunDirectoryError: A node is running there, or the directory is unwritable or belongs to
+            another run.
     """
     config_toml = command.config.to_toml()
     try:
@@ -335,14 +352,17 @@ def _write_run(command: Command, run: Path, resume: bool) -> None:
             )
 
 
-def _check_parts(config: Config, nodes: int, resume: bool, *, local: bool) -> tuple[Probe, Record]:
-    """Checks the environment, network, callbacks and checkpoint once, before the nodes start.
+def _check_before_start(
+    config: Config, nodes: int, resume: bool, *, local: bool
+) -> tuple[Probe, Record]:
+    """Raises early if the environment, neural network, callbacks or checkpoint would fail a node.
 
-    It also marks the run's code as trusted. If the ``nodes`` are ``local``, it checks that they fit
-    into this machine's memory.
+    With ``local``, it also checks that this number of ``nodes`` fits into this machine's memory. It
+    marks the user's code as trusted, so that later commands load the run without --trust.
 
     Returns:
-        The result of trying the environment, and the record of the run's settings and code.
+        The result of testing the environment, and a snapshot of the run's settings and source
+        files.
     """
     from zpala.node.build import check_environment, check_memory, check_parts
     from zpala.node.callbacks import find_callback
@@ -379,9 +399,10 @@ def _check_parts(config: Config, nodes: int, resume: bool, *, local: bool) -> tu
 def _run_node(
     connection: Connection, node_main: NodeMain, probe: Probe, arguments: Sequence[str]
 ) -> None:
-    """Calls ``node_main`` in a node's process, with the command-line ``arguments`` of that node.
+    """Runs in a local node's child process, and calls ``node_main`` with the CLI ``arguments``.
 
-    ``probe`` is the launcher's result of trying the environment, so the node needn't try it again.
+    ``probe`` is the parent's result of testing the environment, so the node needn't repeat the
+    test.
     """
     from zpala.node.probe import inherit_probe
 
@@ -390,7 +411,7 @@ def _run_node(
 
 
 def _node_arguments(config: Config, run: Path, rank: int, name: str, resume: bool) -> list[str]:
-    """Returns the arguments of the command ``zpala`` for one node."""
+    """Returns the command line ``["node", "--peers", ...]`` that starts the local node ``name``."""
     arguments = [
         "node",
         "--peers",

@@ -62,17 +62,16 @@ BLOCKS = "▁▂▃▄▅▆▇█"
 
 @dataclass(slots=True)
 class ShownNode:
-    """The newest state of one node, as the display knows it.
+    """The data that the progress display has about one node.
 
     Attributes:
         name: The node's name.
         row: The newest value of each of its metrics.
-        rows: Number of metric rows that have counted towards log intervals.
-        ready: Whether the node has built everything, and is connecting to its peers.
-        reason: The reason why its training has ended.
+        rows: Number of metric rows received from it, except outdated and repeated ones.
+        ready: Whether the node has finished its setup, and is connecting to its peers.
+        reason: The reason why its training has ended, or None until then.
         exit_code: Its exit status, or None while it runs.
-        absence: The text to show instead of its phase if its machine can't be reached, or if it was
-            never started.
+        absence: "unreachable" or "not started", shown in place of its phase. It is usually "".
     """
 
     name: str
@@ -85,11 +84,14 @@ class ShownNode:
 
     @property
     def failed(self) -> bool:
-        """Whether the node ended with an error, so that its last row is out of date."""
+        """Whether the node has exited with an error."""
         return self.exit_code is not None and State.after_exit(self.exit_code) is State.FAILED
 
     def take_facts(self, facts: ProcessFacts) -> None:
-        """Copies from ``facts`` why the node's training has ended, and sets its overall SPS."""
+        """Records why the node's training has ended, from the ``facts`` in its run.json.
+
+        If it has ended, the displayed steps per second become the mean over the whole run.
+        """
         self.reason = facts.reason
         time_s = _value(self.row, "time_s")
         # Show the speed of the whole run, because the last interval says little about it.
@@ -104,11 +106,12 @@ class Display:
         config: The run's settings.
         run: The run directory.
         names: The names of the nodes, in the order of the table.
-        output: The stream to write to. A terminal gets the live view, unless it is dumb or this is
-            not the main thread. Anything else gets plain lines. NO_COLOR is honoured.
+        output: The stream to write to. A terminal gets a table that is redrawn in place (the "live
+            view"), unless it is dumb or this is not the main thread. Anything else gets plain
+            lines. NO_COLOR is honoured.
         spaces: A line that describes the observations and actions.
         verbose: Whether to show every column, and the nodes' INFO lines.
-        repeated: Whether the run is resumed because the command that started it was repeated.
+        repeated: Whether to tell the user that repeating the command has resumed an earlier run.
 
     Attributes:
         states: The state of every node, by name.
@@ -184,18 +187,21 @@ class Display:
             self.note(name, line.text)
 
     def note(self, name: str, text: str) -> None:
-        """Queues lines about one node for printing. Equal lines of several nodes are merged."""
+        """Queues ``text`` to be printed after the node's ``name``.
+
+        Equal lines of several nodes are printed once, with all their names.
+        """
         for line in text.splitlines():
             # The text may come from another machine, so control characters are removed.
             shown = "".join(character for character in line.expandtabs() if character.isprintable())
             self._messages.add(name, shown, time.monotonic())
 
     def take_row(self, name: str, row: dict[str, Any], *, outdated: bool = False) -> None:
-        """Records a row of a node's metrics, and prints the result of every evaluation.
+        """Updates the display with a new ``row`` of metrics from the node ``name``.
 
-        A log interval ends once every running node has a new row. Without a terminal, a line about
-        all nodes is printed then. A row is ``outdated`` if a newer one has arrived together with
-        it. Such a row ends no interval.
+        It prints any new evaluation result. Once every running node has sent a new row, it adds a
+        point to the sparkline of the return and, without a terminal, prints a progress line. An
+        ``outdated`` row, which arrived together with a newer one, doesn't count towards that.
         """
         state = self.states[name]
         # An evaluation that ends after training repeats the time of the last row.
@@ -222,7 +228,10 @@ class Display:
                 self._print_line(self.line())
 
     def refresh(self) -> None:
-        """Prints the messages that are due, and redraws the live view."""
+        """Redraws the progress table, and prints the nodes' queued messages after a short delay.
+
+        The delay lets equal messages of several nodes merge into one.
+        """
         now = time.monotonic()
         connecting = self._connecting_text()
         if connecting:
@@ -240,7 +249,10 @@ class Display:
                 self._print_line(connecting)
 
     def line(self) -> str:
-        """Returns one line about all nodes: sums where they make sense, else the worst value."""
+        """Returns a one-line progress report: time, env_steps, speed, return and time left.
+
+        Counts and speeds are sums over the nodes. The gossip figures are those of the worst node.
+        """
         rows = [row for row in self._newest_rows() if row]
         parts = [
             self._elapsed(),
@@ -258,7 +270,7 @@ class Display:
                     _value(row, "gossip/live"),
                 ),
             )
-            parts.append(f"peers {_peers(worst_connected)}")
+            parts.append(f"peers {_peers_text(worst_connected)}")
         if left := self._time_left():
             parts.append(left)
         if self._verbose and self._gossips:
@@ -284,9 +296,9 @@ class Display:
         return max([sum_of_nodes, *(int(_value(row, "cluster_env_steps")) for row in rows)])
 
     def cluster_return(self) -> str:
-        """Formats the mean raw return of the cluster's last 100 episodes, as the nodes know it.
+        """Formats the mean unscaled return of the last 100 episodes of all nodes together.
 
-        The result is "-" before the first episode has ended.
+        Each node has an estimate of it, and these are averaged. It is "-" before an episode ends.
         """
         return format_return(
             self._mean_of_nodes("charts/cluster_return"),
@@ -294,17 +306,17 @@ class Display:
         )
 
     def summarise(self, status: int, *, stopped_by: str | None = None) -> None:
-        """Prints the final table, the result and the next command.
+        """Prints the final table of nodes, how the run ended, and the command to run next.
 
         Args:
-            status: The exit status of the launch.
+            status: The exit status of ``zpala launch``.
             stopped_by: Name of the signal that ended the run, if any.
         """
         self._end_live_view()
         self._console.print()
         self._console.print(self._table(len(self.states)))
         self._console.print()
-        result = self._result(status, stopped_by)
+        result = self._result_text(status, stopped_by)
         self._print_line(
             f"{result} after {self._elapsed()} and {self.cluster_env_steps():,} env_steps"
         )
@@ -312,9 +324,9 @@ class Display:
             line = f"return {self.cluster_return()} (last 100 episodes of all nodes)"
             self._print_line(f"{line}  {self._sparkline()}".rstrip())
         self._print_line(f"run directory {self._run}")
-        zpala = _command()
+        zpala = _zpala_executable()
         run = shlex.quote(str(self._run))
-        if absent := self._absent_nodes():
+        if absent := self._unreachable_names():
             self._print_line(
                 f"{absent} may still be running, and may have files that are not here yet"
             )
@@ -342,9 +354,9 @@ class Display:
             )
 
     def leave(self) -> None:
-        """Prints how to return to nodes that continue without the launcher."""
+        """Tells the user that remote nodes keep training, and how to watch or stop them later."""
         self._end_live_view()
-        zpala = _command()
+        zpala = _zpala_executable()
         run = shlex.quote(str(self._run))
         self._print_line("the nodes continue on their machines")
         self._print_line(f"watch and fetch: {zpala} launch {run} --resume")
@@ -352,26 +364,26 @@ class Display:
         self._print_line(f"stop: {zpala} stop {run}")
 
     def _end_live_view(self) -> None:
-        """Prints the queued messages, and stops the live view for good."""
+        """Prints the nodes' queued messages, and stops redrawing the progress table for good."""
         self._print_messages(math.inf)
         if self._live is not None:
             self._live.stop()
             self._live = None
 
-    def _absent_nodes(self) -> str:
+    def _unreachable_names(self) -> str:
         """Returns the names of the nodes whose machines can't be reached, joined with commas."""
         return ", ".join(
             state.name for state in self.states.values() if state.absence == NoAnswer.UNREACHABLE
         )
 
-    def _result(self, status: int, stopped_by: str | None) -> str:
+    def _result_text(self, status: int, stopped_by: str | None) -> str:
         """Returns the phrase that says how the run ended, such as "finished: budget spent".
 
         ``status`` is the launcher's exit status, and ``stopped_by`` the name of the signal, if any.
         """
         if stopped_by is not None:
             return f"stopped by {stopped_by}"
-        if absent := self._absent_nodes():
+        if absent := self._unreachable_names():
             return f"lost the connection to {absent}"
         target = " and ".join(map(str, self._config.run.targets))
         if status == ExitCode.TARGET_MISSED:
@@ -391,7 +403,10 @@ class Display:
         return "finished: budget spent"
 
     def _view(self) -> RenderableType:
-        """Builds the live view: a progress bar, a sparkline of the return, and a row per node."""
+        """Builds the terminal's progress view: a bar, a sparkline of the return, a table of nodes.
+
+        While the nodes are starting, it is only one line that counts the ready ones.
+        """
         if connecting := self._connecting_text():
             return Text(f"{connecting} ({self._elapsed()})")
         budget = self._config.run.total_env_steps
@@ -434,7 +449,7 @@ class Display:
         return f"connecting: {ready} of {len(states)} nodes ready"
 
     def _table(self, rows_max: int) -> Table:
-        """Builds a row per node. If ``rows_max`` is too small, the last row counts the rest."""
+        """Builds the table with a row per node. Beyond ``rows_max`` rows, it ends with "N more"."""
         columns = ALL_COLUMNS if self._verbose else COLUMNS
         table = Table(
             box=None,
@@ -462,7 +477,7 @@ class Display:
     def _cells(self, state: ShownNode) -> dict[str, str]:
         """Returns the texts of one node's row in the table, by column name."""
         row = state.row
-        peers = _peers(row) if self._gossips and "gossip/live" in row else "-"
+        peers = _peers_text(row) if self._gossips and "gossip/live" in row else "-"
         return {
             "node": state.name,
             "env_steps": format_number(row, "env_steps"),
@@ -479,7 +494,7 @@ class Display:
         }
 
     def _phase(self, state: ShownNode) -> str:
-        """Returns the text for the column "phase": a node's phase, exit state or absence."""
+        """Returns a node's text in the column "phase", such as "running" or "exit 1"."""
         if state.absence:
             return state.absence
         if state.exit_code is None:
@@ -495,7 +510,10 @@ class Display:
         return [state.row for state in healthy or states]
 
     def _mean_of_nodes(self, key: str) -> float | None:
-        """Returns the mean of the newest metric ``key`` over the healthy nodes, or None."""
+        """Averages the newest value of the metric ``key`` over the nodes. None if no node has it.
+
+        Failed nodes are left out, unless all have failed.
+        """
         known = [row[key] for row in self._newest_rows() if key in row]
         return sum(known) / len(known) if known else None
 
@@ -526,9 +544,9 @@ class Display:
         return _duration(time.monotonic() - self._started)
 
     def _time_left(self) -> str:
-        """Formats the time until the budget is spent at the current speed, or "" if unknown.
+        """Estimates the time until ``run.total_env_steps``, as "0:01:23 left", or "" if unknown.
 
-        A target may end the run earlier.
+        The text begins with "at most" if a target may end the run earlier.
         """
         left = self._config.run.total_env_steps - self.cluster_env_steps()
         rates = [
@@ -542,11 +560,15 @@ class Display:
         return f"{prefix}{_duration(left / max(rates))} left"
 
     def _print_messages(self, until: float) -> None:
-        """Prints all queued node output if the oldest came by the monotonic time ``until``."""
+        """Prints all queued messages of the nodes, if the oldest arrived by the time ``until``.
+
+        ``until`` is a value of ``time.monotonic()``. With ``math.inf``, they are always printed.
+        """
         for message in self._messages.take(until):
             self._console.print(message, soft_wrap=True)
 
     def _print_line(self, text: str) -> None:
+        """Prints ``text`` at once, without interpreting rich's markup and without wrapping it."""
         self._console.print(Text(text), soft_wrap=True)
 
 
@@ -563,7 +585,10 @@ class _Messages:
         self._waiting: dict[tuple[str, int], tuple[float, list[str]]] = {}
 
     def add(self, name: str, line: str, now: float) -> None:
-        """Queues a ``line`` of the node ``name``, merged with equal lines of other nodes."""
+        """Queues a ``line`` that the node ``name`` sent at the monotonic time ``now``.
+
+        If another node's equal line is waiting, ``name`` is added to that message instead.
+        """
         line = line.removeprefix(f"{name}: ")
         times = 0
         while name in self._waiting.setdefault((line, times), (now, []))[1]:
@@ -571,7 +596,10 @@ class _Messages:
         self._waiting[line, times][1].append(name)
 
     def take(self, until: float) -> list[Text]:
-        """Removes and returns all messages in order, unless the oldest came after ``until``."""
+        """Empties the queue, and returns its messages as "[node names] line", oldest first.
+
+        If the oldest arrived after the monotonic time ``until``, it keeps them all and returns [].
+        """
         if not self._waiting or next(iter(self._waiting.values()))[0] > until:
             return []
         messages = []
@@ -596,11 +624,13 @@ class _Output:
         self._output = output
 
     def write(self, text: str) -> int:
+        """Writes ``text``, and returns its length even if the write has failed."""
         with suppress(OSError):
             self._output.write(text)
         return len(text)
 
     def flush(self) -> None:
+        """Flushes the stream and ignores errors. After a broken pipe, later output is discarded."""
         try:
             self._output.flush()
         except BrokenPipeError:
@@ -612,8 +642,8 @@ class _Output:
         return getattr(self._output, name)
 
 
-def _command() -> str:
-    """Returns "zpala", or its path if the shell doesn't find it, as after ``make demo``."""
+def _zpala_executable() -> str:
+    """Returns how the user can call zpala: "zpala", or the script's path if it is not in PATH."""
     script = Path(sys.executable).with_name("zpala")
     if shutil.which("zpala") or not script.exists():
         return "zpala"
@@ -622,8 +652,11 @@ def _command() -> str:
     return shlex.quote(str(script))
 
 
-def _peers(row: dict[str, Any]) -> str:
-    """Returns "3/4" if a node has averaged with 3 of its 4 live peers in the last 30 s."""
+def _peers_text(row: dict[str, Any]) -> str:
+    """Formats the number of peers that a node recently averaged with, and of live ones: "3/4".
+
+    ``row`` has the node's newest metrics.
+    """
     return f"{format_number(row, 'gossip/averaged')}/{format_number(row, 'gossip/live')}"
 
 

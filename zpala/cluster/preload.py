@@ -10,9 +10,9 @@ from zpala.system.child_process import StartMethod, start_fork_server
 
 
 def preload_nodes() -> StartMethod:
-    """Starts the fork server, which imports PyTorch once for all nodes.
+    """Starts multiprocessing's fork server, which imports PyTorch once for all local nodes.
 
     Returns:
-        The start method for the nodes' processes.
+        The multiprocessing start method to use for the nodes' processes.
     """
     return start_fork_server("zpala.node.node", "zpala.cli.commands", "torch.utils.tensorboard")

@@ -41,14 +41,15 @@ WATCH_S = 2.0
 
 @dataclass(frozen=True, slots=True)
 class NodeReport:
-    """Everything that is known about one node.
+    """The result of ``zpala status`` for one node: its state, with advice on any problem.
 
     Attributes:
-        answer: The node's answer to the status query, or the reason why there is none.
-        process: The facts in the node's files, or None if they are not on this machine.
+        answer: The node's reply to the status query, or the reason why there is none.
+        process: Whether its process is alive, and its exit status. None if this is unknown.
         state: The state that follows from ``answer`` and ``process``.
         advice: A message that says what is wrong and what to do. Empty if nothing is wrong.
-        setting: Name of the setting that differs, if the state is ``OTHER_SETTING``.
+        setting: Name of the setting that differs from most nodes, if the state is
+            ``OTHER_SETTING``.
     """
 
     answer: Answer
@@ -59,7 +60,7 @@ class NodeReport:
 
     @property
     def label(self) -> str:
-        """The state as it is shown."""
+        """The node's state as text for the user, such as "running" or "not started"."""
         return f"other {self.setting}" if self.state is State.OTHER_SETTING else self.state.value
 
 
@@ -73,19 +74,18 @@ def look(
 ) -> list[NodeReport]:
     """Queries every node of a run for its status, and returns one report per node.
 
-    It also raises the errors of ``read_hosts`` and ``secret_keys``.
-
     Args:
-        peers: The value of ``--peers`` as for ``zpala node``, or a run directory. A run directory
-            also tells how nodes have ended.
-        key: The value of ``--key``, for nodes that require a key.
+        peers: The hosts.txt that lists the nodes, or a run directory. A run directory also tells
+            how nodes have ended.
+        key: The secret key file or folder, for nodes that require a key.
         answer_s: Seconds to wait for the answers.
-        stop: Whether to also tell the nodes to stop, see ``ask``.
-        control: Keeps the connections to the machines of ``zpala launch --peers`` open for the next
-            call.
+        stop: Whether the nodes shall save a checkpoint and exit after they have answered.
+        control: Open ssh connections to reuse, for a run of ``zpala launch --peers``. With None,
+            temporary ones are opened.
 
     Raises:
         RunDirectoryError: ``peers`` doesn't exist, or is a folder but not a run directory.
+        Error: hosts.txt or the key is invalid, see ``read_hosts`` and ``secret_keys``.
     """
     if is_file(peers) and not peers.exists():
         raise RunDirectoryError(
@@ -118,12 +118,12 @@ def look(
 
 
 def report_of(answer: Answer, process: ProcessFacts | None) -> NodeReport:
-    """Builds a node's report from its reply to the status query and from its process's files."""
+    """Builds a node's report, with state and advice, from its status reply and process state."""
     return NodeReport(answer, process, *node_state(answer, process))
 
 
 def _run_id_of(run: Path | None) -> bytes:
-    """Returns the id of the run in the directory ``run``, or empty bytes if it is unknown."""
+    """Returns the run's id from a checkpoint in the run directory ``run``, or b"" without one."""
     if run is None:
         return b""
     nodes = [node for node in run.glob("nodes/*") if checkpoint_paths(node / "checkpoints")]
@@ -133,10 +133,10 @@ def _run_id_of(run: Path | None) -> bytes:
 def node_state(
     answer: Answer, process: ProcessFacts | None
 ) -> tuple[State | Phase | NoAnswer, str]:
-    """Returns the state of a node, and advice if anything is wrong.
+    """Returns a node's state (running, finished, killed, ...), and advice for the user or "".
 
-    ``answer`` is the result of the status query. ``process`` comes from the node's files, and
-    counts only if no program listens on its port.
+    ``answer`` is the result of the status query. ``process`` tells whether the node's process is
+    alive or how it has exited, and is used only if no program listens on the node's port.
     """
     if answer.status is not None:
         return Phase(answer.status.condition.phase), ""
@@ -156,15 +156,23 @@ def node_state(
 
 
 def exit_state(exit_code: int) -> tuple[State, str]:
-    """Returns the state of a node that ended with ``exit_code``, and advice if it failed."""
+    """Returns the state for a node's ``exit_code``, and its meaning as text after a failure.
+
+    The text is "" if the node has not failed.
+    """
     state = State.after_exit(exit_code)
     return state, describe_status(exit_code) if state is State.FAILED else ""
 
 
 def watch(peers: Path, key: Path | None, render: Callable[[Sequence[NodeReport]], str]) -> None:
-    """Asks the nodes every ``WATCH_S`` seconds and shows the newest answers, until Ctrl-C.
+    """Shows the status of all nodes, refreshed every ``WATCH_S`` seconds, until Ctrl-C.
 
-    Without a terminal, it prints one result below the other. ``render`` converts reports to text.
+    Without a terminal, it prints one result below the other.
+
+    Args:
+        peers: The hosts.txt that lists the nodes, or a run directory.
+        key: The secret key file or folder, for nodes that require a key.
+        render: Converts the nodes' reports to the text to show.
     """
     console = Console(file=own_stdout())
     with suppress(KeyboardInterrupt), closing(Control()) as control:
@@ -179,10 +187,10 @@ def watch(peers: Path, key: Path | None, render: Callable[[Sequence[NodeReport]]
 
 
 def compared(reports: Sequence[NodeReport]) -> list[NodeReport]:
-    """Returns the reports, with a new state for nodes that can't average with most others.
+    """Returns the reports, with a problem state and advice for nodes that don't fit the others.
 
-    Such a node belongs to another run, differs in a setting that must be equal, or has not averaged
-    with any of its peers.
+    Such a node has another run id than most nodes, differs from them in a setting that must be
+    equal, or trains without averaging its parameters with any peer.
     """
     statuses = [report.answer.status for report in reports if report.answer.status is not None]
     if not statuses:
@@ -196,10 +204,10 @@ def compared(reports: Sequence[NodeReport]) -> list[NodeReport]:
 
 
 def _compared_with(report: NodeReport, run_id: bytes, settings: Mapping[str, str]) -> NodeReport:
-    """Returns ``report``, with a new state and advice if its node can't average with the others.
+    """Returns ``report``, with a problem state and advice if its node doesn't fit the others.
 
-    ``run_id`` and ``settings`` are those of most nodes. A node is flagged if it differs in them, or
-    if it has made ``WARM_UPDATES`` updates and averages with none of its peers.
+    That is the case if it differs from the majority's ``run_id`` or ``settings``, or if it has made
+    ``WARM_UPDATES`` updates and still averages its parameters with no peer.
     """
     status = report.answer.status
     if status is None:
@@ -274,7 +282,7 @@ def as_text(reports: Sequence[NodeReport]) -> str:
 
 
 def _remaining_peers(status: Status) -> list[PeerStatus]:
-    """Returns the peers of a node, except those that have announced that they leave."""
+    """Returns the peers in a node's status reply, except those that announced their exit."""
     return [peer for peer in status.peers if peer.liveness != Liveness.LEFT]
 
 
@@ -284,7 +292,7 @@ def as_json(reports: Sequence[NodeReport]) -> str:
 
 
 def _json_fields(report: NodeReport) -> Mapping[str, object]:
-    """Returns one node's entry in the JSON output of ``zpala status``."""
+    """Returns a node's name, address, problem and progress, for ``zpala status --json``."""
     answer = report.answer
     facts: dict[str, object] = {
         "node": answer.host.name,

@@ -40,10 +40,10 @@ class Result:
 
 
 def stop(peers: Path, key: Path | None) -> list[Result]:
-    """Stops every node with a checkpoint, waits for their ends, and returns a result for each.
+    """Tells all nodes to save a checkpoint and exit, waits for that, and returns a result for each.
 
-    ``peers`` is a run directory or a list of nodes, and ``key`` is the file for nodes that require
-    a key. The errors are those of ``zpala.cluster.status.look``.
+    ``peers`` is a run directory or a hosts.txt, and ``key`` is the secret key file for nodes that
+    require one. It raises RunDirectoryError if ``peers`` is neither.
     """
     if is_on_machines(peers):
         with closing(Control()) as control:
@@ -64,9 +64,10 @@ def stop(peers: Path, key: Path | None) -> list[Result]:
 
 
 def _wait_for_start(peers: Path) -> None:
-    """Waits up to ``START_S`` seconds until the nodes of a local launch have started.
+    """Waits up to ``START_S`` seconds until all local nodes of the run directory ``peers`` are up.
 
-    ``zpala launch`` writes hosts.txt some seconds before its nodes open their ports.
+    ``zpala launch`` writes hosts.txt some seconds before its nodes open their ports, so an early
+    stop request would miss them. For any other kind of run, it returns at once.
     """
     if not (peers / "hosts.txt").is_file():
         return
@@ -89,10 +90,9 @@ def _wait_for_start(peers: Path) -> None:
 
 
 def _wait_for_end(run: Path, node: str, deadline: float) -> bool:
-    """Waits for the process of ``node``, which has closed its port already.
+    """Waits until the process of the node named ``node`` exits, and returns whether it did in time.
 
-    Returns:
-        Whether the process ended before ``deadline``, a value of ``time.monotonic()``.
+    ``run`` is the run directory, and ``deadline`` is a value of ``time.monotonic()``.
     """
     while is_locked(node_path(run, node)):
         if time.monotonic() > deadline:
@@ -102,7 +102,10 @@ def _wait_for_end(run: Path, node: str, deadline: float) -> bool:
 
 
 def _remote_result(before: NodeReport, after: NodeReport) -> Result:
-    """Returns the result for a remote node, from its reports before and after the stop signal."""
+    """Returns whether a node on another machine has stopped, with a message for the user.
+
+    ``before`` and ``after`` are its status reports from before and after the stop signal.
+    """
     name = after.answer.host.name
     if after.state is State.STARTING:  # This state means that its process is alive.
         return Result(name, _STILL_RUNNING, ended=False)
@@ -114,9 +117,10 @@ def _remote_result(before: NodeReport, after: NodeReport) -> Result:
 
 
 def _result(report: NodeReport, closed: bool) -> Result:
-    """Returns the outcome of stopping one node, from its ``report`` at the time of the request.
+    """Returns whether a node has stopped, with a message such as "stopped" or "finished already".
 
-    ``closed`` is False if the node was waited for, and has not ended in time.
+    ``report`` is its status when it was asked to stop. ``closed`` is False if the wait for its exit
+    has timed out.
     """
     host = report.answer.host
     status = report.answer.status
@@ -149,5 +153,5 @@ def _result(report: NodeReport, closed: bool) -> Result:
 
 
 def as_text(results: list[Result]) -> str:
-    """Returns one line of text for every node."""
+    """Formats the results of ``zpala stop`` as one line per node, such as "n0: stopped"."""
     return "\n".join(f"{result.node}: {result.text}" for result in results)

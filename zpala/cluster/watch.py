@@ -35,22 +35,26 @@ RESTARTS_S = 3600.0
 ABSENT_S = 1800.0  # longest wait while no machine of a running node can be reached
 ABSENT_AT_END_S = 30.0  # longest such wait once the run is over or stopping
 SETUP_FAILURES = {ExitCode.USAGE, ExitCode.NETWORK, ExitCode.SECURITY}  # These stop all nodes.
-_IN_ORDER = {ExitCode.FINISHED, ExitCode.TARGET_MISSED, ExitCode.STOPPED}
+_NORMAL_EXITS = {ExitCode.FINISHED, ExitCode.TARGET_MISSED, ExitCode.STOPPED}
 
 Process = ChildProcess | RemoteProcess
 
 
 @dataclass(slots=True)
 class WatchedNode:
-    """One node with its process and its files.
+    """One node as ``zpala launch`` supervises it: its process, its output, and its restarts.
 
     Attributes:
-        start_again: Starts another process, which resumes the node.
-        joining: Whether the process was started into a running run, and has not trained yet.
+        start_again: Starts a new process that resumes the node, and returns it.
+        files: The reader of the node's log.txt, metrics.jsonl and run.json.
+        state: The node's entry in the progress display.
+        joining: Whether the process was started while the other nodes were training already, and
+            has logged no metrics yet.
         left_out: Whether the node has never been started, because its machine was down.
-        dismissed: Whether the run was over before the node could join. Its end is no failure.
-        killed: Whether the launcher has killed the process.
-        restarts: The times at which the node was started again, in monotonic seconds.
+        dismissed: Whether it was told to exit because the run ended before it could join. Its exit
+            is no failure.
+        killed: Whether ``zpala launch`` has sent it SIGKILL.
+        restarts: The times of its recent restarts, from ``time.monotonic()``.
     """
 
     process: Process
@@ -66,6 +70,7 @@ class WatchedNode:
 
     @property
     def is_remote(self) -> bool:
+        """Whether the node belongs to ``zpala launch --peers``, and is not a child process."""
         return isinstance(self.process, RemoteProcess)
 
     @property
@@ -75,16 +80,19 @@ class WatchedNode:
 
 
 class Watch:
-    """Watches nodes until all have ended. ``close`` ends local ones, but not remote ones.
+    """Supervises the nodes of a run: shows their output, restarts killed ones, forwards signals.
+
+    Call ``add`` for each node, then ``run``, then ``close``.
 
     Args:
-        received: The list of ``signals``.
-        limit_s: The time that a node has for its checkpoint after a signal. Then it is killed.
-        attached: Whether an earlier launcher has started the nodes, so they may have trained.
+        received: The numbers of the signals that this process has caught. The list grows meanwhile.
+        limit_s: Seconds that a node has for its checkpoint after a stop signal. Then it is killed.
+        attached: Whether an earlier ``zpala launch`` has started the nodes, so they may have
+            trained.
         finished: Whether the run is known to be finished, so that no node is started any more.
 
     Attributes:
-        complete: Whether ``run`` has seen the end of every node that was started.
+        complete: False if ``run`` has returned while remote nodes may still be running.
     """
 
     def __init__(
@@ -108,27 +116,28 @@ class Watch:
         self._forwarded = 0  # number of received signals that were sent on to the nodes
         self._kill_at: float | None = None  # None until the nodes are told to stop
         self._read_at = 0.0
-        self._heard_at = time.monotonic()  # when a running node could be reached last
+        self._heard_at = time.monotonic()  # the last time that a running node was reachable
 
     def add(self, node: WatchedNode) -> None:
         """Adds a started ``node`` to the watched ones, and begins to read its stderr."""
         self._nodes.append(node)
-        self._listen_to(node)
+        self._register_stderr(node)
 
     def run(self) -> int:
-        """Watches the nodes until all have ended, prints the summary, and returns the exit status.
+        """Supervises the nodes until all have ended, prints a summary, and returns the exit status.
 
-        If a signal other than Ctrl-C arrives, it returns at once and leaves remote nodes running.
+        Signals are forwarded to the nodes. Remote nodes get only Ctrl-C: after any other signal, it
+        returns at once and leaves them running.
         """
         while self._running():
-            if self._is_leaving():
+            if self._should_detach():
                 self.complete = False
                 self._display.leave()
                 return exit_status_after(self._received[0])
             self._show_output()
             for node in self._running():
                 if node.process.poll() is not None:
-                    self._take_end(node)
+                    self._handle_exit(node)
             self._dismiss_late_nodes()
             self._forward_signals()
             self._kill_slow_nodes()
@@ -137,7 +146,7 @@ class Watch:
         return self._summarise()
 
     def close(self) -> None:
-        """Ends the local nodes, and stops following the remote ones, which keep running."""
+        """Ends the local nodes, and disconnects from remote nodes, which keep running."""
         self._selector.close()
         for node in self._nodes:
             node.process.close()
@@ -146,19 +155,19 @@ class Watch:
         """Returns the nodes for which no exit status has been recorded yet."""
         return [node for node in self._nodes if node.state.exit_code is None]
 
-    def _is_leaving(self) -> bool:
-        """Returns whether a signal ends the launcher but lets its remote nodes continue.
+    def _should_detach(self) -> bool:
+        """Returns whether this process shall exit after a signal, and leave remote nodes running.
 
-        Only Ctrl-C stops the nodes of ``--peers``, because a laptop that shuts down sends SIGTERM.
+        Only Ctrl-C stops remote nodes, because a laptop that shuts down sends SIGTERM.
         """
         if not self._received or not self._nodes[0].is_remote:
             return False
         return self._received[0] != signal.SIGINT
 
     def _is_over(self) -> bool:
-        """Returns whether the run has finished, or a node was stopped and no reachable one trains.
+        """Returns whether it is too late to start a node, because it would find no peers.
 
-        A node that starts now would find no peers, and would train alone.
+        That is so if the run has finished, or if a node was stopped and no reachable node trains.
         """
         stopped = any(node.state.exit_code == ExitCode.STOPPED for node in self._nodes)
         training = any(not node.joining and not node.is_absent for node in self._running())
@@ -166,14 +175,14 @@ class Watch:
 
     # ---- output ----------------------------------------------------------------------------------
 
-    def _listen_to(self, node: WatchedNode) -> None:
-        """Makes the node's stderr non-blocking, and registers it with the selector."""
+    def _register_stderr(self, node: WatchedNode) -> None:
+        """Adds the node's stderr, made non-blocking, to the pipes that the watch loop reads."""
         assert node.process.stderr is not None  # noqa: S101  # it is a pipe
         os.set_blocking(node.process.stderr.fileno(), False)
         self._selector.register(node.process.stderr, selectors.EVENT_READ, node)
 
     def _show_output(self) -> None:
-        """Waits up to ``TICK_S`` for stderr, and displays all new output and metrics."""
+        """Waits up to ``TICK_S`` for the nodes' stderr, then shows their new output and metrics."""
         for key, _ in self._selector.select(TICK_S):
             self._read_stderr(key)
         if time.monotonic() >= self._read_at:  # an environment's output may end every wait at once
@@ -183,7 +192,10 @@ class Watch:
                 node.state.absence = NoAnswer.UNREACHABLE if node.is_absent else ""
 
     def _read_files(self, node: WatchedNode) -> None:
-        """Passes a node's new log lines and metric rows to the display, and notes its progress."""
+        """Passes the new lines of a node's log.txt and metrics.jsonl to the display.
+
+        A log line marks the node as ready, and a row of metrics marks it as having joined the run.
+        """
         for line in node.files.take_log_lines():
             node.state.ready = True  # a node opens its log.txt once everything is built
             self._display.log(node.state.name, line)
@@ -194,7 +206,10 @@ class Watch:
             self._display.take_row(node.state.name, row, outdated=outdated)
 
     def _read_stderr(self, key: selectors.SelectorKey) -> None:
-        """Shows the lines that a node has completed; a half line waits for its end."""
+        """Reads from the node's stderr pipe in ``key``, and shows the complete lines.
+
+        An incomplete line is kept for the next call. At the end of the pipe, it is unregistered.
+        """
         node: WatchedNode = key.data
         try:
             data = os.read(key.fd, PIPE_BYTES)
@@ -210,7 +225,10 @@ class Watch:
             self._display.log(node.state.name, parse_log_line(line, logging.WARNING))
 
     def _close_process(self, node: WatchedNode) -> None:
-        """Shows the last output of a node, and ends the programs that it has left."""
+        """Shows a node's remaining output and metrics, and releases its process handle.
+
+        For a local node, this also ends any subprocesses that it has left behind.
+        """
         for key in list(self._selector.get_map().values()):
             if key.data is node:
                 self._read_stderr(key)
@@ -223,8 +241,8 @@ class Watch:
 
     # ---- the end of a node -----------------------------------------------------------------------
 
-    def _take_end(self, node: WatchedNode) -> None:
-        """Handles the end of a node's process: restarts it, or records and shows its exit status.
+    def _handle_exit(self, node: WatchedNode) -> None:
+        """Handles a node that has exited: restarts it if it was killed, or records its exit status.
 
         If the node's setup failed before any node has trained, it stops all other nodes, too.
         """
@@ -240,7 +258,7 @@ class Watch:
         if exit_code == NOT_STARTED or (node.dismissed and exit_code != ExitCode.FINISHED):
             node.state.exit_code = ExitCode.STOPPED
             return
-        exit_code = self._explain(node, exit_code)
+        exit_code = self._report_unexpected_exit(node, exit_code)
         node.state.exit_code = exit_code
         self._finished = self._finished or State.after_exit(exit_code) is State.FINISHED
         if exit_code != KILLED or not self._finished or node.killed:
@@ -250,10 +268,10 @@ class Watch:
             self._stop(signal.SIGTERM)
 
     def _start_again(self, node: WatchedNode, exit_code: int) -> bool:
-        """Starts a node that was killed or never started, and returns whether it did.
+        """Restarts a killed node, or starts one whose machine was down. Returns whether it did.
 
         It doesn't if the run is over or stopping, or after ``RESTARTS_MAX`` restarts within an
-        hour. ``exit_code`` is ``KILLED`` or ``NOT_STARTED``, and chooses the message.
+        hour. ``exit_code`` is ``KILLED`` or ``NOT_STARTED``, and chooses the message for the user.
         """
         now = time.monotonic()
         node.restarts = [at for at in node.restarts if now - at < RESTARTS_S]
@@ -273,17 +291,17 @@ class Watch:
         self._display.note(node.state.name, text)
         node.process = node.start_again()
         node.left_out = False
-        self._listen_to(node)
+        self._register_stderr(node)
         return True
 
-    def _explain(self, node: WatchedNode, exit_code: int) -> int:
-        """Shows why a node has ended if that was unexpected, and returns the exit status to record.
+    def _report_unexpected_exit(self, node: WatchedNode, exit_code: int) -> int:
+        """Tells the user why a node has exited if that was unexpected, and returns its exit status.
 
-        This is ``exit_code``, except that 0 before the end of the run becomes ``UNEXPECTED``.
+        The result is ``exit_code``, except that 0 before the end of the run becomes ``UNEXPECTED``.
         """
-        in_order = exit_code in _IN_ORDER and node.state.reason is not None
+        is_normal = exit_code in _NORMAL_EXITS and node.state.reason is not None
         obeyed = bool(self._received) and exit_code == exit_status_after(self._received[0])
-        if in_order or obeyed or node.killed:
+        if is_normal or obeyed or node.killed:
             return exit_code
         self._show_stderr(node, node.output.last_hidden())
         if exit_code == 0:
@@ -295,7 +313,7 @@ class Watch:
         return exit_code
 
     def _dismiss_late_nodes(self) -> None:
-        """Sends SIGTERM to the nodes that are still joining a run that is already over."""
+        """Sends SIGTERM to restarted nodes that haven't trained yet, if the run is over by now."""
         for node in self._running():
             if node.joining and not node.dismissed and self._is_over():
                 self._display.note(node.state.name, "the run is over, so this node can't join it")
@@ -303,7 +321,11 @@ class Watch:
                 node.process.send_signal(signal.SIGTERM)
 
     def _give_up_absent_nodes(self) -> None:
-        """Records the remaining nodes as ended once all have been unreachable for too long."""
+        """Stops waiting for the remaining nodes if all their machines stay unreachable too long.
+
+        The limit is ``ABSENT_S``, or less once the run is ending. Nodes that had been started are
+        recorded as failed with a network error, although they may still be running.
+        """
         running = self._running()
         if not all(node.is_absent for node in running):
             self._heard_at = time.monotonic()
@@ -327,8 +349,8 @@ class Watch:
     # ---- stopping all nodes ----------------------------------------------------------------------
 
     def _forward_signals(self) -> None:
-        """Passes the launcher's new signals on to the nodes. A second Ctrl-C becomes SIGKILL."""
-        if self._forwarded == len(self._received) or self._is_leaving():
+        """Stops the nodes after this process has caught a signal. A second Ctrl-C kills them."""
+        if self._forwarded == len(self._received) or self._should_detach():
             return
         if self._forwarded and self._received[-1] == signal.SIGINT:
             self._stop(signal.SIGKILL)  # a second Ctrl-C does not wait
@@ -348,7 +370,7 @@ class Watch:
                 node.killed = number == signal.SIGKILL
 
     def _kill_slow_nodes(self) -> None:
-        """Kills the nodes that still run ``limit_s`` seconds after the signal to stop."""
+        """Kills the nodes that have not exited within the time limit of a stop signal."""
         if self._kill_at is None or time.monotonic() < self._kill_at:
             return
         for node in self._running():

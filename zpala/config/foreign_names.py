@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 
 class Counterpart(NamedTuple):
-    """The setting of zpala that corresponds to a name in another library.
+    """The setting of zpala that corresponds to a hyperparameter of stable-baselines3 or CleanRL.
 
     Attributes:
         setting: Dotted name of zpala's setting. It is empty if zpala has none.
@@ -118,9 +118,9 @@ COUNTERPARTS: Mapping[str, Counterpart] = {
 
 
 def translation(name: str, settings: Collection[str]) -> str:
-    """Returns sentences that tell the user which setting replaces another library's ``name``.
+    """Returns advice on which zpala setting to use for a name from stable-baselines3 or CleanRL.
 
-    The result is empty if ``name`` is not known from other libraries.
+    The advice is for an error message. It is empty if ``name`` is not known from those libraries.
 
     Args:
         name: The name that the user gave.

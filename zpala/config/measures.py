@@ -14,9 +14,10 @@ HIGHER_IS_BETTER = (RETURN, "env/is_success", "env/success")
 
 
 class Measure(NamedTuple):
-    """The return or a metric of the environment, with the direction in which it improves.
+    """A quantity by which models are judged, and whether lower or higher values are better.
 
-    As a string, it has the form of the setting ``run.best_by``: "min env/waiting_time".
+    It is the episode return or a metric that the environment reports. As a string, it has the form
+    of the setting ``run.best_by``: "min env/waiting_time".
 
     Attributes:
         name: "return", or a metric such as "env/waiting_time".
@@ -35,7 +36,10 @@ class Measure(NamedTuple):
 
 
 class Target(NamedTuple):
-    """A goal that ends the run when the mean of ``measure`` reaches ``value``."""
+    """A stopping condition: training ends when the mean of a metric reaches ``value``.
+
+    ``measure`` names the metric or the episode return, and says whether lower or higher is better.
+    """
 
     measure: Measure
     value: float
@@ -78,13 +82,14 @@ def parse_bound(bound: object) -> tuple[str, float]:
 
 
 def parse_target(name: str, bound: float | str, best_by: Measure) -> Target:
-    """Returns the goal that ends a run when the metric ``name`` reaches ``bound``, like "<= 10".
+    """Builds the condition that stops training when the metric ``name`` reaches ``bound``.
 
-    Its direction comes from the comparison in ``bound``, else from ``best_by`` if that is the same
-    measure, else from ``HIGHER_IS_BETTER``.
+    ``bound`` is a string such as "<= 10", or a number. A number doesn't say whether lower or higher
+    is better. That is then taken from ``best_by``, the measure that chooses the best model, if it
+    is the same metric. Otherwise the metric must be in ``HIGHER_IS_BETTER``.
 
     Raises:
-        ValueError: None of the three gives the direction.
+        ValueError: It is unknown whether lower or higher is better, or ``bound`` is malformed.
     """
     comparison, value = parse_bound(bound)
     if comparison:

@@ -76,9 +76,9 @@ _KUBERNETES_VARIABLE = re.compile(r"\w*(_SERVICE_|_PORT_\d|_PORT=\w+://)")
 
 
 def command_line_source(overrides: Mapping[str, object]) -> Source:
-    """Wraps the command line's settings, given by dotted name, in a ``Source``.
+    """Returns the command line's settings together with the option that set each of them.
 
-    The ``Source`` records the option of each setting, so that error messages can name it.
+    ``overrides`` has the values by dotted name, such as "run.seed". Error messages cite the option.
     """
     flags = {
         field: f"--{option.replace('_', '-')} (or --set {field})"
@@ -93,9 +93,10 @@ def command_line_source(overrides: Mapping[str, object]) -> Source:
 
 
 def variables_source(environ: Mapping[str, str]) -> Source:
-    """Returns the settings in the environment variables ``ZPALA_<OPTION>``.
+    """Returns the settings in environment variables such as ``ZPALA_SEED``.
 
-    It logs a warning for a variable that is named after a section and field instead of an option.
+    Each variable is named after a command-line option. One that is named after a section and field
+    instead, such as ``ZPALA_RUN_SEED``, is ignored with a warning.
     """
     field_by_variable = {
         f"ZPALA_{option.upper()}": field for option, field in OPTION_FIELDS.items()
@@ -118,7 +119,7 @@ def variables_source(environ: Mapping[str, str]) -> Source:
 
 
 def parse_assignment(text: str) -> tuple[str, object]:
-    """Parses the ``section.field=value`` of ``--set`` into the dotted name and the value."""
+    """Parses an argument of ``--set``: "run.seed=3" gives ``("run.seed", 3)``."""
     name, separator, value = text.partition("=")
     if not separator or not name.strip():
         raise ConfigError(
@@ -129,10 +130,12 @@ def parse_assignment(text: str) -> tuple[str, object]:
 
 
 def parse_argument(table: str, text: str) -> tuple[str, object]:
-    """Parses the ``key=value`` of an option such as ``--env-arg`` into dotted name and value.
+    """Parses the ``key=value`` of an option such as ``--env-arg`` into a setting and its value.
+
+    For the table "environment.args", "size=8" gives ``("environment.args.size", 8)``.
 
     Args:
-        table: The setting that gets the entry, which is a key of ``TABLES``.
+        table: The dict-valued setting that gets the entry. It is a key of ``TABLES``.
         text: The value of the option.
     """
     if table == "run.target":
@@ -148,7 +151,11 @@ def parse_argument(table: str, text: str) -> tuple[str, object]:
 
 
 def _parse_target(text: str) -> tuple[str, object]:
-    """Parses the value of ``--target``, such as "return>=475", into dotted name and value."""
+    """Parses an argument of ``--target``, a condition that stops training, into a setting.
+
+    "return>=475" gives ``("run.target_return", 475)``, and "env/cost<=10" gives
+    ``("run.target.env/cost", "<=10")``. It raises ConfigError for a malformed argument.
+    """
     match = re.fullmatch(rf"\s*([^<>=\s]+)\s*({AT_LEAST}|{AT_MOST}|=)(.*)", text)
     if match is None:
         raise ConfigError(
@@ -167,8 +174,9 @@ def _parse_target(text: str) -> tuple[str, object]:
 
 
 def option_value(field: str, text: str | Sequence[str]) -> object:
-    """Parses the string that an option or variable gives for the setting ``field``.
+    """Converts the string of a command-line option or environment variable to a Python value.
 
+    ``field`` is the setting's dotted name. If that setting is a string, ``text`` stays unchanged.
     For a repeatable option, ``text`` holds all its strings, and the result is one flat list.
     """
     if not isinstance(text, str):
@@ -182,8 +190,8 @@ def option_value(field: str, text: str | Sequence[str]) -> object:
 def parse_value(text: str) -> object:
     """Parses a value in the syntax of TOML or Python: 12, .5, true, None, [1, a], {"a": 1}.
 
-    Everything else stays a string, and so do dates. A tuple becomes a list, because a run file has
-    no tuples.
+    Everything else stays a string, and so do dates. A tuple becomes a list, because TOML has no
+    tuples.
     """
     text = text.strip()
     for read in (_toml_values, _python_values):
@@ -207,7 +215,10 @@ def table_of(key: str) -> str | None:
 
 
 def _setting_value(field: str, text: str) -> object:
-    """Parses a value of ``--set``. For a setting that is a string, 5 stays the string "5"."""
+    """Converts the ``text`` of ``--set field=text`` to a Python value.
+
+    If the setting ``field`` is a string or a path, text such as "5" stays a string.
+    """
     value = parse_value(text)
     return (
         text.strip() if _is_string_setting(field) and not isinstance(value, str | None) else value
@@ -215,7 +226,7 @@ def _setting_value(field: str, text: str) -> object:
 
 
 def _is_string_setting(key: str) -> bool:
-    """Returns whether the setting is a string or a path, so that ``ZPALA_NAME=5`` means "5"."""
+    """Returns whether the setting with the dotted name ``key`` takes a string or a path."""
     field = dict(fields()).get(key)
     annotation = None if field is None else field.annotation
     return (
@@ -241,7 +252,10 @@ def _python_values(text: str) -> list[object]:
 
 
 class _BareWordsToConstants(ast.NodeTransformer):
-    """Replaces each bare word in a syntax tree with a constant or a string."""
+    """Replaces each unquoted name in a syntax tree with a literal, for ``ast.literal_eval``.
+
+    The names true, false, none, inf and nan become those values. Any other name becomes a string.
+    """
 
     CONSTANTS: Final = {
         "true": True,
@@ -252,6 +266,7 @@ class _BareWordsToConstants(ast.NodeTransformer):
     }
 
     def visit_Name(self, node: ast.Name) -> ast.Constant:
+        """Returns the value of true, false, none, inf or nan, and any other name as a string."""
         return ast.Constant(self.CONSTANTS.get(node.id, node.id))
 
 
@@ -259,7 +274,7 @@ def _tuples_to_lists(value: Any) -> Any:
     """Returns ``value`` with lists instead of tuples.
 
     Raises:
-        ValueError: It contains a type that a run file can't hold, such as a complex number.
+        ValueError: It contains a type that TOML can't hold, such as a complex number.
     """
     if isinstance(value, list | tuple):
         return [_tuples_to_lists(entry) for entry in value]

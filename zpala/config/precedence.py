@@ -45,11 +45,15 @@ TUNED = (
 def load_config(
     run_file: Path | Source | None, overrides: Mapping[str, object], environ: Mapping[str, str]
 ) -> Config:
-    """Merges all sources of settings into one validated ``Config``.
+    """Merges the settings from all their origins into one validated ``Config``.
+
+    The command line has the highest precedence, then environment variables, the TOML file, the
+    preset and the defaults.
 
     Args:
-        run_file: The path of a run file, the settings that were read from one, or None.
-        overrides: The settings of the command line, by dotted name.
+        run_file: The path of a TOML file of settings, the settings that were read from one, or
+            None.
+        overrides: The settings of the command line, by dotted name such as "run.seed".
         environ: The environment variables.
 
     Raises:
@@ -93,9 +97,10 @@ def load_config(
 
 
 def _choose_algorithm(sources: Sequence[Source]) -> tuple[str, type[Algorithm]]:
-    """Returns the name and the class of the first algorithm that ``sources`` name, or A2C's.
+    """Returns the name and the class of the algorithm that the settings select; A2C by default.
 
-    If the name has the path of a file, the path is made absolute.
+    The first of ``sources`` that sets ``algorithm.name`` wins. A file's path in the name is made
+    absolute.
     """
     from zpala.rl.registry import find_algorithm
 
@@ -113,11 +118,11 @@ def _choose_algorithm(sources: Sequence[Source]) -> tuple[str, type[Algorithm]]:
 def _without_values_for_others(
     sources: Sequence[Source], name: str, algorithm: type[Algorithm]
 ) -> list[Source]:
-    """Returns ``sources`` without the values that were tuned for another algorithm.
+    """Returns ``sources`` without the hyperparameters that were tuned for another algorithm.
 
-    A run file or preset may name another algorithm than the one that the run uses. Its values for
-    that algorithm are dropped, and a warning lists them. They are kept if ``algorithm`` is a
-    subclass of that one, or if neither the source nor one below it names an algorithm.
+    A TOML file or preset may be written for DQN while the command line selects PPO. Its values for
+    DQN are then dropped, and a warning lists them. They are kept if ``algorithm`` is a subclass of
+    the file's algorithm, or if neither the file nor a preset below it names an algorithm.
 
     Args:
         sources: The sources, with the highest precedence first.
@@ -163,7 +168,11 @@ def _without_values_for_others(
 
 
 def _tuned_keys(source: Source) -> set[str]:
-    """Returns the dotted names in a run file or preset whose values depend on its algorithm."""
+    """Returns the names of the settings in ``source`` that are specific to its algorithm.
+
+    These are the section ``[algorithm]``, the network's settings in ``TUNED``, and a preset's
+    ``environment.num_envs``.
+    """
     tuned = set(TUNED)
     if source.name.startswith("preset "):
         tuned.add("environment.num_envs")
@@ -185,7 +194,7 @@ def _is_subclass(algorithm: type[Algorithm], name: str) -> bool:
 def _put(tree: dict[str, Any], key: str, value: object) -> None:
     """Stores ``value`` in the nested dict ``tree`` under the dotted name ``key``.
 
-    A table such as ``environment.args`` is merged with the entries that are already there.
+    A dict-valued setting such as ``environment.args`` is merged with its existing entries.
     """
     section, _, field = key.partition(".")
     if not field:

@@ -23,10 +23,11 @@ _LISTS_OF_CODE = ("environment.wrappers", "run.callbacks")
 
 
 def as_settings(values: Mapping[str, object]) -> dict[str, object]:
-    """Returns ``values``, which are settings by dotted name, in a form that a run file can hold.
+    """Converts the settings that a Python program passes to values that TOML can store.
 
-    Functions, classes and callbacks are replaced with names by which a node can load them. All
-    other values are converted by ``to_builtin_types``.
+    ``values`` has them by dotted name, such as "run.seed". Functions, classes and callbacks are
+    replaced with names by which other processes can load them. All other values are converted by
+    ``to_builtin_types``.
 
     Raises:
         ConfigError: A value has no such form, or can't be pickled.
@@ -103,11 +104,11 @@ def _shipped_name(value: object) -> object:
 
 
 def _code_object(place: str, value: object) -> Any:
-    """Returns the user's function, class or callback that ``value`` is or refers to.
+    """Returns the user's function, class or callback in a setting's ``value``, or None for data.
 
-    ``place`` is the setting's dotted name. The caller replaces the result with a name by which
-    nodes can load it. The result is None if ``value`` is data, or is already such a name. An
-    environment id that only this program has registered is returned unchanged.
+    ``place`` is the setting's dotted name. The caller makes the result loadable in other processes.
+    A string counts as code only if it names something in the main script, or an environment that
+    only this program has registered. Such an environment id is returned unchanged.
     """
     if place in TABLES or table_of(place) is not None:
         return None
@@ -119,9 +120,10 @@ def _code_object(place: str, value: object) -> Any:
 
 
 def _is_registered_by_program(env_id: str) -> bool:
-    """Returns whether ``env_id`` is registered with an entry point that a node can't import.
+    """Returns whether the Gymnasium id ``env_id`` can be created only in the current program.
 
-    Such an entry point is a class or function itself, or a name in the main script.
+    That is the case if its entry point is a class or function object, or a name in the main script.
+    Other processes can't import these.
     """
     if env_id not in gymnasium.registry:
         return False

@@ -54,7 +54,7 @@ Patterns = Annotated[tuple[str, ...], BeforeValidator(_split_names)]
 
 
 def _check_metric_name(name: str) -> str:
-    """Returns the name of a target's metric, or raises ValueError unless it begins with "env/"."""
+    """Returns ``name`` if it names an environment metric ("env/..."), or raises ValueError."""
     if name == "return":
         raise ValueError("use target_return")
     if not name.startswith("env/"):
@@ -63,7 +63,10 @@ def _check_metric_name(name: str) -> str:
 
 
 def _normalize_bound(bound: object) -> float | str:
-    """Returns the bound of a target in its standard spelling, such as 0.9 or "<= 10.0"."""
+    """Returns a metric's stopping threshold in standard form: "<=10" gives "<= 10.0".
+
+    A threshold without a comparison becomes a float.
+    """
     comparison, value = parse_bound(bound)
     return f"{comparison} {value}" if comparison else value
 
@@ -217,30 +220,33 @@ class RunConfig(Section):
 
     @model_validator(mode="after")
     def _check_directions(self) -> RunConfig:
-        """Rejects a target for which it is unknown whether lower or higher values are better."""
+        """Rejects a stopping threshold if it is unknown whether lower or higher is better."""
         _ = self.targets  # It raises if a target doesn't say whether lower or higher is better.
         return self
 
     @field_validator("init_from")
     @classmethod
     def _resolve_links(cls, path: Path | None) -> Path | None:
-        """Resolves symbolic links now, because the new run changes the link runs/latest."""
+        """Resolves symbolic links in ``init_from`` now, because a new run moves runs/latest."""
         return None if path is None else user_path(path).resolve()
 
     @field_validator("target")
     @classmethod
     def _sort_targets(cls, target: dict[str, float | str | None]) -> dict[str, float | str | None]:
-        """Sorts the targets, so that all nodes have the same order, and drops those set to none."""
+        """Sorts the stopping thresholds by metric name, and drops those that are None.
+
+        Sorting gives all machines of a run the same order.
+        """
         return {name: value for name, value in sorted(target.items()) if value is not None}
 
     @property
     def measure(self) -> Measure:
-        """The measure that chooses the best model."""
+        """The parsed ``best_by``: the metric and direction by which the best model is chosen."""
         return parse_measure(self.best_by)
 
     @property
     def targets(self) -> list[Target]:
-        """The goals that end the run, such as a mean return. That of the return comes first."""
+        """The thresholds that stop training once all are reached, the episode return's first."""
         targets = [
             parse_target(name, bound, self.measure)
             for name, bound in self.target.items()
@@ -313,7 +319,7 @@ class EnvironmentConfig(Section):
     @field_validator("id")
     @classmethod
     def _make_id_absolute(cls, name: str) -> str:
-        """Makes a file's path absolute, so that the run works from any working directory."""
+        """Makes the path in an id such as "file.py:make" absolute. Other ids stay unchanged."""
         return absolute_file(name)
 
     @field_validator("wrappers")
@@ -329,12 +335,12 @@ class EnvironmentConfig(Section):
 
     @property
     def label(self) -> str:
-        """The id for messages. If the id names a file, the file's folder is left out."""
+        """The environment's id for messages, without the folder if it names a file."""
         return file_label(self.id)
 
     @property
     def worker_count(self) -> int:
-        """The number of processes that step environments. An undecided "auto" counts as 0."""
+        """The number of worker processes that step environments; 0 while it is still "auto"."""
         return 0 if self.workers == "auto" else self.workers
 
     def with_args(self, args: Mapping[str, Any]) -> EnvironmentConfig:
@@ -342,7 +348,10 @@ class EnvironmentConfig(Section):
         return self.model_copy(update={"args": {**self.args, **args}})
 
     def options(self) -> dict[str, Any]:
-        """Returns the keyword arguments for ``environment_spec`` and ``make_environments``."""
+        """Returns this section's settings as keyword arguments for creating environments.
+
+        Both ``make_environments`` and ``environment_spec`` accept them.
+        """
         return {
             "args": self.args,
             "atari": self.atari_settings(),
@@ -353,7 +362,7 @@ class EnvironmentConfig(Section):
         }
 
     def atari_settings(self) -> AtariSettings:
-        """Returns the settings that apply to Atari games, in the form that ``zpala.rl`` takes."""
+        """Returns ``AtariSettings`` with this section's sticky actions and ``life_loss``."""
         from zpala.rl.environments.atari import AtariSettings
 
         return AtariSettings(
@@ -424,7 +433,7 @@ class NetworkConfig(Section):
         return _check_network_name(name)
 
     def values(self) -> dict[str, Any]:
-        """Returns the keyword arguments for ``build_network``."""
+        """Returns this section's settings as the keyword arguments of ``build_network``."""
         values = self.model_dump(exclude={"initial_weights", "lstm_size", "freeze"})
         core = {"core": "lstm", "core_size": self.lstm_size} if self.lstm_size else {"core": "none"}
         return {**values, **core, "contrast": self.initial_weights == "contrast"}
@@ -490,7 +499,7 @@ class NodeConfig(Section):
 
 
 def _absolute_calls(calls: tuple[str, ...]) -> tuple[str, ...]:
-    """Returns ``calls``, such as ``path/to/file.py:Class(1)``, with absolute paths."""
+    """Makes the file path absolute in each string such as ``path/to/file.py:Class(1)``."""
     return tuple(
         absolute_file(name.strip()) + bracket + rest
         for name, bracket, rest in (text.partition("(") for text in calls)
@@ -543,7 +552,10 @@ class Config(Section):
     @field_validator("algorithm", mode="before")
     @classmethod
     def _settings_by_name(cls, algorithm: object) -> object:
-        """Converts a table such as ``{"name": "ppo", "epochs": 4}`` to ``PPOSettings``."""
+        """Converts a dict for ``[algorithm]`` to the settings class of the algorithm it names.
+
+        For example, ``{"name": "ppo", "epochs": 4}`` becomes ``PPOSettings``.
+        """
         if not isinstance(algorithm, Mapping):
             return algorithm
         from zpala.rl.registry import find_algorithm
@@ -553,7 +565,10 @@ class Config(Section):
     @field_validator("gossip")
     @classmethod
     def _make_topology_absolute(cls, gossip: GossipSettings) -> GossipSettings:
-        """Makes the path of a topology's file absolute, so that the run can resume anywhere."""
+        """Makes ``gossip.topology`` an absolute path if it names a file with the peers' graph.
+
+        The run can then resume from any working directory.
+        """
         if not gossip.topology.endswith((".py", ".edges")):
             return gossip
         return gossip.model_copy(update={"topology": os.path.abspath(user_path(gossip.topology))})
@@ -583,7 +598,11 @@ class Config(Section):
         )
 
     def user_code_names(self) -> list[str]:
-        """Returns the values of all settings that may name the user's functions or classes."""
+        """Returns the settings' strings that may refer to the user's code, like "mine.py:Class".
+
+        They name the environment, network, wrappers and callbacks, and any code in ``[algorithm]``.
+        Built-in names such as "CartPole-v1" are not filtered out.
+        """
         wrappers_and_callbacks = [
             text.partition("(")[0] for text in (*self.environment.wrappers, *self.run.callbacks)
         ]
@@ -595,19 +614,22 @@ class Config(Section):
         return [self.environment.id, self.network.name, *algorithm_names, *wrappers_and_callbacks]
 
     def values(self) -> dict[str, object]:
-        """Returns all settings by dotted name, with the types that they have in a run file."""
+        """Returns all settings as a flat dict of TOML values, with keys such as "run.seed".
+
+        A setting without a value is None.
+        """
         names = [name for name, _ in fields(type(self.algorithm))]
         return dict.fromkeys(names) | dict(toml_source(self.to_toml(), "").values)
 
     def to_toml(self, *, everything: bool = True) -> str:
-        """Returns a run file that loads to this configuration.
+        """Returns the text of a TOML file from which this configuration can be loaded again.
 
-        A setting that is None is written only if a source has set it, so that no preset replaces
+        A setting that is None is written only if it was set explicitly, so that no preset replaces
         it.
 
         Args:
-            everything: Whether to include the settings that no source has set. The algorithm's
-                settings and those in ``_ALWAYS_WRITTEN`` are always included.
+            everything: Whether to include the settings that were left at their defaults. The
+                algorithm's settings and those in ``_ALWAYS_WRITTEN`` are always included.
         """
         tables: dict[str, object] = {} if self.preset is None else {"preset": self.preset}
         for name in SECTIONS:

@@ -8,7 +8,9 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """The settings from one source, and the place where each was set, for error messages.
+    """The settings from one origin: the command line, environment variables, a file or a preset.
+
+    It records where each value was set, so that error messages can cite the line or option.
 
     Attributes:
         name: Name of the file or preset. It is empty for the command line and the variables.

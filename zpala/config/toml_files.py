@@ -23,7 +23,10 @@ _ASSIGNMENT = re.compile(rf"\s*({_KEY}(?:\s*\.\s*{_KEY})*)\s*=")
 
 
 def file_source(path: Path) -> Source:
-    """Reads the run file ``path``, or raises ConfigError."""
+    """Reads the settings in the TOML file ``path``, with their line numbers.
+
+    It raises ConfigError if the file can't be read or parsed.
+    """
     try:
         return _read_toml(decode_text(path.read_bytes()), str(path))
     except OSError as error:
@@ -35,9 +38,10 @@ def file_source(path: Path) -> Source:
 
 
 def preset_source(name: object, asked_by: Source) -> Source:
-    """Reads the preset ``name``, a built-in file of tuned settings.
+    """Returns the settings of the preset ``name``, a built-in TOML file of tuned settings.
 
-    ``asked_by`` is the source that names the preset. The ConfigError for an unknown name cites it.
+    ``asked_by`` is the file or command line that selected the preset. The ConfigError for an
+    unknown name cites it.
     """
     names = preset_names()
     if name not in names:
@@ -60,9 +64,10 @@ def preset_names() -> list[str]:
 
 
 def toml_source(text: str, name: str) -> Source:
-    """Parses a TOML document into a ``Source`` called ``name``, with keys such as ``run.seed``.
+    """Parses TOML ``text`` into settings with keys such as "run.seed", and their line numbers.
 
-    Only the top-level tables are flattened. Deeper tables stay dicts.
+    ``name`` labels the document in error messages. Only the top-level tables are flattened. Deeper
+    tables stay dicts.
 
     Raises:
         tomllib.TOMLDecodeError: ``text`` is not valid TOML.
@@ -91,7 +96,9 @@ def key_lines(text: str) -> dict[str, int]:
 
 
 def toml_document(tables: Mapping[str, object], *, multiline_strings: bool = False) -> str:
-    """Returns ``tables`` as a TOML document, from which ``toml_source`` reads the same values.
+    """Formats the nested dict ``tables`` as TOML text. None becomes ``{ none = true }``.
+
+    With ``multiline_strings``, a string that has line breaks is written on several lines.
 
     Raises:
         ValueError: TOML can't represent a key or a value.
@@ -100,7 +107,10 @@ def toml_document(tables: Mapping[str, object], *, multiline_strings: bool = Fal
 
 
 def toml_tables(text: str) -> Any:
-    """Parses a document that ``toml_document`` wrote, or raises ``tomllib.TOMLDecodeError``."""
+    """Parses TOML ``text`` into a nested dict, in which ``{ none = true }`` becomes None.
+
+    It is the inverse of ``toml_document``, and raises ``tomllib.TOMLDecodeError`` for invalid text.
+    """
     return restore_none(tomllib.loads(text))
 
 
@@ -167,7 +177,7 @@ def _utf8_string(text: object) -> str:
     """Returns ``text`` unchanged, after checking that it is a string that UTF-8 can encode.
 
     Raises:
-        ValueError: It is not. tomli-w would turn it into an unreadable file.
+        ValueError: ``text`` is not such a string, so tomli-w would write an unreadable file.
     """
     if not isinstance(text, str):
         raise ValueError(f"the keys of a table must be strings, not {text!r}")

@@ -37,7 +37,7 @@ _LIMIT_ERRORS = {
 
 
 def check_keys(source: Source) -> None:
-    """Raises ConfigError for an unknown name in ``source``, and suggests the closest names.
+    """Raises ConfigError if ``source`` has an unknown setting, and suggests the closest names.
 
     The fields of ``[algorithm]`` are left to ``check_algorithm_keys``.
     """
@@ -95,9 +95,10 @@ def check_algorithm_keys(source: Source, name: str, algorithm: type[Algorithm]) 
 
 
 def hint_for_option(name: str) -> str:
-    """Returns sentences about the setting that the user may mean by the unknown option ``name``.
+    """Returns advice such as "Set algorithm.gamma." for the unknown command-line option ``name``.
 
-    ``name`` may be a field of zpala or a name from another library. Otherwise the result is empty.
+    There is advice if ``name`` is a setting of zpala, stable-baselines3 or CleanRL. Otherwise the
+    result is empty.
     """
     settings = _shipped_settings()
     same_name = " or ".join(_settings_named(name, settings))
@@ -110,9 +111,10 @@ def hint_for_option(name: str) -> str:
 
 
 def _hint_for_algorithm(field: str, settings: type[AlgorithmSettings]) -> str:
-    """Returns sentences about the setting that the user may mean by the unknown ``field``.
+    """Returns advice for the error about a ``field`` that the algorithm's ``settings`` lack.
 
-    A similar name is suggested only if it is close enough to be a typing error.
+    It names zpala's equivalent of another library's setting, the algorithms that have the field, or
+    the setting that was probably mistyped. Otherwise it lists all the algorithm's settings.
     """
     from zpala.rl.registry import ALGORITHMS
 
@@ -143,7 +145,10 @@ def _shipped_settings() -> set[str]:
 
 
 def check_values(source: Source) -> None:
-    """Raises ConfigError for a value that TOML can't represent, since config.toml stores all."""
+    """Raises ConfigError if a setting in ``source`` has a value that TOML can't represent.
+
+    Every run saves its settings in config.toml, so all values must fit.
+    """
     for key, value in source.values.items():
         try:
             toml_value(value)
@@ -156,11 +161,11 @@ def check_values(source: Source) -> None:
 def explain_invalid_value(
     error: ValidationError, origin: Mapping[str, Source], algorithm: type[AlgorithmSettings]
 ) -> str:
-    """Returns a message about the first invalid value: its place, and what would be allowed.
+    """Turns pydantic's first error into a message: where the value was set, and what is allowed.
 
     Args:
         error: The error that pydantic raised.
-        origin: The source that has set each dotted name.
+        origin: The file, preset or command line that has set each setting, by dotted name.
         algorithm: The class of the section ``[algorithm]``.
     """
     details = error.errors(include_url=False)[0]
@@ -196,7 +201,7 @@ def _explain_conflict(
         message: The check's error message, which mentions the settings.
         section: The section that the check belongs to. It is empty for a check across sections.
         settings: The dotted names of all settings.
-        origin: The source that has set each dotted name.
+        origin: The file, preset or command line that has set each setting, by dotted name.
     """
     prefix = f"{section}." if section else ""
     places = [
@@ -217,7 +222,10 @@ def _common_settings() -> frozenset[str]:
 
 
 def _describe_allowed(field: Any, details: Any) -> str:
-    """Returns which values the pydantic ``field`` allows, given the ``details`` of its error."""
+    """Returns a phrase such as "expected a number" for the error about an invalid setting.
+
+    ``field`` is the setting's pydantic field, and ``details`` is one entry of ``error.errors()``.
+    """
     if details["type"] == "value_error":  # The field's own validator has raised it.
         return str(details["ctx"]["error"])
     choices = () if get_origin(field.annotation) in (dict, tuple) else get_args(field.annotation)

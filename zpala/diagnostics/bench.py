@@ -47,11 +47,12 @@ Row = Mapping[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class NodeSpeed:
-    """The speed of one node during the measured interval.
+    """The speed of one node, as ``zpala bench`` has measured it.
 
     Attributes:
-        sps: Number of env_steps per second.
-        stages_ms: Wall time of each stage of an update, in milliseconds. "other" is the remainder.
+        sps: Number of environment steps per second.
+        stages_ms: Milliseconds per update spent in "environment", "inference", "learning" and
+            "other".
         cores: Mean number of busy cores.
         rss_mb: Resident memory at the end, in MB.
     """
@@ -63,7 +64,7 @@ class NodeSpeed:
 
 
 def bench(config: Config, *, as_json: bool = False) -> str:
-    """Measures one node without peers, and returns the report as text or JSON.
+    """Trains one node briefly, and reports its speed and its bottleneck as text or JSON.
 
     Raises:
         Error: The node failed or hung. After a failure, the message has its last output.
@@ -142,10 +143,10 @@ def measure(config: Config) -> NodeSpeed:
 
 
 def _wait_for_rows(node: ChildProcess, metrics: Path, errors: Path) -> Sequence[Row]:
-    """Waits until the file ``metrics`` covers the measured interval, and returns those rows.
+    """Waits until ``node`` has trained long enough for the benchmark, and returns its metric rows.
 
-    Raises Error if the node hangs or ends. If it ends, the message quotes the file ``errors``,
-    which has its stderr.
+    ``metrics`` is its metrics.jsonl; the rows of the warm-up are left out. If the node hangs or
+    exits, this raises Error. After an exit, the message quotes its stderr from the file ``errors``.
     """
     deadline = time.monotonic() + LIMIT_S
     with progress("measuring a node") as advance:
@@ -174,7 +175,10 @@ def _wait_for_rows(node: ChildProcess, metrics: Path, errors: Path) -> Sequence[
 
 
 def endless(config: Config) -> Config:
-    """Returns ``config`` for a measurement: no end, frequent metrics, and default addresses."""
+    """Returns a copy of ``config`` for benchmarking one node on this machine.
+
+    The copy has no step limit, target or W&B, logs metrics often, and resets the network settings.
+    """
     run: dict[str, object] = {
         "directory": None,
         "total_env_steps": ENDLESS,
@@ -195,10 +199,10 @@ def endless(config: Config) -> Config:
 
 
 def measured_rows(rows: Sequence[Row], seconds: float, warmup_s: float) -> Sequence[Row]:
-    """Returns the rows of metrics that make up the measurement, or none while it is incomplete.
+    """Selects the metric rows of a benchmark: ``seconds`` of training after ``warmup_s`` seconds.
 
-    They begin with the first row after ``warmup_s``, and end with the first row that is ``seconds``
-    later and has more env_steps.
+    The interval is extended until env_steps has grown. The result is [] if ``rows`` don't cover it
+    yet.
     """
     after_warmup = [row for row in rows if row["time_s"] >= warmup_s]
     for index, row in enumerate(after_warmup):
@@ -242,7 +246,7 @@ def machine() -> dict[str, Any]:
 
 
 def machine_text(facts: Mapping[str, Any]) -> str:
-    """Formats CPU, cores and versions in one line, with a warning below if the load was high."""
+    """Formats the result of ``machine()`` as one line, plus a warning if the machine was busy."""
     versions = ", ".join(f"{name} {facts['versions'][name]}" for name in ("zpala", "torch"))
     commit = str(facts["commit"] or "unknown")[:9]
     text = f"{facts['cpu']}, {facts['cores']} cores; {versions}, commit {commit}"

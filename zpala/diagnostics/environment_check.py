@@ -75,7 +75,7 @@ _HARMLESS = re.compile(
 
 
 class Stage(StrEnum):
-    """The stages of ``zpala env check``. Each value is the text that reports a crash or hang."""
+    """The stages of ``zpala env check``. A value tells the user where a crash or hang occurred."""
 
     CREATING = "when it was imported or created"
     STEPPING = "when it was stepped"
@@ -86,12 +86,12 @@ class Stage(StrEnum):
 
 @dataclass(frozen=True)
 class Alive:
-    """The checking process's heartbeat to its parent: the environment has returned from a call."""
+    """A heartbeat from the child process of ``zpala env check``: the environment doesn't hang."""
 
 
 @dataclass(frozen=True)
 class Reached:
-    """The checking process's message to its parent: it is at ``stage``, with these findings."""
+    """A progress message from the child process of ``zpala env check``: its stage and results."""
 
     stage: Stage
     findings: Examination
@@ -99,18 +99,18 @@ class Reached:
 
 @dataclass(frozen=True)
 class Rejected:
-    """The checking process's message to its parent that there is no such environment."""
+    """A message from the child process of ``zpala env check``: there is no such environment."""
 
     error: ConfigError
 
 
 def _alive() -> None:
-    """Sends a heartbeat to the parent process, once the checking child has replaced this stub."""
+    """Does nothing. In the check's child process, it is replaced by a heartbeat to the parent."""
 
 
 @dataclass(slots=True)
 class RandomPlay:
-    """The results of random steps in several environments.
+    """The statistics from stepping several copies of an environment with random actions.
 
     Attributes:
         is_vector: Whether one vector environment has made the steps of all environments.
@@ -120,8 +120,8 @@ class RandomPlay:
         largest: The largest absolute value in each part of the observations, except uint8 parts.
         used_global_random: Whether the environments used Python's or NumPy's global generator.
         seconds: Duration of all steps.
-        step_s: Median duration of one environment's step. On a busy machine, the mean would be
-            much higher.
+        step_s: Median duration of one environment's step. On a busy machine, the mean would be much
+            higher.
     """
 
     is_vector: bool
@@ -139,13 +139,16 @@ def examine(
     steps: int = STEPS,
     reached: Callable[[Stage, Examination], None] = lambda stage, findings: None,
 ) -> Examination:
-    """Checks the environment that ``config`` names, in this process, and returns the findings.
+    """Steps an environment with random actions in this process, and reports its problems.
+
+    It also tests whether the steps are repeatable, and runs Gymnasium's checker. Exceptions of the
+    environment become errors in the report.
 
     Args:
         config: The settings of the environment.
         steps: Number of random steps, of all environments together.
-        reached: A function that gets the findings so far before each stage, because the stage may
-            crash or hang.
+        reached: A callback that gets the report so far before each stage of the check, because the
+            stage may crash or hang.
 
     Raises:
         ConfigError: The environment's name is unknown.
@@ -199,10 +202,11 @@ def examine(
 def _play(
     config: EnvironmentConfig, spec: EnvironmentSpec, num_envs: int, steps: int
 ) -> RandomPlay:
-    """Makes ``steps`` random steps in each environment, or fewer if ``LIMIT_S`` passes.
+    """Steps ``num_envs`` new environments ``steps`` times with random actions; returns statistics.
 
-    Environment i gets the same seed and actions for any ``num_envs``. The steps run in a new
-    thread, as in a node, to detect libraries that work only in the main thread.
+    It stops early after ``LIMIT_S`` seconds. Environment i gets the same seed and actions for any
+    ``num_envs``. The steps run in a new thread, as in training, to detect libraries that work only
+    in the main thread.
 
     Raises:
         TimeoutError: An environment hangs.
@@ -307,7 +311,7 @@ def _global_random_state() -> tuple[object, ...]:
 
 
 def _has_time_limit(config: EnvironmentConfig) -> bool:
-    """Returns whether the settings or the registry limit the length of an episode."""
+    """Returns whether the settings or Gymnasium's registry set ``max_episode_steps``."""
     named = resolve(config.id)
     registered = gymnasium.registry[named].max_episode_steps if isinstance(named, str) else None
     return config.max_episode_steps is not None or registered is not None
@@ -316,9 +320,9 @@ def _has_time_limit(config: EnvironmentConfig) -> bool:
 def _summarise(
     config: EnvironmentConfig, spec: EnvironmentSpec, played: RandomPlay, findings: Examination
 ) -> None:
-    """Adds the statistics of the random steps ``played`` to ``findings``, with warnings.
+    """Writes reward, episode and speed statistics from the random steps into ``findings``.
 
-    It warns of episodes that don't end, large observations, large images and slow steps.
+    It adds warnings for episodes that don't end, large observations, large images and slow steps.
     """
     findings.steps = len(played.rewards)
     findings.episodes = len(played.episodes)
@@ -367,13 +371,11 @@ def _summarise(
 def _check_repeatability(
     config: EnvironmentConfig, spec: EnvironmentSpec, played: RandomPlay, findings: Examination
 ) -> None:
-    """Repeats the steps of environment 0, and adds a finding if their results differ.
+    """Replays environment 0 with the same seed and actions, and reports any difference.
 
-    ``played`` has the results of the first random steps. The finding is an error if environments
-    influence each other, and otherwise a warning that the environment is not deterministic.
-
-    The seed and the actions are the same. The environment now runs alone, unless it is part of a
-    vector environment, whose members share their random numbers.
+    ``played`` has the results of the first pass. The environment now runs alone, unless it is part
+    of a vector environment, whose members share their random numbers. ``findings`` gets an error if
+    environments influence each other, and otherwise a warning that it is not deterministic.
     """
 
     def checksums_of_first(config: EnvironmentConfig, num_envs: int) -> list[int]:
@@ -432,6 +434,7 @@ class IsolatedRandomState(gymnasium.Wrapper[Any, Any, Any, Any]):
         self._stored_state = random.Random(0).getstate(), np.random.RandomState(0).get_state()
 
     def reset(self, **options: Any) -> Any:
+        """Resets the environment while its own random state is in the global generators."""
         self._swap_random_state()
         try:
             return self.env.reset(**options)
@@ -439,6 +442,7 @@ class IsolatedRandomState(gymnasium.Wrapper[Any, Any, Any, Any]):
             self._swap_random_state()
 
     def step(self, action: Any) -> Any:
+        """Steps the environment while its own random state is in the global generators."""
         self._swap_random_state()
         try:
             return self.env.step(action)
@@ -478,9 +482,10 @@ def _find_wrappers(config: EnvironmentConfig) -> list[str]:
 
 
 def _find_workers(config: EnvironmentConfig, steps: int) -> list[str]:
-    """Tries ``steps`` steps with one process per environment. Returns the options if that works.
+    """Tests whether a failing environment works with one process per copy, for ``steps`` steps.
 
-    They help if a process can hold only one such environment, or needs it in the main thread.
+    If so, it returns the command-line options for that as one string in a list, and otherwise [].
+    This helps if a process can hold only one such environment, or needs it in the main thread.
     """
     num_envs = config.num_envs
     if num_envs > 1 and config.worker_count < num_envs:
@@ -495,7 +500,11 @@ def _find_workers(config: EnvironmentConfig, steps: int) -> list[str]:
 
 
 def _single_environment_warnings(config: EnvironmentConfig, instance: Instance) -> list[str]:
-    """Creates one environment, and returns warnings from Gymnasium's checker and about masks."""
+    """Runs Gymnasium's ``check_env`` on one new environment, and returns the relevant warnings.
+
+    It also warns of action masks with continuous actions. Vector and multi-agent environments are
+    not checked. ``instance`` gives the environment its index and its folder.
+    """
     env = plain_environment(
         config.id, config.args, config.max_episode_steps, config.wrappers, instance
     )
@@ -537,11 +546,10 @@ def _plain_text(value: object) -> str:
 
 
 def examine_in_child(config: EnvironmentConfig, steps: int) -> Examination:
-    """Checks an environment with ``steps`` random steps in a child process, and returns findings.
+    """Steps an environment ``steps`` times at random in a child process, and reports its problems.
 
-    A crash or hang becomes a finding. The environment's last output is printed on stderr.
-
-    With ``workers = "auto"``, the environments get the workers that a run would give them.
+    A crash or hang becomes an entry in the report, and the environment's last output is printed on
+    stderr. With ``workers = "auto"``, it uses as many worker processes as training would.
 
     Raises:
         ConfigError: The environment's name is unknown.
@@ -582,9 +590,10 @@ def examine_in_child(config: EnvironmentConfig, steps: int) -> Examination:
 def _messages(
     child: ChildProcess, limit_s: float, output: deque[str]
 ) -> Iterator[Reached | Rejected]:
-    """Yields the child's messages until it ends or is silent for ``limit_s`` seconds.
+    """Yields the progress messages of the child process that checks an environment.
 
-    Meanwhile, the lines of the child's stderr are appended to ``output``.
+    It stops when the child exits, is silent for ``limit_s`` seconds, or has searched too long for
+    the fix of an error. Meanwhile, the lines of the child's stderr are appended to ``output``.
     """
     assert child.stderr is not None  # noqa: S101  # It is a pipe.
     sources: list[Any] = [child.connection, child.stderr]
@@ -617,7 +626,10 @@ def _messages(
 
 
 def _describe_failure(status: int | None, timeout_s: float) -> str:
-    """Explains why the child didn't finish. ``status`` is its exit status, or None if it hangs."""
+    """Returns a phrase that tells the user why the process that checks an environment has failed.
+
+    ``status`` is its exit status, or None if it has hung for ``timeout_s`` seconds.
+    """
     if status is None:
         return (
             f"it has not returned from a call for {timeout_s:g} s. If it is just slow, increase "
@@ -631,9 +643,10 @@ def _describe_failure(status: int | None, timeout_s: float) -> str:
 
 
 def _examine_for_parent(parent: Connection, config: EnvironmentConfig, steps: int) -> None:
-    """Checks the environment in this child process, sends ``parent`` the findings, and exits.
+    """Runs in the child process: checks the environment, sends ``parent`` the report, and exits.
 
-    The findings so far are sent before each stage. ``steps`` is the number of random steps.
+    It also sends heartbeats, and the report so far before each stage. ``steps`` is the number of
+    random steps.
     """
     global _alive
 

@@ -24,7 +24,7 @@ CUSTOM = (
 
 @dataclass(frozen=True, slots=True)
 class Game:
-    """An Atari game, with its ROM's name as ``id`` and its Gymnasium ids, the newest first."""
+    """An Atari game. ``id`` is its ROM's name; ``names`` are its Gymnasium ids, newest first."""
 
     id: str
     names: tuple[str, ...]
@@ -42,7 +42,11 @@ class Registered:
 
 @dataclass(frozen=True, slots=True)
 class Listing:
-    """The installed environments, and the number of ids whose packages are missing."""
+    """The result of ``zpala env list``: the installed Atari games and Gymnasium environments.
+
+    ``not_installed`` counts the registered ids that can't be created, usually for lack of a
+    package. It is 0 if the list was filtered by a word.
+    """
 
     atari: tuple[Game, ...]
     gymnasium: tuple[Registered, ...]
@@ -90,7 +94,9 @@ class Listing:
 
 
 def listing(word: str = "") -> Listing:
-    """Returns the environments that have ``word`` in one of their names, ignoring case.
+    """Lists the installed environments with ``word`` in their names, ignoring case.
+
+    It creates each matching Gymnasium environment once, to read its observation and action spaces.
 
     Raises:
         ConfigError: No name contains ``word``, or none of those environments can be created.
@@ -137,7 +143,10 @@ def _games() -> Sequence[Game]:
 
 
 def _inspect(name: str) -> Registered | None:
-    """Creates the environment ``name`` and describes it. Returns None if it can't be created."""
+    """Creates the Gymnasium environment ``name``, and returns its spaces and any problem with them.
+
+    The result is None if it can't be created.
+    """
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # Gymnasium warns about old versions of environments.
         try:

@@ -8,11 +8,11 @@ from dataclasses import asdict, dataclass, field
 
 @dataclass(slots=True)
 class Examination:
-    """What the check has found out about one environment. A field is None while it is unknown.
+    """The report of ``zpala env check`` on one environment. A field is None while it is unknown.
 
     Attributes:
         agents: Number of agents in each environment.
-        workers: The number of workers that "auto" has chosen, with the reason.
+        workers: The number of worker processes that ``workers = "auto"`` chose, with the reason.
         steps: Number of random steps that the check has made.
         errors: Problems that would stop a run or make it learn from wrong data.
         warnings: Problems with which a run can still train.

@@ -25,7 +25,10 @@ MEMORY_MIN_BYTES = 2_000_000_000
 
 
 class Finding(NamedTuple):
-    """One fact about this machine. ``advice`` is empty if the fact is not a problem."""
+    """One row of the report on this machine, such as its free memory.
+
+    ``advice`` tells the user what to do, and is empty if ``value`` is not a problem.
+    """
 
     subject: str
     value: str
@@ -33,10 +36,10 @@ class Finding(NamedTuple):
 
 
 def examine(root: Path = Path("/")) -> list[Finding]:
-    """Returns versions, cores, memory, GPUs and limits of this machine, with advice on problems.
+    """Reports this machine's versions, cores, memory, GPUs, free disk and limit of open files.
 
     Args:
-        root: The root of the file system from which limits are read. Tests pass another folder.
+        root: The folder under which /proc and /sys are read. Tests pass another one.
     """
     cores = available_cores(root)
     quota = cpu_quota(root)

@@ -58,13 +58,12 @@ class Cluster:
 
 @dataclass(frozen=True, slots=True)
 class Goal:
-    """The conditions that end a run: it has used its budget, or it has reached all its targets.
+    """The conditions that end a run: a total of environment steps, or thresholds for metrics.
 
     Attributes:
-        budget: The number of env_steps of the whole cluster.
-        targets: One threshold per metric, in the order of ``Published.metrics``. A target is
-            reached when the metric's mean over the cluster's last 100 episodes is at least that
-            high.
+        budget: The number of environment steps that all nodes together may make.
+        targets: One threshold per metric, in the order of ``Published.metrics``. The run ends when
+            every metric's mean over the cluster's last 100 episodes is at least its threshold.
     """
 
     budget: int
@@ -98,8 +97,8 @@ class ModelMemory:
 
     Attributes:
         schema: The layout of the parameters.
-        buffers: At least ``BUFFERS_MIN`` arrays f32[numel] for snapshots and deltas. ``Payload``,
-            ``SnapshotLent`` and ``DeltaQueued`` refer to them by their index.
+        buffers: At least ``BUFFERS_MIN`` arrays f32[numel] for copies of the parameters and for the
+            results of averaging. Events refer to them by their index.
         state_parts: The arrays for the state that a new node copies: "parameters" first, then the
             optimiser's vectors. Every node has the same names in the same order.
 

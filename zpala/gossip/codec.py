@@ -37,7 +37,7 @@ _ADAPTERS: dict[type, TypeAdapter[Any]] = {cls: TypeAdapter(cls) for cls in _PRE
 
 
 class ProtocolError(Exception):
-    """A frame is not a valid message. The receiver counts it and answers REJECT.
+    """Received bytes are not a valid message of the gossip protocol.
 
     Attributes:
         code: The check that failed: "limit", "magic", "version", "type", "msgpack" or "field".
@@ -51,7 +51,7 @@ class ProtocolError(Exception):
 
 
 def encode(message: m.Message) -> bytes:
-    """Returns the header frame of a message, which has at most 16 KiB.
+    """Serialises a message to at most 16 KiB. Any tensor is sent in a separate frame.
 
     Raises:
         ValueError: A field is out of bounds, or the frame is too long.
@@ -67,19 +67,19 @@ def encode(message: m.Message) -> bytes:
 
 
 def decode_up(frame: bytes | memoryview) -> m.UpMessage:
-    """Returns the message in a frame that a peer's DEALER has sent to this node's ROUTER.
+    """Parses and validates the bytes of a request or heartbeat that this node has received.
 
     Raises:
-        ProtocolError: The frame is not a valid "up" message.
+        ProtocolError: The frame is not a valid request or heartbeat.
     """
     return cast(m.UpMessage, _decode(frame, UP_MAX, _UP_TYPES))
 
 
 def decode_down(frame: bytes | memoryview) -> m.DownMessage:
-    """Returns the message in a header that a peer's ROUTER has sent to this node's DEALER.
+    """Parses and validates the bytes of a peer's reply, without the tensor that may follow.
 
     Raises:
-        ProtocolError: The frame is not a valid "down" message.
+        ProtocolError: The frame is not a valid reply.
     """
     return cast(m.DownMessage, _decode(frame, DOWN_HEADER_MAX, _DOWN_TYPES))
 
@@ -133,9 +133,9 @@ def clip(sentence: str, max_bytes: int = TEXT_MAX_BYTES) -> str:
 
 
 def shortened(value: str) -> str:
-    """Returns ``value`` in a form that fits into a text field of a message.
+    """Returns ``value``, cut to ``TEXT_MAX_BYTES`` if it is too long for a message's field.
 
-    The end of a long value is replaced by a SHA-256 digest, so different values stay different.
+    A cut value ends with a SHA-256 digest of the whole, so different values stay different.
     """
     encoded = value.encode()
     if len(encoded) <= TEXT_MAX_BYTES:

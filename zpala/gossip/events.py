@@ -37,19 +37,19 @@ from zpala.gossip.messages import (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Start:
-    """Tells the learner that the run has started: it publishes its parameters, then learns."""
+    """Tells the learner to hand over a first copy of its parameters, and to start training."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AdoptState:
-    """Tells the learner to install another node's parameters and optimiser state.
+    """Tells the learner to load a peer's parameters and optimiser state, which have arrived.
 
-    They are now in the arrays ``ModelMemory.state_parts``.
+    They are in ``ModelMemory.state_parts``, and ``version`` is the number of updates in them. The
+    learner calls ``Protocol.on_adopted`` afterwards.
 
-    The learner also takes the state's version, and then calls ``Protocol.on_adopted``. A learner
-    that is already learning does this between two updates. It drops the deltas that it has not
-    applied, because they belong to the parameters that it gives up. It keeps its own version if
-    that is higher, and publishes. A learner that has finished does nothing.
+    A learner that is already training loads them between two updates. It drops pending results of
+    averaging, keeps its own version if that is higher, and hands over a new copy of its parameters.
+    A learner that has finished does nothing.
     """
 
     version: int
@@ -58,21 +58,23 @@ class AdoptState:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SnapshotLent:
-    """Lends a pool buffer (f32[numel]) to the learner, for the next copy of its parameters."""
+    """Tells the learner the index of the array into which it should next copy its parameters."""
 
     buffer: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeltaQueued:
-    """Tells the learner to add the result of an exchange to its parameters, between two updates.
+    """Tells the learner to add a vector (the delta) to its parameters, between two updates.
+
+    The delta moves the parameters to their average with a peer's.
 
     Attributes:
         sequence: The number of the delta (1, 2, ...). The learner adds deltas in this order.
         buffer: The index of the pool buffer (f32[numel]) that holds the delta.
         rank: The rank of the peer in the exchange.
         peer_version: The number of updates in the peer's parameters.
-        distance: The relative distance between the snapshots of the two nodes.
+        distance: The relative distance between the parameters of the two nodes.
     """
 
     sequence: int
@@ -90,11 +92,12 @@ class View:
     changes.
 
     Attributes:
-        eligible: The ranks that the learner may wait for at its staleness limit.
-        rounds: The rank and the round of every healthy neighbour that learns in rounds.
+        eligible: The ranks that the learner may wait for after too many updates without averaging.
+        rounds: The rank and progress of every healthy neighbour that makes its updates at the same
+            time as its neighbours.
         live: The number of other live nodes in this run.
         joining: The number of live neighbours that don't learn yet.
-        preferring_whole: The number of live neighbours that vote against dividing the batch.
+        preferring_whole: The number of live neighbours that vote for a whole batch on every node.
         first: Whether this node has the lowest rank of the live nodes that learn. That node
             evaluates the model.
         neighbours_live: The number of live nodes that are neighbours in the topology.
@@ -102,21 +105,21 @@ class View:
         other_env_steps: The env_steps of all other processes. The learner adds its own exact count.
         cluster_rate: The env_steps per second of all live nodes together.
         phase: The phase of this node, a value of ``membership.Phase``.
-        exchanges: The number of exchanges that have given this node a delta.
-        unconfirmed: The number of exchanges whose delta only the peer may have added.
-        rejected: The number of snapshots of peers that this node has rejected.
-        distance: The relative distance between the two snapshots of the last exchange.
-        exchange_p50_s: The median duration of the last 64 exchanges, up to queueing the delta.
+        exchanges: The number of times that this node has averaged with a peer (exchanges).
+        unconfirmed: The number of aborted exchanges in which the peer alone may have averaged.
+        rejected: The number of times that this node has rejected a peer's parameters.
+        distance: The relative distance between the two nodes' parameters in the last exchange.
+        exchange_p50_s: The median duration of the last 64 successful exchanges.
         exchange_min_s: The shortest of these durations. It depends on the network, and not on the
             machine's load.
         unknown: Whether a peer's hosts.txt doesn't list this node yet, so that this node waits.
         return_mean: The mean return of about the last 100 episodes of all live nodes.
         return_count: The number of episodes in that mean.
         crashed_share: The share of these episodes that a crash of the simulator has ended.
-        return_share: The number of episodes whose means the learner should report.
-        decides: Whether this node's callbacks decide for the cluster. They do if it has the lowest
-            rank of all live nodes, including those that are about to join.
-        decision: The newest decision of the callbacks that this node knows.
+        return_share: The number of its last episodes that the learner should report means over.
+        decides: Whether this node's callbacks set the environment arguments for all nodes. They do
+            if it has the lowest rank of all live nodes, including those about to join.
+        decision: The newest environment arguments that a callback has set.
         finish_reason: An empty string during the run. Otherwise the learner must stop learning,
             publish, and call ``Protocol.on_finished``.
     """
@@ -150,16 +153,16 @@ class View:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunRecord:
-    """The state of the run that checkpoints store, so that a resumed run continues its budget.
+    """The run's id and step counts, which checkpoints store so that a resumed run keeps counting.
 
     The learner gets a record with every heartbeat.
 
     Attributes:
         run_id: The id of the run.
         rank: The rank of this node.
-        incarnation: The restart number of this process; see ``arguments.Identity``.
+        incarnation: The restart number of this process, which grows with every restart.
         counts: The (rank, incarnation, env_steps) of every process of the run.
-        decision: The newest decision of the callbacks.
+        decision: The newest environment arguments that a callback has set.
     """
 
     run_id: bytes
@@ -173,9 +176,8 @@ class RunRecord:
 class CaptureState:
     """Tells the learner to copy its parameters and optimiser state, for nodes that join.
 
-    The target is the arrays ``ModelMemory.state_parts``. ``state_id`` identifies this request.
-
-    The learner does so between two updates, and answers with ``StateCaptured``.
+    The learner writes them to ``ModelMemory.state_parts`` between two updates, and answers with a
+    ``StateCaptured`` that has the same ``state_id``.
     """
 
     state_id: int
@@ -183,11 +185,10 @@ class CaptureState:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Drained:
-    """Tells the learner that the run is over for this node, which has sent LEAVE to all peers.
+    """Tells the learner that this node has left the run, so that no more averaging follows.
 
-    After a finished run, all deltas have been applied, unless the final averaging timed out.
-
-    A delta is the change to the parameters that results from averaging with a peer.
+    With the ``reason`` "drained", the final averaging has converged, and the learner has applied
+    all its results. "timeout" means that it took too long, and "leave" that this node was stopped.
     """
 
     reason: str
@@ -206,20 +207,20 @@ class Fatal:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Published:
-    """The learner's report that comes with a new snapshot of its parameters.
+    """The learner's progress, which it hands over with each new copy (snapshot) of its parameters.
 
     Attributes:
-        version: The number of updates in the parameters.
-        updates: The number of updates that the learner has made.
-        applied_through: The sequence number of the last delta that the snapshot contains.
+        version: The number of updates in the parameters, including those before a resume or join.
+        updates: The number of updates that this process has made itself.
+        applied_through: The sequence number of the last result of averaging that the copy contains.
         env_steps: The env_steps of this process since it started.
         return_mean: The mean return of this node's share of the cluster's last 100 episodes.
         return_count: The number of episodes in that mean.
         metrics: The means of the targets' metrics over the same episodes, in the targets' order.
         crashes: The number of these episodes that a crash of the simulator has ended.
-        prefers_whole: Whether this node votes against dividing the batch among the nodes.
-        waiting: Whether the learner waits at its staleness limit, and so has made no update since
-            its last snapshot.
+        prefers_whole: Whether this node votes that every node collects a whole batch, not a share.
+        waiting: Whether the learner is blocked until it has averaged with a peer, and so has made
+            no update since its last snapshot.
     """
 
     version: int
@@ -264,11 +265,11 @@ ToLearnerEvent = (
 
 @dataclass(frozen=True, slots=True)
 class Payload:
-    """Names the array that is sent as a message's last frame; see ``Protocol.payload_array``.
+    """A reference to the parameter or optimiser vector that is sent with a message.
 
-    A buffer stays unchanged until the proxy has called ``Protocol.on_sent`` with this payload. The
-    proxy must do so once per ``SendDown``, even if sending failed. A state part stays unchanged
-    until the actions of the event have been carried out.
+    ``Protocol.payload_array`` returns the array. A "buffer" stays unchanged until the network
+    thread calls ``Protocol.on_sent``, which it must do even if sending failed. A "state" array
+    stays unchanged only until the current list of actions has been carried out.
     """
 
     source: Literal["buffer", "state"]
@@ -277,9 +278,9 @@ class Payload:
 
 @dataclass(frozen=True, slots=True)
 class SendUp:
-    """Tells the proxy to send a message on this node's DEALER socket to ``rank``.
+    """Tells the network thread to send a request or heartbeat to the peer ``rank``.
 
-    If sending would block, the proxy drops the message and calls ``Protocol.on_link_lost``.
+    If sending would block, the thread drops the message and calls ``Protocol.on_link_lost``.
     """
 
     rank: int
@@ -288,7 +289,10 @@ class SendUp:
 
 @dataclass(frozen=True, slots=True)
 class SendDown:
-    """Tells the proxy to send a message on its ROUTER to the DEALER with routing id ``link``."""
+    """Tells the network thread to send a reply on the incoming connection ``link``.
+
+    ``link`` is a ZeroMQ routing id. ``payload`` refers to a vector to send with the reply.
+    """
 
     link: bytes
     message: DownMessage
@@ -297,33 +301,33 @@ class SendDown:
 
 @dataclass(frozen=True, slots=True)
 class Dial:
-    """Tells the proxy to open a DEALER socket to the host of ``rank``, unless it has one."""
+    """Tells the network thread to open a connection to the peer ``rank``, unless it has one."""
 
     rank: int
 
 
 @dataclass(frozen=True, slots=True)
 class Hangup:
-    """Tells the proxy to close its DEALER socket to ``rank``, if it has one."""
+    """Tells the network thread to close its connection to the peer ``rank``, if it has one."""
 
     rank: int
 
 
 @dataclass(frozen=True, slots=True)
 class Terminate:
-    """Tells the proxy to end this process as SIGTERM does."""
+    """Tells the network thread to end this process as SIGTERM does."""
 
 
 @dataclass(frozen=True, slots=True)
 class ToLearner:
-    """Tells the proxy to pass an event to the learner thread. Events arrive in order."""
+    """Tells the network thread to pass an event to the learner thread. Events arrive in order."""
 
     event: ToLearnerEvent
 
 
 @dataclass(frozen=True, slots=True)
 class Log:
-    """Tells the proxy to log ``text``. ``level`` names a level of the logging module."""
+    """Tells the network thread to log ``text``. ``level`` names a level of the logging module."""
 
     level: Literal["debug", "info", "warning", "error"]
     text: str
@@ -333,14 +337,14 @@ Action = SendUp | SendDown | Dial | Hangup | Terminate | ToLearner | Log
 
 
 class Outbox(list[Action]):
-    """The actions of one event. The parts of the protocol add them, and ``Protocol`` takes them."""
+    """Collects the actions (send, connect, log, ...) that the protocol returns for one event."""
 
     def learner(self, event: ToLearnerEvent) -> None:
         """Adds an action that passes ``event`` to the learner thread."""
         self.append(ToLearner(event))
 
     def log(self, level: Literal["debug", "info", "warning", "error"], text: str) -> None:
-        """Adds an action that makes the proxy thread log ``text``."""
+        """Adds an action that makes the network thread log ``text``."""
         self.append(Log(level, text))
 
     def take(self) -> list[Action]:

@@ -39,7 +39,7 @@ CONNECTION = "connection"
 
 
 class State(Enum):
-    """State of one side of an exchange. A is the node that started it, and B is its peer."""
+    """The step that a node has reached in averaging with a peer. A has asked, and B answers."""
 
     OFFERED = auto()  # A waits for B's copy.
     ANSWERED = auto()  # B has sent its copy and waits for A's.
@@ -55,14 +55,14 @@ class Exchange:
         xid: The id of the exchange.
         peer: The other node.
         state: The step that this side has reached.
-        delta: The index of the pool buffer for the difference that this side adds.
+        delta: The index of the buffer for the change to this node's parameters (the delta).
         final: Whether both nodes had finished training when the exchange began.
         started_at: The time at which the exchange began, in monotonic seconds.
         deadline: The time at which this side gives up.
         link: The connection from the peer at the time when the exchange began.
         version: The number of updates in this node's parameters at that time.
         peer_version: The number of updates in the peer's parameters; -1 until it is known.
-        snapshot: The frozen copy of this node's parameters.
+        snapshot: The read-only copy of this node's parameters that is averaged.
         distance: The relative distance between the two copies.
         added: Whether this side has queued its delta for the learner.
         reason: The reason why the exchange ended without a delta.
@@ -95,8 +95,9 @@ class Exchanges:
         current: The exchange in progress, if there is one.
         ended: A function that is called with every exchange that ends, and with the time, after the
             buffers of the exchange have been released. ``Partners`` sets it.
-        last_distance: The relative distance between the copies in the last successful exchange.
-        median_s: The median duration of recent exchanges, from their start to queueing the delta.
+        last_distance: The relative distance between the two nodes' parameters in the last
+            successful exchange.
+        median_s: The median duration of recent successful exchanges.
         shortest_s: The shortest of these durations.
     """
 
@@ -118,12 +119,16 @@ class Exchanges:
 
     @property
     def can_start(self) -> bool:
-        """Whether no exchange is in progress, and parameters and buffers are ready for one."""
+        """Whether this node can begin to average: it is idle, and has parameters and buffers."""
         return self.current is None and self._unready_reason is None
 
     @property
     def _unready_reason(self) -> str | None:
-        """The reason why this node can't average with any peer now, or None if it can."""
+        """The reason why this node can't average with any peer now, or None if it can.
+
+        It is "not_running" without parameters from the learner, "deltas" if the learner has too
+        many results left to apply, and "buffers" if too few are free.
+        """
         if not self._shadow.ready:
             return "not_running"
         if self._shadow.full:
@@ -134,7 +139,7 @@ class Exchanges:
         return None if self._pool.free >= needed else "buffers"
 
     def deadline(self) -> float:
-        """Returns when ``on_timer`` is due, in monotonic seconds; inf without an exchange."""
+        """Returns the monotonic time at which the averaging in progress times out, or inf."""
         return math.inf if self.current is None else self.current.deadline
 
     # ---- the side that starts (A) ----------------------------------------------------------------
@@ -156,9 +161,10 @@ class Exchanges:
     def _begin(
         self, xid: ExchangeId, member: Member, state: State, final: bool, now: float
     ) -> Exchange:
-        """Creates the current exchange, and reserves a buffer for its result. Sends nothing.
+        """Creates the record of a new averaging with ``member``, and reserves a result buffer.
 
-        ``state`` is its first state, and ``final`` says that both nodes have finished training.
+        The record becomes ``current``; nothing is sent. ``state`` is its first step, and ``final``
+        says that both nodes have finished training.
         """
         delta = self._pool.take()
         if delta is None:
@@ -181,7 +187,7 @@ class Exchanges:
     def on_offer(
         self, member: Member, message: Offer, refusal: str | None, final: bool, now: float
     ) -> None:
-        """Answers a peer's offer to average with this node's parameters, or declines it.
+        """Handles a peer's request to average: sends it this node's parameters, or declines.
 
         Args:
             member: The peer that has sent the offer.
@@ -211,9 +217,9 @@ class Exchanges:
             self._send_data(exchange, snapshot)
 
     def _freeze(self, exchange: Exchange, now: float) -> Snapshot | None:
-        """Takes a read-only copy of this node's parameters for the exchange, and returns it.
+        """Returns a read-only copy of this node's parameters, and stores it in ``exchange``.
 
-        If the copy is not finite, or no buffer is free, this ends the exchange and returns None.
+        If the copy is not finite, or no buffer is free, this aborts the averaging and returns None.
         """
         needed = 2 if self._shadow.moves else 1
         if self._pool.free < needed or not self._shadow.ready:
@@ -235,12 +241,11 @@ class Exchanges:
     def on_data(
         self, member: Member, message: Data, payload: memoryview | None, now: float
     ) -> None:
-        """Checks the peer's parameters in ``payload``, and computes this node's step towards them.
+        """Checks the peer's parameters in ``payload``, and computes the change to their average.
 
-        The node that started the exchange then sends its own parameters. The other node sends DONE,
-        and queues the step for its learner. Bad or late parameters end the exchange.
-
-        The bytes of ``payload`` are not used after the call.
+        The node that asked to average then sends its own parameters. The other node confirms with
+        DONE, and passes the change to its learner. Invalid or late parameters abort the averaging.
+        ``payload`` is not used after the call.
         """
         exchange = self._find(member, message.xid)
         if exchange is None or exchange.state is State.SENT:
@@ -273,7 +278,10 @@ class Exchanges:
             self._add(exchange, now)
 
     def on_done(self, member: Member, message: Done, now: float) -> None:
-        """Ends the exchange on the peer's DONE; if it succeeded, queues this node's result."""
+        """Handles the peer's message that averaging has succeeded, has failed, or is declined.
+
+        On success, the learner gets the change to its parameters.
+        """
         exchange = self._find(member, message.xid)
         if exchange is None:
             return
@@ -284,7 +292,7 @@ class Exchanges:
             self._add(exchange, now)
 
     def _find(self, member: Member, xid: ExchangeId) -> Exchange | None:
-        """Returns the current exchange if it has this peer and this id, otherwise None."""
+        """Returns the averaging in progress if it has this peer and this id, otherwise None."""
         current = self.current
         if current is not None and current.xid == xid and current.peer is member:
             return current
@@ -293,26 +301,28 @@ class Exchanges:
     # ---- time and loss ---------------------------------------------------------------------------
 
     def on_timer(self, now: float) -> None:
-        """Gives up on the current exchange if its deadline has passed."""
+        """Aborts the averaging in progress if it has timed out."""
         if self.current is not None and now >= self.current.deadline:
             self._expire(self.current, now)
 
     def _expire(self, exchange: Exchange, now: float) -> None:
-        """Counts a timeout, ends the exchange without averaging, and tells the peer."""
+        """Aborts an averaging that has timed out, counts the timeout, and tells the peer."""
         self._counters["timeouts"] += 1
         self._give_up(exchange, TIMEOUT, now)
 
     def on_pause_ended(self, now: float) -> None:
-        """Extends the wait for DONE after this process was paused: DONE may be there, unread."""
+        """Extends the wait for the peer's confirmation of averaging, after this process paused.
+
+        The confirmation may have arrived during the pause, and still be unread.
+        """
         if self.current is not None and self.current.state is State.SENT:
             self.current.deadline = max(self.current.deadline, now + self._timeout_s)
 
     def on_peer_silent(self, member: Member, now: float) -> None:
-        """Ends the exchange with a silent peer early, so that this node can average with others.
+        """Aborts the averaging with a silent peer, so that this node can average with others.
 
-        The exchange continues if the peer may already have added its delta.
-
-        A delta is the change to a node's parameters that results from the exchange.
+        If only the peer's confirmation is missing, this node keeps waiting, because the peer may
+        already have changed its parameters.
         """
         if (
             self.current is not None
@@ -322,19 +332,19 @@ class Exchanges:
             self._refuse(self.current, TIMEOUT, now)
 
     def on_disconnected(self, member: Member, now: float) -> None:
-        """Ends the exchange with ``member``, whose connection was lost or whose process ended."""
+        """Aborts any averaging with ``member``, whose connection or process has ended."""
         if self.current is not None and self.current.peer is member:
             self._give_up(self.current, CONNECTION, now)
 
     def leave(self, now: float) -> None:
-        """Ends the current exchange, because this node leaves the run."""
+        """Aborts any averaging in progress, because this node leaves the run."""
         if self.current is not None:
             self._give_up(self.current, "leaving", now)
 
     def _give_up(self, exchange: Exchange, reason: str, now: float) -> None:
-        """Aborts the exchange and tells the peer.
+        """Aborts the averaging, and tells the peer the ``reason``.
 
-        The exchange counts as unconfirmed if the peer may have averaged already.
+        It is counted as unconfirmed if the peer may already have changed its parameters.
         """
         exchange.unconfirmed = exchange.state is State.SENT
         if exchange.unconfirmed:
@@ -344,12 +354,15 @@ class Exchanges:
     # ---- endings ---------------------------------------------------------------------------------
 
     def _refuse(self, exchange: Exchange, reason: str, now: float) -> None:
-        """Ends the exchange without changing the parameters, and tells the peer the reason."""
+        """Ends the averaging without changing the parameters, and tells the peer the reason."""
         self._send_done(exchange.peer, exchange.xid, reason)
         self._end(exchange, reason, now)
 
     def _add(self, exchange: Exchange, now: float) -> None:
-        """Queues the learner's parameter change, updates statistics, and ends the exchange."""
+        """Completes a successful averaging: passes the change of the parameters to the learner.
+
+        It also records the duration, and the distance between the two models.
+        """
         exchange.added = True
         self._counters["applied"] += 1
         self.last_distance = exchange.distance
@@ -368,7 +381,10 @@ class Exchanges:
         self._end(exchange, "", now)
 
     def _end(self, exchange: Exchange, reason: str, now: float) -> None:
-        """Releases the exchange's buffers and calls ``ended``. ``reason`` is empty on success."""
+        """Closes the record of an averaging, releases its buffers, and calls ``ended``.
+
+        ``reason`` says why it failed, and is empty on success.
+        """
         exchange.state = State.ENDED
         exchange.reason = reason
         self.current = None
@@ -381,11 +397,11 @@ class Exchanges:
     # ---- sending ---------------------------------------------------------------------------------
 
     def _send_done(self, member: Member, xid: ExchangeId, reason: str) -> None:
-        """Tells the peer that exchange ``xid`` is over. An empty ``reason`` means success."""
+        """Tells the peer that averaging ``xid`` is over. An empty ``reason`` means success."""
         self._node.answer(member, Done(session=member.session_in, xid=xid, reason=reason))
 
     def _send_data(self, exchange: Exchange, snapshot: Snapshot) -> None:
-        """Sends this node's frozen parameters to the peer, and holds their buffer until sent."""
+        """Sends the peer this node's parameters to average, and keeps their buffer until sent."""
         data = Data(
             session=exchange.peer.session_in,
             xid=exchange.xid,

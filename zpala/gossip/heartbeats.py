@@ -62,13 +62,13 @@ _TENTHS_PER_S = 10  # Ages in messages count tenths of a second.
 
 @dataclass(slots=True)
 class Process:
-    """The latest information about one process of the run.
+    """The latest progress and sign of life that this node knows of one process of the run.
 
     Attributes:
-        env_steps: The largest number of env_steps that was reported for the process.
+        env_steps: The largest number of environment steps that was reported for the process.
         counted: Whether any number of env_steps was reported for it.
         phase: Its phase at its last sign of life.
-        version: The version of the checkpoint that it resumes from, while it waits for the start.
+        version: The number of updates in its model while it waits for the start; otherwise 0.
         episodes: The means over its last episodes.
         heard_at: The time of its last sign of life, in monotonic seconds of this node's clock.
     """
@@ -82,9 +82,10 @@ class Process:
 
 
 class KnownProcesses:
-    """This node's table of all processes of its run, by (rank, incarnation).
+    """Tracks the environment steps, episodes and liveness of every process of the run.
 
-    An incarnation is a number that grows with every restart of a node.
+    Processes are listed by (rank, incarnation); the incarnation grows with every restart of a node.
+    Ended processes stay in the table, because their steps count towards the budget.
 
     Args:
         node: The state of this node.
@@ -92,8 +93,8 @@ class KnownProcesses:
         resumed: The run of the checkpoint that this node resumes from.
 
     Attributes:
-        decision: The newest decision of the callbacks in this run.
-        total: The known env_steps of the cluster. They never exceed the true number.
+        decision: The newest environment arguments that a callback has set in this run.
+        total: The known environment steps of the cluster. They never exceed the true number.
         has_predecessor: Whether an earlier process of this node's rank has trained in the run.
     """
 
@@ -117,14 +118,14 @@ class KnownProcesses:
 
     @property
     def _own_key(self) -> tuple[int, int]:
-        """The (rank, incarnation) under which the table lists this process."""
+        """The (rank, restart number) under which the table lists this process."""
         return self._node.rank, self._node.incarnation
 
     def follow_run(self) -> None:
-        """Restarts the table's counts of env_steps if this node has entered another run.
+        """Resets the table of processes if this node's run id has changed.
 
-        They start from 0, or from this node's checkpoint of that run. The nodes that this node
-        heard of while it was waiting for a run stay known.
+        The step counts start from 0, or from this node's checkpoint of the new run. If the node had
+        no run before, the nodes that it heard of while waiting stay listed.
         """
         if self._node.run_id == self._run_id:
             return
@@ -144,7 +145,7 @@ class KnownProcesses:
     # ---- from other nodes ------------------------------------------------------------------------
 
     def set_own(self, env_steps: int) -> None:
-        """Raises this process's count of env_steps to ``env_steps``; it never falls."""
+        """Records this process's total of environment steps, unless a higher one is recorded."""
         self._processes.setdefault(self._own_key, Process(counted=True))
         self._record_env_steps(self._own_key, env_steps)
 
@@ -153,11 +154,11 @@ class KnownProcesses:
         self.decision = max(self.decision, decision)
 
     def merge(self, entries: Iterable[ProcessEntry], run_id: bytes, now: float) -> None:
-        """Merges the env_steps and signs of life that a peer reports into the table.
+        """Updates the table with the step counts and signs of life that a peer reports.
 
-        Entries don't name their run, so env_steps and progress count only if the peer is in this
-        node's run. Otherwise two runs that form at the same time would each count the other's
-        nodes, and start.
+        Reports from another run are ignored. If this node or the peer has no run yet, only the
+        signs of life of waiting and leaving nodes are used. Otherwise two runs that form at the
+        same time would each count the other's nodes, and start.
 
         Args:
             entries: The processes that the peer reports.
@@ -201,7 +202,10 @@ class KnownProcesses:
         self.merge([entry], member.run_id, now)
 
     def _get_or_add(self, key: tuple[int, int]) -> Process | None:
-        """Returns the entry of a process, or None if it is new and the table is full."""
+        """Returns the entry for ``key`` (rank, restart number), and creates it if it is missing.
+
+        Returns None if it is missing and the table is full.
+        """
         if key not in self._processes and len(self._processes) >= self._capacity():
             self._node.counters["counters_refused"] += 1
             return None
@@ -212,10 +216,10 @@ class KnownProcesses:
         return max(ENTRIES_MAX, 2 * len(self._node.hosts))
 
     def _record_env_steps(self, key: tuple[int, int], env_steps: int) -> None:
-        """Raises the count of process ``key`` (rank, incarnation) and the cluster's total.
+        """Stores the environment steps of process ``key``, and updates the cluster's total.
 
-        Lower or impossibly large counts are ignored. Steps of an earlier process of this node's
-        rank set ``has_predecessor``.
+        ``key`` is (rank, restart number). Lower or impossibly large counts are ignored. Steps of an
+        earlier process of this node's rank set ``has_predecessor``.
         """
         if env_steps > ENV_STEPS_MAX:
             self._node.counters["counters_refused"] += 1
@@ -232,10 +236,9 @@ class KnownProcesses:
                 self.has_predecessor = True
 
     def _record_sign_of_life(self, entry: ProcessEntry, heard_at: float) -> None:
-        """Stores a process's phase, version and episodes, unless newer ones are known.
+        """Stores a report that a process was alive at ``heard_at``, with its phase and progress.
 
-        ``heard_at`` is the time at which the process was last known to be alive. A process that has
-        been replaced by a restart is ignored.
+        The report is ignored if a newer one is known, or if that node has restarted since.
         """
         process = self._get_or_add((entry.rank, entry.incarnation))
         if (
@@ -253,7 +256,7 @@ class KnownProcesses:
     # ---- to other nodes --------------------------------------------------------------------------
 
     def entries(self, now: float) -> tuple[ProcessEntry, ...]:
-        """Returns the reports on processes for one heartbeat, beginning with this process.
+        """Returns the step counts and signs of life to put into one heartbeat, the own ones first.
 
         If the other processes don't fit into one message, they take turns from call to call.
         """
@@ -275,7 +278,7 @@ class KnownProcesses:
         return own_entry, *(self._entry(key, now) for key in reported)
 
     def _entry(self, key: tuple[int, int], now: float) -> ProcessEntry:
-        """Returns the heartbeat's report on the process ``key`` (rank, incarnation)."""
+        """Returns the steps, phase and age of process ``key`` (rank, restart number), to send."""
         process = self._processes[key]
         age = min(now - process.heard_at, AGE_UNKNOWN / _TENTHS_PER_S)
         return ProcessEntry(
@@ -288,7 +291,7 @@ class KnownProcesses:
         )
 
     def counts(self) -> tuple[tuple[int, int, int], ...]:
-        """Returns the (rank, incarnation, env_steps) of every process, for a checkpoint."""
+        """Returns (rank, restart number, environment steps) of every process, for a checkpoint."""
         counts = [
             (*key, process.env_steps) for key, process in self._processes.items() if process.counted
         ]
@@ -326,9 +329,9 @@ class KnownProcesses:
         )
 
     def decides(self, now: float) -> bool:
-        """Returns whether this node's callbacks set the environment arguments for all nodes.
+        """Returns whether this node is the one whose callbacks set environment arguments for all.
 
-        They do if no live node, not even one about to join, has a lower rank.
+        That is the live node with the lowest rank, including nodes that are about to join.
         """
         ranks = [member.rank for member in self._node.members if member.live]
         ranks += [rank for rank, _ in self.others(now)]
@@ -354,14 +357,14 @@ class KnownProcesses:
 
 
 class Heartbeats:
-    """Sends heartbeats to all peers with a session, and views of the cluster to the learner.
+    """Sends heartbeats to the connected peers, and the cluster's state to the learner.
 
     Heartbeats are sent every ``heartbeat_s``, and when the state of the run changes.
 
     Attributes:
         due_at: The time of the next heartbeat, in monotonic seconds.
-        eligible: The value of ``View.eligible`` that was sent last.
-        rounds: The value of ``View.rounds`` that was sent last.
+        eligible: The ranks that the learner was last told it may wait for.
+        rounds: The neighbours' progress in their joint update, as last sent to the learner.
     """
 
     def __init__(
@@ -375,9 +378,10 @@ class Heartbeats:
         self._exchanges = exchanges
 
     def send(self, now: float) -> None:
-        """Sends a heartbeat to every peer, and a ``RunRecord`` and a ``View`` to the learner.
+        """Sends a heartbeat to every connected peer, and the cluster's state to the learner.
 
-        It also schedules the next heartbeat, which comes sooner near the end of the budget.
+        It also schedules the next heartbeat, which comes sooner when the run's budget of
+        environment steps is nearly used.
         """
         node = self._node
         known = self._known

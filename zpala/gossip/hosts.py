@@ -82,13 +82,13 @@ class HostList:
 
     @property
     def keyed(self) -> bool:
-        """Whether all nodes have keys; otherwise none has."""
+        """Whether the nodes have public keys for authentication. Either all have one, or none."""
         return self.hosts[0].key is not None
 
     def agreed(self, count: int) -> str:
-        """Returns a string by which two nodes check that their lists begin with the same hosts.
+        """Returns a fingerprint of the first ``count`` hosts, in the form "COUNT lines DIGEST".
 
-        It contains ``count`` and a digest of the first ``count`` hosts; see ``agreed_node_count``.
+        Two nodes compare it to check that their copies of hosts.txt begin with the same nodes.
         """
         canonical = "".join(f"{host.identity}\n" for host in self.hosts[:count])
         digest = hashlib.blake2b(canonical.encode(), digest_size=DIGEST_BYTES).hexdigest()
@@ -178,7 +178,7 @@ def parse_hosts(text: str, source: str) -> HostList:
 
 
 def agreed_node_count(text: str) -> int:
-    """Returns N from the text "N lines DIGEST" that nodes compare, or 0 if it is invalid."""
+    """Returns N from a fingerprint of hosts.txt, "N lines DIGEST"; 0 if it is malformed."""
     match = _AGREED.fullmatch(text)
     return int(match[1]) if match else 0
 
@@ -211,7 +211,10 @@ def _unique_values(host: Host) -> Iterator[tuple[str, str, str]]:
 
 
 def _parse_line(words: list[str], rank: int, source_line: int) -> Host:
-    """Parses ``[name] host:port [key]``. A first word without a colon is the name."""
+    """Parses the words of one line of hosts.txt, ``[name] host:port [key]``.
+
+    ``source_line`` is the line's number in the file. Raises ConfigError if the line is invalid.
+    """
     rest = list(words)
     name = rest.pop(0) if len(rest) > 1 and ":" not in rest[0] else None
     if name is not None and not _NAME.fullmatch(name):
@@ -253,7 +256,10 @@ def _parse_address(word: str) -> tuple[str, int]:
 
 
 def _canonical_address(host: str) -> str:
-    """Returns a numeric address or a host name in the one spelling that all nodes use."""
+    """Normalises an IP address or host name: lower case, no brackets, shortest IPv6 form.
+
+    Raises ConfigError if it is malformed, or if peers can't connect to it, such as 0.0.0.0.
+    """
     bracketed = host.startswith("[") and host.endswith("]")
     numeric = host[1:-1] if bracketed else host
     if not bracketed and ":" not in host and not re.fullmatch(r"[0-9.]+", host):

@@ -40,7 +40,7 @@ QUARANTINE_S = 1.0
 
 
 class Phase(StrEnum):
-    """Phase of a node in its run."""
+    """The stage that a node has reached, from waiting for other nodes to leaving the run."""
 
     WAITING = "waiting"  # The node waits for other nodes, before the run.
     JOINING = "joining"  # The node copies the state of a running node.
@@ -67,7 +67,7 @@ class Liveness(StrEnum):
 
 @dataclass(slots=True, eq=False)
 class ProcessState:
-    """The information about a peer's current process. A restart of the peer resets it.
+    """This node's record of a peer's liveness, progress and failures. A restart resets it.
 
     Attributes:
         liveness: Whether the process is alive.
@@ -76,12 +76,12 @@ class ProcessState:
         heard_at: The time of its last message.
         progress_at: The time at which it last reported a new update or phase.
         update_period_s: The running mean of the time between its updates; 0.0 until it is known.
-        mixed_version: The newest version of its parameters that this node has averaged with.
-        averaged_at: The time of the last successful exchange with it.
-        unanswered: The number of offers in a row that it has left unanswered.
-        avoid_until: The time before which this node sends it no offer.
-        no_news_wait_s: The current back-off after exchanges that brought no newer parameters.
-        strikes: The number of bad snapshots that it has sent since its last good one.
+        mixed_version: The highest update count of its parameters that this node has averaged with.
+        averaged_at: The time at which this node last averaged with it.
+        unanswered: The number of requests to average in a row that it has left unanswered.
+        avoid_until: The time before which this node doesn't ask it to average.
+        no_news_wait_s: The current back-off after averaging that brought no newer parameters.
+        strikes: The number of times in a row that it has sent invalid parameters.
     """
 
     liveness: Liveness = Liveness.UNKNOWN
@@ -105,14 +105,14 @@ class Member(ProcessState):
     Attributes:
         rank: The peer's position in hosts.txt.
         incarnation: The restart number of its process; 0 until a process has been heard of.
-        link: The routing id of the peer's DEALER on this node's ROUTER; None without a session.
-        session_in: The session that this node has given to the peer.
-        session_out: The session that the peer has given to this node's DEALER; 0 without one.
-        quarantined_until: The time until which the peer is ignored because of a bad snapshot.
-        hello_at: The time of the next HELLO, while there is no outbound session.
+        link: The ZeroMQ routing id of the peer's connection to this node; None until accepted.
+        session_in: The number that this node gave to the peer in the handshake (HELLO).
+        session_out: The number that the peer gave to this node in the handshake; 0 until then.
+        quarantined_until: The time until which the peer is ignored for sending invalid parameters.
+        hello_at: The time of the next HELLO, while the peer hasn't accepted this node.
         hello_wait_s: The current interval between two HELLOs.
         hello_sent_at: The time of the last HELLO.
-        dialled_at: The time at which this node last opened a DEALER to the peer.
+        dialled_at: The time at which this node last opened a connection to the peer.
     """
 
     rank: int = -1
@@ -128,7 +128,7 @@ class Member(ProcessState):
 
     @property
     def established(self) -> bool:
-        """Whether this node and the peer have each accepted the other's HELLO."""
+        """Whether the handshake with the peer has succeeded in both directions."""
         return self.link is not None and self.session_out > 0
 
     def averaged(self, now: float) -> bool:
@@ -142,7 +142,7 @@ class Member(ProcessState):
 
 
 class Membership:
-    """The peers of this node by rank. It starts with ``ranks``, and more can be added."""
+    """Holds this node's peers by rank, and tracks their connections, liveness and progress."""
 
     def __init__(self, ranks: Iterable[int], settings: GossipSettings, now: float) -> None:
         self._settings = settings
@@ -160,6 +160,7 @@ class Membership:
         return rank in self._members
 
     def get(self, rank: int) -> Member | None:
+        """Returns the peer with ``rank``, or None if that node is not a peer of this one."""
         return self._members.get(rank)
 
     def add(self, rank: int) -> Member:
@@ -169,16 +170,17 @@ class Membership:
     # ---- sessions --------------------------------------------------------------------------------
 
     def by_link(self, link: bytes) -> Member | None:
-        """Returns the peer whose DEALER has the routing id ``link``, if it has a session."""
+        """Returns the accepted peer on the connection with ZeroMQ routing id ``link``, or None."""
         return self._links.get(link)
 
     def bind(self, member: Member, link: bytes, session: int) -> int:
-        """Assigns the session number ``session`` to the peer's incoming connection ``link``.
+        """Records that messages on the incoming connection ``link`` come from ``member``.
 
-        ``link`` is a ZeroMQ routing id. Older sessions of this peer or of this link end.
+        ``link`` is a ZeroMQ routing id, and ``session`` is the number that these messages must
+        carry. The peer's previous connection and the link's previous peer are forgotten.
 
         Returns:
-            The session that is valid now. A peer that already has one on this link keeps it.
+            ``session``, or the peer's existing number if it already uses this connection.
         """
         if member.link == link:
             return member.session_in
@@ -192,13 +194,16 @@ class Membership:
         return session
 
     def unbind(self, member: Member) -> None:
-        """Forgets the peer's incoming connection, so that it must send HELLO again."""
+        """Forgets the peer's incoming connection, so that it must repeat the handshake."""
         if member.link is not None:
             del self._links[member.link]
             member.link = None
 
     def reset_process(self, member: Member, incarnation: int, now: float) -> None:
-        """Forgets everything about the peer's old process, because a new one has its rank."""
+        """Clears a restarted peer's connections, liveness and progress.
+
+        ``incarnation`` is the restart number of its new process.
+        """
         self.unbind(member)
         member.session_out = 0
         defaults = ProcessState()
@@ -210,7 +215,7 @@ class Membership:
     # ---- messages from peers ---------------------------------------------------------------------
 
     def record_message(self, member: Member, now: float) -> Liveness:
-        """Records a valid message of the peer's current process; returns its previous liveness."""
+        """Marks the peer as alive now, unless it has left; returns its previous liveness."""
         before = member.liveness
         member.heard_at = now
         if before is not Liveness.LEFT:
@@ -239,7 +244,7 @@ class Membership:
         member.run_id = run_id
 
     def record_leave(self, member: Member) -> None:
-        """Records that the peer has sent LEAVE."""
+        """Marks the peer as having left the run, so that no more requests are sent to it."""
         member.liveness = Liveness.LEFT
         member.session_out = 0
 
@@ -285,16 +290,19 @@ class Membership:
         return member.condition.updates >= WARM_UPDATES and now - member.progress_at > limit_s
 
     def quarantine(self, member: Member, now: float) -> None:
-        """Stops exchanges with a peer for a while, because it has sent a bad snapshot."""
+        """Stops averaging with a peer for a while, because it has sent invalid parameters.
+
+        The time doubles with every further case in a row.
+        """
         member.quarantined_until = now + QUARANTINE_S * 2 ** min(member.strikes, 10)
         member.strikes += 1
 
     def can_offer_to(self, member: Member, now: float) -> bool:
         """Returns whether this node can ask the peer to average parameters now.
 
-        The peer must be alive, connected, learning or finished, and in no quarantine or back-off.
-
-        The caller checks that both are in the same run, and that no exchange is in progress.
+        The peer must be alive, connected, and training or finished. It must not be blocked after
+        invalid parameters or a failed request. The caller checks that both are in the same run, and
+        that no averaging is in progress.
         """
         return (
             self._is_reachable(member, now)
@@ -303,19 +311,18 @@ class Membership:
         )
 
     def may_wait_for(self, member: Member, now: float) -> bool:
-        """Returns whether the learner may wait for this peer's parameters, outside of rounds.
+        """Returns whether the learner may pause until it has averaged with this peer.
 
-        The peer must be healthy and have made ``WARM_UPDATES`` updates. In rounds, nodes make their
-        optimiser steps at the same time, and other rules apply.
-
-        The caller checks that both are in the same run.
+        The peer must be healthy, and past its first ``WARM_UPDATES`` updates, which may be slow.
+        The caller checks that both are in the same run. This rule doesn't apply to nodes that
+        synchronise their updates (see ``rounds``).
         """
         return member.condition.updates >= WARM_UPDATES and self.is_healthy(member, now)
 
     def is_healthy(self, member: Member, now: float) -> bool:
-        """Returns whether the peer is reachable, still makes updates, and answers offers.
+        """Returns whether the peer is reachable, still trains, and answers requests to average.
 
-        An offer is a request to average. The peer's run is not compared with this node's.
+        The peer's run is not compared with this node's.
         """
         return (
             self._is_reachable(member, now)
@@ -326,7 +333,7 @@ class Membership:
         )
 
     def _is_reachable(self, member: Member, now: float) -> bool:
-        """Returns whether the peer is alive, connected both ways, and not in quarantine."""
+        """Returns whether the peer is alive, connected, and not blocked for invalid parameters."""
         return (
             member.liveness is Liveness.ALIVE
             and member.established
@@ -353,17 +360,18 @@ class NodeState:
         run_id: The id of the run; empty in the phase WAITING.
         since: The time at which the phase began.
         version: The number of updates in this node's parameters.
-        published: The learner's report that came with its last snapshot.
+        published: The progress that the learner reported with its last copy of the parameters.
         finish_reason: The reason why the run ends; empty until then.
-        learner_waits: Whether the learner waits for new parameters at its staleness limit.
-        round: The learner's newest round.
+        learner_waits: Whether the learner is blocked until it has averaged with a peer.
+        round: The learner's progress in the update that it makes together with its neighbours.
         unknown_until: The time before which this node starts no run, because a peer's hosts.txt
             doesn't list it.
         rejoining: Whether the node is JOINING again to replace its state, while its learner
             continues.
         announce: Whether peers and learner must get this state at once, instead of with the next
             heartbeat.
-        changed: Whether the eligible neighbours or the end of the run may have changed.
+        changed: Whether the peers to wait for, or the conditions that end the run, may have
+            changed.
         halted: Whether ``fail`` has stopped this node.
         counters: The number of times that each event has happened, by name.
     """
@@ -397,7 +405,10 @@ class NodeState:
 
     @property
     def committed(self) -> bool:
-        """Whether this node has learned in its current run, and so belongs to that run."""
+        """Whether this node has begun to train in its run, and isn't leaving.
+
+        Unlike ``active``, it stays True while the node replaces its model with a peer's.
+        """
         return self.active or self.rejoining
 
     def enter(self, phase: Phase, now: float) -> None:
@@ -411,7 +422,7 @@ class NodeState:
         return self.hosts[member.rank].name
 
     def send(self, member: Member, message: UpMessage) -> None:
-        """Queues a request or heartbeat for the peer, if it has accepted this node's HELLO."""
+        """Queues a request or heartbeat for the peer; drops it if the handshake is incomplete."""
         if member.session_out:
             self.out.append(SendUp(member.rank, message))
 
@@ -430,14 +441,14 @@ class NodeState:
             self.answer(member, Leave(session=member.session_in, reason=reason))
 
     def fail(self, exit_code: int, text: str) -> None:
-        """Stops this node, and sends LEAVE to its peers and ``Fatal`` to its learner."""
+        """Stops this node: tells its peers, and makes its learner exit with the error ``text``."""
         if not self.halted:
             self.halted = True
             self.leave("fatal")
             self.out.learner(Fatal(exit_code=exit_code, text=text))
 
     def condition(self) -> Condition:
-        """Returns this node's progress, as HELLO, WELCOME and HEARTBEAT report it."""
+        """Returns this node's phase and training progress, to report them to peers."""
         published = self.published
         if published is None:
             return Condition(
@@ -467,10 +478,10 @@ class NodeState:
         ]
 
     def eligible(self, now: float) -> tuple[int, ...]:
-        """Returns the ranks whose new parameters the learner may wait for at its staleness limit.
+        """Returns the ranks that the learner may wait for when it must average before updating.
 
         These are the healthy peers in this run that are past their first updates. There are none
-        unless this node trains with gossip enabled.
+        unless this node trains with averaging enabled.
         """
         if self.phase is not Phase.RUNNING or not self.settings.enabled:
             return ()
@@ -484,10 +495,10 @@ class NodeState:
         return tuple(ranks)
 
     def peer_rounds(self, now: float) -> tuple[tuple[int, Round], ...]:
-        """Returns the rank and round of every healthy peer in this run that learns in rounds.
+        """Returns the rank of each healthy peer, and its progress in the joint update (round).
 
-        In a round, neighbours make their optimiser steps at the same time. The result is empty
-        unless this node is RUNNING.
+        Peers that are in another run, or don't synchronise their updates, are left out. The result
+        is empty unless this node is RUNNING.
         """
         if self.phase is not Phase.RUNNING:
             return ()

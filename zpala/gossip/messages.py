@@ -64,14 +64,14 @@ FINISH_REASONS = frozenset({EndReason.BUDGET, EndReason.TARGET, EndReason.PATIEN
 
 
 def _check_finish_reason(word: str) -> str:
-    """Returns ``word`` if it is empty or in ``FINISH_REASONS``; else raises ValueError."""
+    """Returns ``word`` if it is empty or a valid reason to end a run; else raises ValueError."""
     if word and word not in FINISH_REASONS:
         raise ValueError("unknown reason")
     return word
 
 
 def _check_printable(text: str) -> str:
-    """Rejects control characters, because texts are logged and shown on terminals."""
+    """Returns ``text``; raises ValueError if it has characters that are unsafe to print."""
     if not text.isprintable():
         raise ValueError("control characters")
     return text
@@ -90,7 +90,7 @@ Word = Annotated[str, Field(max_length=WORD_MAX), AfterValidator(_check_printabl
 
 
 def _check_json_object(text: str) -> str:
-    """Rejects everything but JSON objects."""
+    """Returns ``text`` if it is a JSON object in printable ASCII; else raises ValueError."""
     try:
         if text.isascii() and text.isprintable() and isinstance(json.loads(text), dict):
             return text
@@ -113,14 +113,14 @@ class ExchangeId(NamedTuple):
 
 
 class MetricMean(NamedTuple):
-    """The mean of a metric, and the number of episodes that have it. Without any, it is 0.0."""
+    """A metric's mean over recent episodes (0.0 without any), and the number of those episodes."""
 
     mean: Finite = 0.0
     episodes: Annotated[int, Field(ge=0, le=RETURNS)] = 0
 
 
 class EpisodeMeans(NamedTuple):
-    """The means over a node's last episodes. The fields are those of ``Condition``."""
+    """The mean return, metric means, and episode and crash counts of a node's last episodes."""
 
     return_mean: Finite = 0.0
     return_count: Annotated[int, Field(ge=0, le=RETURNS)] = 0
@@ -136,12 +136,12 @@ class ProcessEntry(NamedTuple):
 
     Attributes:
         rank: The rank of the process's node.
-        incarnation: The restart number of the process; see ``arguments.Identity``.
-        env_steps: The env_steps that the process has made. The count only grows.
+        incarnation: A number that grows with every restart of that node.
+        env_steps: The environment steps that the process has made. The count only grows.
         age: The time since its last known message in tenths of a second, rounded up at every hop.
             The largest value, ``AGE_UNKNOWN``, means that no message is known.
         phase: Its phase at the time of that message.
-        version: The version of the checkpoint that it resumes from, while it waits for the start.
+        version: The number of updates in its model while it waits for the start; otherwise 0.
         episodes: The means over its last episodes at the time of that message.
     """
 
@@ -155,9 +155,9 @@ class ProcessEntry(NamedTuple):
 
 
 class Decision(NamedTuple):
-    """The arguments of the environments that a callback has set for all nodes.
+    """Environment arguments that a user's callback has set for all nodes, with a sequence number.
 
-    Of two decisions, the one with the higher number wins. In a tie, the greater ``args`` wins.
+    The higher number wins. In a tie, the greater ``args`` wins.
 
     Attributes:
         number: The count of decisions in the run, this one included.
@@ -172,13 +172,13 @@ UNDECIDED = Decision()
 
 
 class Round(NamedTuple):
-    """A node's state in the rounds, in which neighbours make optimiser steps at the same time.
+    """A node's progress in the current round, an update that neighbours make at the same time.
 
     Attributes:
-        number: The newest round that the node has joined.
+        number: The number of the newest round that the node has joined.
         learning: Whether it still makes the optimiser steps of that round.
-        collected: The steps that it has collected for the next round. Its full share of the batch
-            counts as ``rounds.SHARE_PARTS``.
+        collected: The environment steps that it has collected for the next round, in eighths of its
+            share of the batch.
     """
 
     number: Count = 0
@@ -194,13 +194,13 @@ ProcessEntries = Annotated[tuple[ProcessEntry, ...], Field(max_length=ENTRIES_SE
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Condition:
-    """The progress of a node, as HELLO, WELCOME and HEARTBEAT report it.
+    """A node's phase and training progress, as it reports them to its peers.
 
     Attributes:
         phase: A value of ``membership.Phase``.
-        updates: The number of updates that the node's learner has made.
-        version: The number of updates in the node's parameters.
-        env_steps: The env_steps of the node's process since it started.
+        updates: The number of updates that the node's process has made itself.
+        version: The number of updates in its parameters, including those before a resume or join.
+        env_steps: The environment steps that the node's process has made.
         return_mean: The mean raw return of the node's last episodes, or 0.0 without any; see
             ``returns.ClusterEpisodes``.
         return_count: The number of episodes in that mean.
@@ -208,8 +208,8 @@ class Condition:
             Each has the sign that makes higher better.
         crashes: The number of these episodes that a crash of the simulator has ended.
         finish_reason: An empty string until the run ends, then one of ``FINISH_REASONS``.
-        round: The node's state in the rounds of learning.
-        prefers_whole: Whether the node votes against dividing the batch among the nodes.
+        round: The node's progress in the update that it makes together with its neighbours.
+        prefers_whole: Whether the node votes that every node collects a whole batch, not a share.
     """
 
     phase: Word
@@ -231,7 +231,7 @@ class Condition:
 
     @property
     def crashed_share(self) -> float:
-        """The share of the episodes that have crashed; 0.0 without episodes."""
+        """The fraction of the node's last episodes that a simulator crash has ended."""
         return self.crashes / max(self.return_count, 1)
 
 
@@ -260,9 +260,10 @@ class Hello:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Welcome:
-    """Accepts a HELLO. Its sender must put the number ``session`` into its later messages.
+    """The reply that accepts a peer's handshake request (``Hello``).
 
-    The other fields describe the accepting node, as in ``Hello``.
+    The peer must put the number ``session`` into its later messages. The other fields describe the
+    accepting node.
     """
 
     session: Count
@@ -302,7 +303,7 @@ class Reject:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Heartbeat:
-    """Reports the progress of the sender, and of the other processes that it knows."""
+    """A periodic message that shows that its sender is alive, and spreads all nodes' progress."""
 
     session: Count
     run_id: RunIdField
@@ -313,7 +314,10 @@ class Heartbeat:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Offer:
-    """Asks a peer to average parameters. ``version`` counts the updates in the sender's."""
+    """Asks a peer to average parameters. The peer replies with its parameters, or declines.
+
+    ``xid`` identifies this averaging. ``version`` is the number of updates in the sender's model.
+    """
 
     session: Count
     xid: ExchangeId
@@ -322,13 +326,13 @@ class Offer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Data:
-    """Carries the sender's frozen parameters for an exchange, in the payload frame.
+    """The header of a message that carries the sender's parameters to a peer, for averaging.
 
     Attributes:
-        session: The session of the receiver.
-        xid: The id of the exchange.
+        session: The number that the sender gave to the receiver in their handshake.
+        xid: The id of this averaging.
         version: The number of updates in the parameters.
-        checksum: The xxh3_64 digest of the payload.
+        checksum: The xxh3_64 digest of the parameters, which follow in a separate frame.
     """
 
     session: Count
@@ -339,14 +343,14 @@ class Data:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Done:
-    """Ends an exchange (the averaging of two nodes' parameters), or declines an offer of one.
+    """Tells a peer that averaging with it has succeeded, has failed, or is declined.
 
     Attributes:
-        session: The session of the receiver.
-        xid: The id of the exchange.
-        reason: An empty string if the sender has added its half. An offer is declined with "busy",
-            "deltas", "buffers", "not_running" or "leaving". An exchange that has begun fails with
-            "timeout", "late", "connection", "size", "checksum", "nonfinite", "norm" or "diverged".
+        session: The number that the sender gave to the receiver in their handshake.
+        xid: The id of this averaging.
+        reason: An empty string on success. A request is declined with "busy", "deltas", "buffers",
+            "not_running" or "leaving". Averaging that has begun fails with "timeout", "late",
+            "connection", "size", "checksum", "nonfinite", "norm" or "diverged".
     """
 
     session: Count
@@ -365,9 +369,10 @@ class StateRequest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StateData:
-    """Carries one vector of a node's state, in the payload frame.
+    """The header of a message that carries one vector of a model's state to a node that joins.
 
-    Part 0 holds the parameters, and the other parts hold the optimiser's vectors.
+    Part 0 is the parameters, and the other parts are the optimiser's vectors. The vector follows in
+    a separate frame.
     """
 
     session: Count
@@ -422,7 +427,7 @@ class PeerStatus(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Status:
-    """Answers a QUERY or a STOP.
+    """A node's settings, progress and peers, in reply to ``zpala status`` or ``zpala stop``.
 
     ``peers`` describes at most 64 of the node's neighbours. The other fields are as in ``Hello``.
     """

@@ -27,15 +27,15 @@ BAD_DATA = frozenset({"size", "checksum", "nonfinite", "norm"})
 
 
 class Pacing:
-    """Limits how often this node offers a peer to average parameters.
+    """Limits how often this node asks peers to average parameters.
 
-    An offer is allowed when the learner has published since the last one, and gossip has used less
-    than ``max_share`` of a core. Answers to peers never wait. Urgent offers wait only for the
-    back-off after a declined offer.
+    A request needs new parameters from the learner, and averaging must have used less than
+    ``max_share`` of a core. An urgent request needs neither. All requests wait for the back-off
+    after a declined one. Answers to peers never wait.
 
     Attributes:
-        news: Whether the learner has published since the last accepted offer.
-        not_before: The time at which the back-off after a declined offer ends.
+        news: Whether the learner has handed over new parameters since the last accepted request.
+        not_before: The time at which the back-off after a declined request ends.
     """
 
     def __init__(self, max_share: float, now: float) -> None:
@@ -51,16 +51,16 @@ class Pacing:
         self._saved_s = max(self._saved_s - seconds, -self._max_share * DEBT_S)
 
     def _refill(self, now: float) -> None:
-        """Adds the CPU time that gossip has earned since the last call, up to a limit."""
+        """Adds ``max_share`` of the elapsed time to the CPU allowance for gossip, up to a cap."""
         earned_s = self._max_share * (now - self._saved_at)
         self._saved_s = min(self._max_share * BURST_S, self._saved_s + earned_s)
         self._saved_at = now
 
     def allows(self, urgent: bool, now: float) -> bool:
-        """Updates the CPU allowance, and returns whether this node may offer to average now.
+        """Updates the CPU allowance, and returns whether this node may ask a peer to average.
 
-        No offer is allowed during the back-off after a declined one. Unless it is ``urgent``, an
-        offer also needs newly published parameters and a positive allowance.
+        It may not during the back-off after a declined request. Unless the request is ``urgent``,
+        it also needs new parameters from the learner and a positive allowance.
         """
         if now < self.not_before:
             return False
@@ -70,9 +70,10 @@ class Pacing:
         return self.news and self._saved_s > 0
 
     def wake_at(self, urgent: bool) -> float:
-        """Returns when this node may next offer to average, or inf if it has to publish first.
+        """Returns the earliest time at which this node may ask a peer to average.
 
-        ``urgent`` offers wait only for the back-off after a declined offer, not for CPU time.
+        The result is inf until the learner has handed over new parameters. An ``urgent`` request
+        needs neither those nor CPU allowance, and waits only for the back-off after a declined one.
         """
         if urgent:
             return self.not_before
@@ -85,10 +86,7 @@ class Pacing:
 
 
 class Divergence:
-    """Makes this node copy a peer's state if its parameters are too far from the others'.
-
-    The node that started an exchange notices that the two copies are too far apart, and tells its
-    peer by DONE.
+    """Makes this node copy a peer's model if its own is too different from most others to average.
 
     Args:
         node: The state of this node.
@@ -105,10 +103,10 @@ class Divergence:
         self._far.discard(rank)
 
     def too_far(self, exchange: Exchange, now: float) -> None:
-        """Records that the peer was too far to average with, and copies its state if necessary.
+        """Records that the peer's parameters were too different to average with, and warns.
 
-        This node copies if it is too far from more than half of the live nodes. If the two groups
-        have the same size, the node with fewer updates copies.
+        If that is true of more than half of the live nodes, this node begins to replace its model
+        with the peer's. At exactly half, the node with fewer updates does.
         """
         node = self._node
         member = exchange.peer
@@ -133,16 +131,16 @@ class Divergence:
 
 
 class Drain:
-    """Tracks which neighbours have nearly this node's parameters, during the final averaging."""
+    """Tracks which neighbours' parameters have converged to this node's, at the end of training."""
 
     def __init__(self) -> None:
         self._close: set[int] = set()
 
     def exchanged(self, rank: int, distance: float) -> None:
-        """Records the relative distance that an exchange between two finished nodes has shown.
+        """Records whether the parameters of ``rank`` were near this node's when they averaged.
 
-        An exchange with a distant peer moves this node's parameters by about that distance, so all
-        neighbours must then be checked again.
+        ``distance`` is their relative distance. From ``DRAIN_DISTANCE`` on, the averaging has moved
+        this node's parameters so far that no neighbour counts as near any more.
         """
         if distance < DRAIN_DISTANCE:
             self._close.add(rank)
@@ -167,8 +165,8 @@ class Drain:
 class Partners:
     """Chooses when and with which peer this node averages its parameters.
 
-    An *urgent* offer ignores the limit on CPU time. Offers are urgent while the learner waits for
-    new parameters. At the end of the run, offers to neighbours that are not close yet are urgent.
+    It limits the CPU time of averaging, except while the learner waits for a peer's parameters, and
+    in the final averaging after training.
     """
 
     def __init__(
@@ -187,9 +185,10 @@ class Partners:
         exchanges.ended = self._on_ended
 
     def offer(self, now: float) -> None:
-        """Asks a random available peer to average if it is time; otherwise sets ``due_at``.
+        """Asks a random available peer to average parameters, if the rate limit allows it now.
 
-        Peers whose parameters are urgently needed come first.
+        Peers whose parameters are urgently needed come first. If this node has to wait, ``due_at``
+        becomes the time of the next attempt.
         """
         node = self._node
         pacing = self.pacing
@@ -219,9 +218,10 @@ class Partners:
     def _urgent_peers(self, possible: list[Member], draining: bool) -> list[Member]:
         """Returns the peers in ``possible`` to average with at once, regardless of CPU cost.
 
-        During the final averaging (``draining``), these are finished peers whose parameters may
-        still differ. Otherwise there are some only while the learner waits: the peers in its round,
-        or outside of rounds those with newer parameters, or else all.
+        After training (``draining``), these are the finished peers whose parameters may still
+        differ. During training there are none unless the learner is waiting for a peer. Then they
+        are the peers that share its current update (round). Without such an update, they are the
+        peers with new parameters, or else all.
         """
         if draining:
             far = self.drain.far({member.rank for member in possible})
@@ -240,10 +240,11 @@ class Partners:
     # ---- after an exchange -----------------------------------------------------------------------
 
     def _on_ended(self, exchange: Exchange, now: float) -> None:
-        """Reacts to the outcome of an exchange: success, divergence, bad data or a refusal.
+        """Decides how to treat a peer after an attempt to average with it has ended.
 
-        It updates the peer's record, and may delay further offers, quarantine the peer, or make
-        this node copy the peer's state.
+        Success is recorded. After a refusal or timeout, further requests are delayed. A peer that
+        sent invalid parameters is ignored for a while. If the two models were too different, this
+        node may copy the peer's.
         """
         node = self._node
         member = exchange.peer
@@ -277,10 +278,10 @@ class Partners:
                 member.avoid_until = now + min(AVOID_MAX_S, back_off_s)
 
     def _on_averaged(self, exchange: Exchange, started_here: bool, now: float) -> None:
-        """Records a successful exchange in the peer's record, and clears its failure counts.
+        """Records that averaging with a peer has succeeded, and clears the peer's failure counts.
 
-        If this node made the offer (``started_here``) for a waiting learner and got no newer
-        parameters, the next offer to that peer is delayed.
+        If this node asked (``started_here``) while its learner waits, and the peer had no new
+        parameters, the next request to that peer is delayed.
         """
         member = exchange.peer
         member.averaged_at = now

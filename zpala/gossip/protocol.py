@@ -63,7 +63,10 @@ PHASE_CHANGES_MAX = 8  # The largest number of phases that the node can pass thr
 
 
 class Protocol:
-    """The gossip protocol of one node. It is not thread-safe: the proxy thread makes all calls.
+    """One node's logic for joining a run, averaging parameters with peers, and leaving.
+
+    It does no I/O: its methods take an event and the time, and return the actions that the caller
+    must carry out. It is not thread-safe; the network thread (the proxy) makes all calls.
 
     Args:
         identity: The rank and restart number of this process.
@@ -73,7 +76,7 @@ class Protocol:
         memory: The arrays for copies of the model.
         rng: The only source of randomness.
         now: The time in monotonic seconds.
-        stoppable: Whether a STOP message may end this process.
+        stoppable: Whether ``zpala stop`` may end this process.
     """
 
     def __init__(
@@ -110,7 +113,7 @@ class Protocol:
             cluster.agreement,
             cluster.versions,
             self._name,
-            self._on_renewed,
+            self._on_peer_restarted,
             lambda run_id, now: self._startup.gives_way(run_id, now),
         )
         self._pool = BufferPool(memory.buffers)
@@ -141,11 +144,15 @@ class Protocol:
 
     @property
     def buffers(self) -> Sequence[Vector]:
-        """All arrays for parameter copies and changes. Events refer to them by their index."""
+        """The reusable arrays for copies of the parameters and for the results of averaging.
+
+        Events refer to them by their index.
+        """
         return self._pool.buffers
 
     @property
     def phase(self) -> Phase:
+        """The stage that this node has reached in its run, such as WAITING or RUNNING."""
         return self._node.phase
 
     @property
@@ -154,7 +161,7 @@ class Protocol:
         return self._node.run_id
 
     def payload_array(self, payload: Payload) -> Vector:
-        """Returns the array that ``payload`` names."""
+        """Returns the parameter or optimiser vector to send, given the reference ``payload``."""
         if payload.source == "buffer":
             return self._pool[payload.index]
         return self._donor.array(payload.index)
@@ -162,7 +169,10 @@ class Protocol:
     # ---- time ------------------------------------------------------------------------------------
 
     def start(self, now: float) -> list[Action]:
-        """Connects to the neighbours; call it first. The only node of a list starts at once."""
+        """Begins to connect to the neighbours. Call it once, before any event.
+
+        If hosts.txt lists only this node, it starts the run without waiting.
+        """
         node = self._node
         self._lend()
         node.enter(Phase.WAITING, now)
@@ -177,7 +187,7 @@ class Protocol:
         return self._advance(now)
 
     def on_timer(self, now: float) -> list[Action]:
-        """Handles due timeouts, heartbeats and HELLOs. It may be called at any time."""
+        """Handles timeouts, and sends due heartbeats and handshakes. Call it at any time."""
         if self._begin_event(now):
             self._exchanges.on_timer(now)
             if now >= self._heartbeats.due_at:
@@ -199,7 +209,11 @@ class Protocol:
         )
 
     def _begin_event(self, now: float) -> bool:
-        """Notices pauses of this process before an event; returns False if the node has failed."""
+        """Returns whether to handle an event, which is True unless this node has failed.
+
+        It also records the time. If this process was paused since the last event, it restarts the
+        peers' timeouts.
+        """
         if now - self._now > self._node.settings.dead_s:
             self._met_at = now
         self._now = now
@@ -217,10 +231,10 @@ class Protocol:
         return True
 
     def _advance(self, now: float) -> list[Action]:
-        """Runs the steps that follow every event, and returns all queued actions for the proxy.
+        """Acts on the state that an event has left, and returns all queued actions.
 
-        It starts or joins the run, offers to average, checks for the end, and reports changes to
-        peers and learner.
+        Where due, it starts or joins the run, asks a peer to average, ends the run, and reports
+        changes to peers and learner.
         """
         node = self._node
         self._now = now
@@ -306,10 +320,10 @@ class Protocol:
     def on_up(
         self, link: bytes, message: m.UpMessage, now: float, key: str | None = None
     ) -> list[Action]:
-        """Handles a peer's request or heartbeat, which has arrived on this node's ROUTER socket.
+        """Handles a request or heartbeat that has arrived, and returns the resulting actions.
 
         Args:
-            link: The routing id of the sender's DEALER.
+            link: The ZeroMQ routing id of the sender's connection to this node's ROUTER socket.
             message: The decoded message.
             now: The time in monotonic seconds.
             key: The public key (64 hex digits) that authenticated the sender's connection, or None.
@@ -340,10 +354,11 @@ class Protocol:
         return self._advance(now)
 
     def _on_stop_message(self, link: bytes, stop: m.Stop, key: str | None, now: float) -> None:
-        """Stops this node for ``zpala stop``. A node that has finished training exits by itself.
+        """Handles a request of ``zpala stop``: replies with the status, and ends this process.
 
-        It replies with this node's status, or rejects a request with the wrong key, name or run. A
-        node inside another program always rejects it.
+        It rejects a request with the wrong key, node name or run, and every request if zpala runs
+        inside another program. A node that has finished training only replies, because it exits by
+        itself.
         """
         sender = self._sessions.name_of_key(key)
         reason = ""
@@ -383,7 +398,7 @@ class Protocol:
         )
 
     def _on_session_message(self, member: Member, message: m.UpMessage, now: float) -> None:
-        """Dispatches a heartbeat, an offer to average or a state request of an accepted peer."""
+        """Dispatches a connected peer's heartbeat, or its request to average or copy the model."""
         match message:
             case m.Heartbeat():
                 self._on_heartbeat(member, message, now)
@@ -400,7 +415,8 @@ class Protocol:
     def _on_heartbeat(self, member: Member, message: m.Heartbeat, now: float) -> None:
         """Records the progress and environment arguments that a peer's heartbeat reports.
 
-        A peer that learns in another run loses its session instead.
+        If the peer trains in another run, this drops its connection instead, so that it must repeat
+        the handshake.
         """
         if self._sessions.is_in_another_run(message.condition.phase, message.run_id, now):
             # The peer must repeat HELLO, and the rejection of that names both runs.
@@ -423,7 +439,12 @@ class Protocol:
         self._node.changed = True
 
     def _refusal(self, member: Member, now: float) -> str | None:
-        """Returns why the state of the run forbids an exchange with ``member``, or None."""
+        """Returns the reason to decline the peer's request to average, or None if there is none.
+
+        It is "leaving" if this node is shutting down. It is "not_running" if this node isn't
+        training in the peer's run, averaging is disabled, or the peer has recently sent invalid
+        parameters.
+        """
         if self._node.phase is Phase.LEAVING or self._shutdown.stopping:
             return "leaving"
         same_run = (
@@ -434,9 +455,10 @@ class Protocol:
     def on_down(
         self, rank: int, message: m.DownMessage, payload: memoryview | None, now: float
     ) -> list[Action]:
-        """Handles a reply of the peer ``rank``, which has arrived on this node's DEALER socket.
+        """Handles a reply of the peer ``rank``, and returns the resulting actions.
 
-        ``payload`` is the message's payload frame, if it has one. It is not used after the call.
+        ``payload`` holds the bytes of the parameter or optimiser vector that came with the message,
+        if any. It is not used after the call.
         """
         member = self._node.members.get(rank)
         if self._begin_event(now) and member is not None:
@@ -466,7 +488,7 @@ class Protocol:
     def _on_answer(
         self, member: Member, message: m.DownMessage, payload: memoryview | None, now: float
     ) -> None:
-        """Dispatches a peer's DATA, DONE, STATE_DATA or LEAVE message to its handler."""
+        """Dispatches a peer's reply about averaging or copying its model, or its LEAVE message."""
         match message:
             case m.Data():
                 self._exchanges.on_data(member, message, payload, now)
@@ -480,9 +502,10 @@ class Protocol:
     def on_bad_frame(
         self, rank: int | None, link: bytes | None, error: Exception, now: float
     ) -> list[Action]:
-        """Counts, logs and answers a frame that the codec has rejected.
+        """Counts a message that could not be decoded, and logs ``error`` now and then.
 
-        The frame came from this node's DEALER to ``rank``, or from ``link`` on its ROUTER.
+        For a reply, ``rank`` is the sender. For a request, ``link`` is the routing id of the
+        sender's connection, and the sender gets a rejection.
         """
         if self._begin_event(now):
             self._counters["bad_frames"] += 1
@@ -499,9 +522,10 @@ class Protocol:
         return self._advance(now)
 
     def on_link_lost(self, link: bytes | None, rank: int | None, now: float) -> list[Action]:
-        """Handles a failed send on a peer's connection ``link``, or on the own one to ``rank``.
+        """Marks a connection as broken after a failed send, so that it needs a new handshake.
 
-        Sending fails if the peer is not connected or doesn't read.
+        For a failed reply, ``link`` is the routing id of the peer's connection. For a failed
+        request, ``rank`` is the peer, and any averaging with it is aborted.
         """
         if self._begin_event(now):
             inbound = self._node.members.by_link(link) if link is not None else None
@@ -518,7 +542,7 @@ class Protocol:
         return self._advance(now)
 
     def on_sent(self, payload: Payload, now: float) -> list[Action]:
-        """Frees an array after the proxy has sent it, or has failed to.
+        """Releases the array of an outgoing message for reuse, even if sending has failed.
 
         Call it exactly once for every ``SendDown`` with a payload.
         """
@@ -528,9 +552,10 @@ class Protocol:
         return self._advance(now)
 
     def on_cost(self, seconds: float, now: float) -> list[Action]:
-        """Records the CPU time that the proxy has spent on gossip since the last call.
+        """Charges ``seconds`` of CPU time to the allowance for averaging; returns no actions.
 
-        This node pauses its offers while gossip uses more than ``max_share`` of a core.
+        This node asks peers to average less often if that takes more than ``max_share`` of a core.
+        Nothing is charged while it makes optimiser steps in sync with its neighbours.
         """
         # A round has its own bound on the cost; see ``affordable_staleness``.
         if not self._node.round.learning:
@@ -538,7 +563,10 @@ class Protocol:
         return []
 
     def on_denied(self, now: float) -> list[Action]:
-        """Delays the start of a run, because a peer's hosts.txt lacks this node's key so far."""
+        """Handles a peer's refusal of this node's key, by delaying the start of a new run.
+
+        The user then has ``DENIED_S`` seconds to add the key to the peer's hosts.txt.
+        """
         self._node.unknown_until = max(self._node.unknown_until, now + DENIED_S)
         return []
 
@@ -561,8 +589,8 @@ class Protocol:
 
     # ---- callbacks between parts -----------------------------------------------------------------
 
-    def _on_renewed(self, member: Member, now: float) -> None:
-        """Handles a peer's restart: aborts any exchange with it, and forgets its distance."""
+    def _on_peer_restarted(self, member: Member, now: float) -> None:
+        """Aborts any averaging with a restarted peer, and forgets how close its parameters were."""
         self._node.out.log("info", f"{self._node.name(member)} has restarted")
         self._exchanges.on_disconnected(member, now)
         self._partners.drain.forget(member.rank)
@@ -577,11 +605,11 @@ class Protocol:
     # ---- from hosts.txt --------------------------------------------------------------------------
 
     def on_hosts(self, hosts: HostList, topology: Topology, now: float) -> list[Action]:
-        """Switches to a changed hosts.txt and its topology.
+        """Switches to an edited hosts.txt and its topology during a run.
 
-        The caller must have checked ``hosts`` with ``HostList.discontinued``. All sessions stay,
-        even those with nodes that are no longer neighbours. This node connects to new neighbours,
-        and to the new address of a node that has no working session.
+        This node connects to new neighbours, and to the new address of an unconnected node. It
+        keeps all working connections, even to nodes that are no longer neighbours. Raises
+        ValueError if old nodes are missing or reordered; see ``HostList.discontinued``.
         """
         node = self._node
         _check_size(topology, hosts)
@@ -599,9 +627,10 @@ class Protocol:
     # ---- from the learner ------------------------------------------------------------------------
 
     def on_published(self, published: Published, buffer: int, now: float) -> list[Action]:
-        """Takes the learner's new copy of its parameters in ``buffer``, and lends it another.
+        """Takes the learner's newest copy of its parameters, for averaging with peers.
 
-        ``published`` reports the learner's progress at the time of the copy.
+        ``buffer`` is the index of the array with the copy, and ``published`` is the learner's
+        progress at that time. The learner gets a free array for its next copy.
 
         Raises:
             ValueError: ``buffer`` was not lent to the learner by ``SnapshotLent``.
@@ -641,15 +670,18 @@ class Protocol:
         self._node.out.learner(SnapshotLent(buffer=buffer))
 
     def on_waiting(self, waiting: bool, now: float) -> list[Action]:
-        """Records whether the learner waits for a peer's parameters; if so, averages at once."""
+        """Records whether the learner is blocked until it has averaged with a peer.
+
+        While it is, this node asks peers to average regardless of the limit on CPU time.
+        """
         self._node.learner_waits = waiting
         self._begin_event(now)
         return self._advance(now)
 
     def on_round(self, current: m.Round, now: float) -> list[Action]:
-        """Records the learner's changed round, and sends it to the neighbours at once.
+        """Tells the neighbours at once how far the learner is with their joint update (round).
 
-        In a round, neighbours make their optimiser steps at the same time.
+        ``current`` says how much it has collected, and whether it is making the optimiser steps.
         """
         self._node.round = current
         self._node.announce = True
@@ -657,13 +689,17 @@ class Protocol:
         return self._advance(now)
 
     def on_decided(self, decision: m.Decision, now: float) -> list[Action]:
-        """Records environment arguments set by this node's callbacks, for heartbeats to spread."""
+        """Stores environment arguments that a local callback has set; heartbeats spread them."""
         self._known.decide(decision)
         self._begin_event(now)
         return self._advance(now)
 
     def end_run(self, reason: str, now: float) -> list[Action]:
-        """Ends the run for all nodes. Every learner stops after its current update."""
+        """Ends the run for all nodes. Every learner stops after its current update.
+
+        ``reason`` is one of ``messages.FINISH_REASONS``. The call has no effect unless this node is
+        RUNNING and the run has no reason to end yet.
+        """
         node = self._node
         if self._begin_event(now) and node.phase is Phase.RUNNING and not node.finish_reason:
             node.finish_reason = reason
@@ -671,10 +707,11 @@ class Protocol:
         return self._advance(now)
 
     def on_finished(self, reason: str, now: float) -> list[Action]:
-        """Starts the final averaging, because the learner has stopped learning for good.
+        """Starts the final averaging with the peers, after the learner's last update.
 
-        The learner must have published its last parameters. It continues to apply deltas and to
-        publish until it gets ``Drained``. The other nodes of the run finish, too.
+        The learner must have handed over its last parameters. It continues to apply the results of
+        averaging, and to hand over its parameters, until it gets ``Drained``. The other nodes
+        finish, too. A node that hasn't joined a run yet just leaves.
 
         Args:
             reason: One of ``messages.FINISH_REASONS``.
@@ -692,7 +729,7 @@ class Protocol:
         return self._advance(now)
 
     def on_state_captured(self, captured: StateCaptured, now: float) -> list[Action]:
-        """Serves the parameters and optimiser state that the learner has copied for joining nodes.
+        """Makes the learner's new copy of model and optimiser available to nodes that join.
 
         If this node was waiting for that copy to start the run, the run starts.
         """
@@ -701,11 +738,10 @@ class Protocol:
         return self._advance(now)
 
     def on_adopted(self, now: float) -> list[Action]:
-        """Enters RUNNING after the learner has installed a peer's parameters and optimiser state.
+        """Enters RUNNING after the learner has loaded a peer's parameters and optimiser state.
 
-        This node can then pass that state on to other nodes that join.
-
-        The call has no effect if the learner has finished in the meantime.
+        This node can then pass that state on to other nodes that join. The call has no effect if
+        the learner has finished in the meantime.
         """
         if self._begin_event(now) and self._joiner.installing:
             self._shadow.retire()
@@ -719,9 +755,9 @@ class Protocol:
         return self._advance(now)
 
     def on_stop(self, now: float) -> list[Action]:
-        """Makes this node leave after a signal, while the others continue.
+        """Makes this node leave the run, for example after SIGTERM. The other nodes continue.
 
-        The learner gets ``Drained("leave")`` within about a second.
+        Within about a second, the event ``Drained`` tells the learner that the node has left.
         """
         if self._begin_event(now):
             self._shutdown.stop("leave", now)

@@ -16,11 +16,11 @@ CRASHED_MAX = 0.1
 
 
 class ClusterEpisodes:
-    """The means over the last episodes of several nodes.
+    """Combines the nodes' episode statistics into means over the cluster's last 100 episodes.
 
     Attributes:
-        share: The number of episodes that each node should report. Nodes that have too few yet,
-            such as restarted ones, get no share, so that the cluster's means don't wait for them.
+        share: The number of episodes that each node should report: 100 divided by the number of
+            nodes. Nodes with too few episodes, such as restarted ones, are left out of that number.
         count: The number of episodes in the means.
     """
 
@@ -39,12 +39,15 @@ class ClusterEpisodes:
         return sum(node.return_mean * count for node, count in self._counted) / max(self.count, 1)
 
     def crashed_share(self) -> float:
-        """Returns the share of the episodes that have crashed, or 0.0 if there are none."""
+        """Returns the fraction of the episodes that a simulator crash ended; 0.0 without any."""
         crashes = sum(node.crashes * count / node.return_count for node, count in self._counted)
         return crashes / max(self.count, 1)
 
     def metric_mean(self, index: int) -> float | None:
-        """Returns the mean of the metric of target ``index``, or None if no episode has it."""
+        """Returns the cluster's mean of one metric, or None if no episode has reported it.
+
+        ``index`` is the metric's position among the targets that end the run (``Goal.targets``).
+        """
         total = 0.0
         episodes = 0.0
         for node, count in self._counted:

@@ -28,12 +28,10 @@ LATE_SHARE = 0.05
 
 
 def joining_limit_s(rollout_s: float, num_steps: int) -> float:
-    """Returns how long a node waits after its rollout for its neighbours to join the round.
+    """Returns how many seconds a node waits for its neighbours to begin a joint update (round).
 
-    They need up to one environment step to end their rollouts.
-
-    In a round, neighbours make their optimiser steps at the same time. ``rollout_s`` is the
-    duration of a rollout of ``num_steps`` steps.
+    ``rollout_s`` is the duration of its rollout of ``num_steps`` steps. The wait is ``LATE_SHARE``
+    of that, but at least one environment step, which neighbours may need to end their rollouts.
     """
     return rollout_s * max(LATE_SHARE, 1.0 / num_steps)
 
@@ -56,21 +54,20 @@ class Rounds:
         self._partners_seen = 0.0
 
     def set_peers(self, peers: Mapping[int, Round], now: float) -> None:
-        """Sets the rounds of the healthy neighbours, by rank."""
+        """Stores how far each healthy neighbour is with the joint update (round), by rank."""
         if self.partners():
             self._partners_seen = now
         self._peers = peers
 
     def collected(self, shares: float) -> None:
-        """Records that this node has collected ``shares`` times its share of the next batch."""
+        """Records how many steps this node has collected, as a multiple of its batch share."""
         self.current = self.current._replace(collected=math.floor(shares * SHARE_PARTS))
 
     def is_due(self) -> bool:
-        """Returns whether this node should end its rollout and learn.
+        """Returns whether this node should end its rollout and update together with its neighbours.
 
-        It should if a neighbour has begun a round, or if the nodes have a whole batch together.
-
-        In both cases, it must have collected at least ``JOINING_PARTS`` eighths of its share.
+        It should if a neighbour has begun that update, or if the nodes together have collected a
+        whole batch. In both cases, it needs at least ``JOINING_PARTS`` eighths of its own share.
         """
         if self.current.collected < JOINING_PARTS:
             return False
@@ -78,16 +75,19 @@ class Rounds:
         return bool(self._newer_rounds()) or sum(parts) >= SHARE_PARTS * len(parts)
 
     def patience_s(self, now: float) -> float:
-        """Returns how long this node may wait with a full rollout for its neighbours' steps.
+        """Returns how many seconds this node may wait with a full rollout for slower neighbours.
 
-        That is the time by which neighbours have begun their rollouts later than this node, and at
-        most the duration of the last round.
+        That is how much later than this node they ended the last joint update, but at most the
+        duration of that update.
         """
         partners_ended = now if self.partners() else self._partners_seen
         return max(0.0, min(partners_ended - self._ended, self._ended - self._began))
 
     def begin(self, now: float) -> None:
-        """Joins the round of optimiser steps that neighbours have begun, or begins the next."""
+        """Records that this node starts the optimiser steps of a joint update (round).
+
+        It takes the round number of neighbours that have already started, or else the next number.
+        """
         newest = max(state.number for state in (self.current, *self._peers.values()))
         self.current = Round(
             max(self._newer_rounds(), default=min(newest + 1, COUNT_MAX)), learning=True
@@ -95,7 +95,7 @@ class Rounds:
         self._began = now
 
     def end(self, now: float) -> None:
-        """Ends the round, after this node's optimiser steps or when it gives up on its partners."""
+        """Records that this node has finished the joint update (round), or continues it alone."""
         # The wait for partners that hang must not count as part of the round's duration.
         if not self.current.learning:
             self._began = self._ended
@@ -103,13 +103,13 @@ class Rounds:
         self._ended = now
 
     def leave(self) -> None:
-        """Makes this node learn without rounds, so that its neighbours don't wait for it."""
+        """Stops synchronising this node's updates with its neighbours, so that they don't wait."""
         self.current = NO_ROUND
 
     def late(self) -> list[int]:
-        """Returns the ranks of the neighbours from the last round that have yet to join this one.
+        """Returns the ranks of the neighbours that have yet to begin this joint update (round).
 
-        Neighbours that have collected too few steps to join don't count.
+        Only neighbours count that took part in the previous round, and have collected enough steps.
         """
         behind = {
             rank: state
@@ -119,7 +119,7 @@ class Rounds:
         return [rank for rank, state in behind.items() if state.collected >= JOINING_PARTS]
 
     def partners(self) -> list[int]:
-        """Returns the ranks of neighbours that now make optimiser steps in this node's round."""
+        """Returns the ranks of neighbours that are now in the same joint update as this node."""
         return [
             rank
             for rank, state in self._peers.items()
@@ -127,7 +127,7 @@ class Rounds:
         ]
 
     def _newer_rounds(self) -> list[int]:
-        """Returns the numbers of the newer rounds in which neighbours are learning."""
+        """Returns the numbers of joint updates in progress on neighbours but not yet begun here."""
         return [
             state.number
             for state in self._peers.values()

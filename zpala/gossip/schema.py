@@ -35,7 +35,7 @@ class Schema:
 
     @property
     def nbytes(self) -> int:
-        """Length of the vector in bytes, which is the length of every payload."""
+        """The size in bytes of the flat float32 vector that holds the model."""
         return self.numel * ELEMENT_BYTES
 
     @property

@@ -40,10 +40,10 @@ GRAPH = "topology graph"
 
 
 class Sessions:
-    """Runs the HELLO handshake with peers, in both directions.
+    """Connects this node to its peers by a handshake that checks keys, settings and run.
 
-    A session is the number that a node gives to a peer whose key and settings it has accepted. The
-    peer's later messages carry it.
+    Each side sends HELLO, and the other answers WELCOME or REJECT. WELCOME contains a session
+    number, which all later messages on that connection must carry.
 
     Args:
         node: The state of this node.
@@ -52,7 +52,8 @@ class Sessions:
         name: The name of this node, for messages.
         renewed: A function that is called when a peer has restarted, before the first message of
             its new process is used.
-        gives_way: The function ``Startup.gives_way``, which may move this node to a peer's run.
+        gives_way: A function that is called with the id of a peer's different run. It returns
+            whether this node has switched to that run; see ``Startup.gives_way``.
     """
 
     def __init__(
@@ -95,7 +96,7 @@ class Sessions:
         self._send_hello(member, now)
 
     def redial(self, member: Member, now: float) -> None:
-        """Replaces the connection to ``member`` with a new one, and schedules a HELLO."""
+        """Closes and reopens the connection to the peer, and schedules a new handshake."""
         self._counters["redials"] += 1
         member.session_out = 0
         member.dialled_at = now
@@ -105,7 +106,10 @@ class Sessions:
         member.hello_at = now + HELLO_FIRST_S
 
     def on_timer(self, now: float) -> None:
-        """Repeats HELLO, when due, to every peer that has neither accepted this node nor left."""
+        """Repeats the handshake request (HELLO) to peers that haven't accepted this node yet.
+
+        It skips peers that have left, and peers whose next attempt is not due.
+        """
         for member in self._members:
             if (
                 not member.session_out
@@ -115,7 +119,7 @@ class Sessions:
                 self._send_hello(member, now)
 
     def deadline(self) -> float:
-        """Returns when the next HELLO is due, in monotonic seconds."""
+        """Returns the monotonic time of the next handshake attempt, or inf if none is pending."""
         asking = (
             member
             for member in self._members
@@ -147,15 +151,16 @@ class Sessions:
         self._node.out.append(SendUp(member.rank, hello))
 
     def lost(self, member: Member, now: float) -> None:
-        """Forgets the outgoing session after sending to the peer failed; schedules a new HELLO."""
+        """Marks the connection to the peer as broken, and schedules a new handshake."""
         member.session_out = 0
         member.hello_at = max(member.hello_at, now + HELLO_FIRST_S)
 
     def grow(self, before: HostList, graph: str, now: float) -> None:
-        """Updates the settings that HELLO compares, and the connections, for a changed hosts.txt.
+        """Adapts the connections after hosts.txt has got new nodes or addresses.
 
-        New neighbours must already be members. Peers with a session keep it, and get another HELLO,
-        so that they learn of the longer list.
+        It connects to new neighbours, which must already be in ``node.members``. Unconnected peers
+        are tried at their new address. Connected peers get another HELLO, which tells them of the
+        new list.
 
         Args:
             before: The previous list of hosts.
@@ -183,7 +188,7 @@ class Sessions:
     # ---- HELLO from a peer -----------------------------------------------------------------------
 
     def speaks_for(self, key: str | None, rank: int) -> bool:
-        """Returns whether the owner of ``key`` may act as the node with ``rank``.
+        """Returns whether hosts.txt lists ``key`` for ``rank``; always True if it has no keys.
 
         Args:
             key: The public key as 64 hex digits, or None if the connection is not authenticated.
@@ -204,10 +209,14 @@ class Sessions:
         return None if rank is None else self._node.hosts[rank].name
 
     def on_hello(self, link: bytes, hello: Hello, key: str | None, now: float) -> Member | None:
-        """Accepts or rejects a peer that introduces itself; returns the peer if accepted.
+        """Answers a peer's handshake request; returns the peer if accepted, otherwise None.
 
-        It checks key, rank, restart number, settings and run. ``link`` is the routing id of the
-        connection, and ``key`` is the public key that authenticated it.
+        The peer is rejected for a wrong key or rank, different settings or another run, or if a
+        newer process has its rank. Different settings also stop this node, unless it is already
+        training.
+
+        ``link`` is the ZeroMQ routing id of the connection, and ``key`` is the public key that
+        authenticated it.
         """
         if not self.speaks_for(key, hello.rank):
             self._refuse_forgery(link, hello, key)
@@ -257,7 +266,7 @@ class Sessions:
             )
             return None
         member = self._members.add(member.rank)
-        self._admit(member, hello.incarnation, now)
+        self._reset_if_restarted(member, hello.incarnation, now)
         self._session += 1
         session = self._members.bind(member, link, self._session)
         welcome = Welcome(
@@ -278,16 +287,16 @@ class Sessions:
         return member
 
     def is_in_another_run(self, phase: str, run_id: bytes, now: float) -> bool:
-        """Returns whether a peer learns in another run than this node, so that they can't average.
+        """Returns whether this node and a peer train in different runs, and so can't average.
 
-        If this node's run is new, it may join the peer's run instead (see ``Startup.gives_way``).
-        The result is then False.
+        ``phase`` and ``run_id`` are the peer's. If both runs have just begun and the peer's is
+        older, this call makes this node switch to the peer's run, and returns False.
         """
         different = self._node.committed and phase in ACTIVE and run_id != self._node.run_id
         return different and not self._gives_way(run_id.hex(), now)
 
     def _refuse_rank(self, link: bytes, hello: Hello) -> None:
-        """Rejects a HELLO for this node's own rank, or for a rank that its list doesn't have."""
+        """Rejects a peer that claims this node's rank, or a rank that hosts.txt doesn't have."""
         theirs = hello.agreement.get(HOSTS, "")
         if hello.rank == self._node.rank:
             code = "self" if hello.incarnation == self._node.incarnation else "duplicate"
@@ -339,11 +348,11 @@ class Sessions:
         )
         self._warn_once(claimed_rank, f"key {sender_rank}", text)
 
-    def _admit(self, member: Member, incarnation: int, now: float) -> None:
-        """Resets the peer's record if its restart number ``incarnation`` is higher than known.
+    def _reset_if_restarted(self, member: Member, incarnation: int, now: float) -> None:
+        """Resets the peer's record if ``incarnation`` shows that it is a new process.
 
-        A restart is reported to the ``renewed`` callback. Messages of older processes are then
-        ignored.
+        ``incarnation`` grows with every restart of the peer. If an older process was known, the
+        ``renewed`` callback is called first.
         """
         if incarnation > member.incarnation:
             if member.incarnation:
@@ -356,10 +365,11 @@ class Sessions:
         return any(member.live and member.established for member in self._members)
 
     def _first_difference(self, theirs: Mapping[str, str]) -> tuple[str, str, str] | None:
-        """Returns the first setting that differs as (field, own value, peer's value), or None.
+        """Compares a peer's settings with this node's; returns the first difference, or None.
 
-        The fields are compared in the order of ``agreement``. A peer's longer hosts.txt is not
-        compared here: the peer does that with this node's HELLO.
+        The difference is (name, own value, peer's value). If this node's hosts.txt is the longer
+        one, only the common part is compared. If the peer's is longer, the peer makes that
+        comparison.
         """
         mine = dict(self.agreement)
         count = agreed_node_count(theirs.get(HOSTS, "")) if HOSTS in mine else 0
@@ -390,11 +400,11 @@ class Sessions:
         fatal: bool,
         known: int = 0,
     ) -> None:
-        """Sends REJECT with the reason ``code`` on the incoming connection ``link``.
+        """Tells a peer why its handshake is rejected, on its connection ``link``.
 
-        ``field`` names the value that differs: ``mine`` on this node, ``yours`` on the peer.
-        ``fatal`` says that asking again soon is pointless. ``known`` is the newest known restart
-        number of the peer's rank.
+        ``code`` is the reason; see ``Reject``. ``field`` names the value that differs: ``mine`` on
+        this node, ``yours`` on the peer. ``fatal`` says that asking again soon is pointless.
+        ``known`` is the highest restart number that this node has seen for the peer's rank.
         """
         self._counters["rejects_sent"] += 1
         version = self._node.condition().version
@@ -412,9 +422,10 @@ class Sessions:
     # ---- answers to HELLO ------------------------------------------------------------------------
 
     def on_welcome(self, member: Member, welcome: Welcome, now: float) -> bool:
-        """Stores the session number with which a peer has accepted this node's HELLO.
+        """Completes the handshake that a peer has accepted, by storing the session number.
 
-        Returns False if the reply comes from another rank, or from an outdated process.
+        Returns False, and stores nothing, if the reply comes from an unexpected rank, or from a
+        process that has since been restarted.
         """
         if welcome.rank != member.rank:
             text = (
@@ -428,15 +439,16 @@ class Sessions:
             return False
         self._counters["welcomes"] += 1
         self._welcomed_by.add(member.rank)
-        self._admit(member, welcome.incarnation, now)
+        self._reset_if_restarted(member, welcome.incarnation, now)
         member.session_out = welcome.session
         member.hello_wait_s = 0.0
         return True
 
     def on_reject(self, member: Member, reject: Reject, now: float) -> None:
-        """Reacts to a rejection: asks again, warns, or stops this node.
+        """Handles a peer's rejection of a message: repeats the handshake, warns, or stops.
 
-        ``reject.mine`` is the peer's value, and ``reject.yours`` is the value of this node.
+        A conflict of settings, keys or ranks stops this node only if it isn't training yet.
+        ``reject.mine`` is the peer's value, and ``reject.yours`` is this node's.
         """
         self._counters["rejects_received"] += 1
         if reject.code == "bad_message":
@@ -453,7 +465,7 @@ class Sessions:
         member.hello_at = now + HELLO_S
         host = self._label(member.rank)
         if reject.code == "stale_incarnation":
-            self._raise_incarnation(member, reject.known_incarnation, now)
+            self._on_newer_process_known(member, reject.known_incarnation, now)
         elif reject.code == "duplicate":
             text = (
                 f"{host} is already running with this node's line of hosts.txt; give every node "
@@ -485,12 +497,13 @@ class Sessions:
                 member, reject.code, f"{text}; use the same hosts.txt on all machines", exit_code
             )
 
-    def _raise_incarnation(self, member: Member, known: int, now: float) -> None:
-        """Reacts to a peer that knows a process of this rank with a higher restart number.
+    def _on_newer_process_known(self, member: Member, known: int, now: float) -> None:
+        """Handles a peer's claim that a newer process has this node's rank.
 
-        The clock may have been set back, so this process raises its own number, once. But if the
-        peer has accepted this process before, the other process really is newer, and this one
-        stops.
+        ``known`` is the restart number of that process, normally its start time. The clock may have
+        been set back, so this process takes a higher number and repeats its handshakes. It stops
+        instead if it has done that before, or if it was accepted earlier and so has really been
+        replaced.
         """
         # The peer has rejected a HELLO from before the number was raised.
         if known < self._node.incarnation:
@@ -525,9 +538,9 @@ class Sessions:
                 self._send_hello(other, now)
 
     def _report_disagreement(self, member: Member, field: str, mine: str, theirs: str) -> None:
-        """Reports a setting that differs from the peer's.
+        """Reports that the setting ``field`` is ``mine`` here, but ``theirs`` on the peer.
 
-        The node fails if it has not learned in this run yet; otherwise it warns once.
+        This stops a node that isn't training yet. Otherwise it logs one warning.
         """
         peer = (
             f"{self._label(member.rank)}, line {self._node.hosts[member.rank].source_line} of "
@@ -544,9 +557,10 @@ class Sessions:
         self._fail_or_warn(member, f"agreement {field}", text, ExitCode.USAGE)
 
     def _on_not_listed(self, member: Member, reject: Reject, now: float) -> None:
-        """Reacts to a peer whose hosts.txt ends before this node.
+        """Handles a rejection by a peer whose hosts.txt is too short to list this node.
 
-        If that file is the beginning of this node's copy, this node waits for the peer's update.
+        If the two files agree otherwise, this node warns, and delays starting a run so that the
+        user can add the line. If not, it reports different settings.
         """
         count = agreed_node_count(reject.mine)
         hosts = self._node.hosts
@@ -564,11 +578,10 @@ class Sessions:
         self._warn_once(member.rank, "unknown_line", text)
 
     def _on_foreign_run(self, member: Member, reject: Reject) -> None:
-        """Reacts to a rejection by a peer that is in another run.
+        """Warns, or stops this node, after a peer in another run has rejected it.
 
-        This node continues if it has live peers, and stops otherwise. If neither node has live
-        peers, only the one with fewer updates stops. ``reject.fatal`` says that the peer has live
-        peers.
+        This node continues if it has live peers. Without any, it stops if the peer has live peers
+        (``reject.fatal``) or more updates. A node that isn't training yet does nothing.
         """
         text = (
             f"{self._label(member.rank)} belongs to another run ({reject.mine}) than this node "
@@ -586,7 +599,10 @@ class Sessions:
         return self._node.hosts[rank].label
 
     def _fail_or_warn(self, member: Member, topic: str, text: str, exit_code: int) -> None:
-        """Stops this node with ``exit_code`` if it has not learned yet; otherwise warns once."""
+        """Stops this node with the error ``text``, or only warns if it is already training.
+
+        The warning is logged once per peer and ``topic``.
+        """
         if self._node.committed:
             self._warn_once(member.rank, topic, text)
         else:

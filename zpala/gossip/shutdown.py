@@ -24,7 +24,10 @@ STOP_S = 1.0  # The time that a leaving node has to complete its current exchang
 
 
 class Shutdown:
-    """Decides when the run has reached ``goal``, and when this node leaves."""
+    """Ends the run at its step budget or target metrics, and makes this node leave in order.
+
+    After training, nodes average until their parameters agree. A node that is stopped leaves alone.
+    """
 
     def __init__(
         self,
@@ -47,15 +50,18 @@ class Shutdown:
 
     @property
     def stopping(self) -> bool:
-        """Whether this node is about to leave, so that it starts and accepts no exchanges."""
+        """Whether this node has been told to leave, and so no longer begins to average."""
         return self._stop_at < math.inf
 
     def deadline(self) -> float:
-        """Returns when the final averaging or the time to leave runs out; inf if neither began."""
+        """Returns the monotonic time at which the final averaging or the wait to leave times out.
+
+        The result is inf if neither has begun.
+        """
         return min(self._stop_at, self._drain_until)
 
     def check_finish(self, now: float) -> None:
-        """Ends the run if the budget is used, the targets are reached, or a peer has finished.
+        """Ends the run if its step budget or target metrics are reached, or a peer has finished.
 
         The learner stops after its current update.
         """
@@ -77,7 +83,11 @@ class Shutdown:
             node.announce = True
 
     def _targets_reached(self, now: float) -> bool:
-        """Returns whether the run has targets, and the cluster's last 100 episodes reach all."""
+        """Returns whether the means over the cluster's last 100 episodes meet all target values.
+
+        It is False without targets, with fewer episodes, or if too many of them crashed. It is also
+        False shortly after the start, until every node has reported an episode.
+        """
         if not self._goal.targets:
             return False
         # A node that starts or resumes knows its own episodes before those of the others.
@@ -97,18 +107,21 @@ class Shutdown:
         self._drain_until = now + DRAIN_S
 
     def stop(self, reason: str, now: float) -> None:
-        """Makes this node leave within ``STOP_S``, without waiting for the others."""
+        """Schedules this node to leave the run alone, within ``STOP_S`` seconds.
+
+        Averaging that is in progress may complete first. Peers and learner are told the ``reason``.
+        """
         if not self.stopping:
             self._stop_at = now + STOP_S
             self._stop_reason = reason
             self._drain_until = math.inf
 
     def check_drained(self, now: float) -> None:
-        """Advances the final averaging, and leaves when all nodes agree or its time is up.
+        """After training, leaves the run once all nodes' parameters agree, or after a timeout.
 
-        The node is DRAINED while its parameters are close to those of all neighbours.
-
-        If it left earlier, a neighbour could still move away while it averages with others.
+        The node's phase is DRAINED while its parameters are close to those of all neighbours, and
+        FINISHED otherwise. It stays until the others are DRAINED, too, because their parameters may
+        still move.
         """
         node = self._node
         if node.phase not in ENDED:
@@ -127,7 +140,7 @@ class Shutdown:
             self.leave("drained", now)
 
     def _all_drained(self, now: float) -> bool:
-        """Returns whether all nodes have completed the final averaging.
+        """Returns whether all other nodes report that their final averaging has converged.
 
         Nodes that are not neighbours delay the end by at most ``dead_s``, because the information
         about them may be old.
@@ -145,7 +158,7 @@ class Shutdown:
         )
 
     def check_stop(self, now: float) -> None:
-        """Leaves after ``stop``, as soon as the current exchange has ended or the time is up."""
+        """Leaves the run if ``stop`` was called, once no averaging is in progress or time is up."""
         if (
             self.stopping
             and self._node.phase is not Phase.LEAVING
@@ -154,7 +167,7 @@ class Shutdown:
             self.leave(self._stop_reason, now)
 
     def leave(self, reason: str, now: float) -> None:
-        """Aborts any exchange, and tells all peers and the learner that this node leaves."""
+        """Leaves the run now: aborts any averaging, and tells peers and learner the ``reason``."""
         self._exchanges.leave(now)
         self._node.enter(Phase.LEAVING, now)
         self._node.announce = False

@@ -40,10 +40,9 @@ BLOCK_ELEMENTS = 16 * ROW_ELEMENTS  # A block has 512 KiB, half of a usual L2 ca
 
 
 class BufferPool:
-    """Counts the references to a fixed set of buffers, which are arrays f32[numel] of one length.
+    """A fixed set of reusable, reference-counted float32 arrays for copies of the parameters.
 
-    A buffer without a holder is free. Holders are exchanges, queued deltas, the shadow, the
-    learner, and the proxy until it has sent the buffer. A buffer with several holders is read-only.
+    A buffer without references is free. A buffer with several references is read-only.
     """
 
     def __init__(self, buffers: Sequence[Vector]) -> None:
@@ -67,7 +66,7 @@ class BufferPool:
         return len(self._free)
 
     def take(self) -> int | None:
-        """Makes the caller the holder of a free buffer; returns its index, or None without one."""
+        """Reserves a free buffer, and returns its index; returns None if all are in use."""
         if not self._free:
             return None
         index = self._free.pop()
@@ -75,13 +74,13 @@ class BufferPool:
         return index
 
     def share(self, index: int) -> None:
-        """Adds a holder to a held buffer."""
+        """Adds a reference to a buffer that is in use. Each one needs its own ``release``."""
         if not self._holders[index]:
             raise ValueError(f"buffer {index} is shared but has no holder")
         self._holders[index] += 1
 
     def release(self, index: int) -> None:
-        """Removes a holder; the buffer becomes free after the last one."""
+        """Drops one reference to a buffer, which becomes free after the last one."""
         if not self._holders[index]:
             raise ValueError(f"buffer {index} is released twice")
         self._holders[index] -= 1
@@ -89,22 +88,22 @@ class BufferPool:
             self._free.append(index)
 
     def is_exclusive(self, index: int) -> bool:
-        """Returns whether the buffer has exactly one holder, which may therefore write to it."""
+        """Returns whether the buffer has only one reference, so that its owner may write to it."""
         return self._holders[index] == 1
 
 
 class Shadow:
-    """The parameters that the learner will have after it has applied all queued deltas.
+    """The network thread's copy of the learner's parameters, with pending averaging added.
 
-    The shadow holds the buffers of these deltas, and one more buffer from the first snapshot on.
-    While that buffer has other holders, the pool must keep one buffer free: the shadow moves to it,
+    It is the learner's last copy (the snapshot), plus the changes from averaging (deltas) that the
+    learner had not applied yet. Without these, the same difference would be corrected twice.
+
+    While the shadow's buffer is shared, the pool must keep one buffer free: the shadow moves to it,
     or the learner gets it for the next snapshot. So callers of ``freeze`` check ``moves``.
-
-    A delta is the change to the parameters that results from averaging with a peer.
 
     Attributes:
         version: The number of updates in the last published snapshot.
-        ready: Whether there is something to freeze. It is False before the first snapshot, and
+        ready: Whether there are parameters to average. It is False before the first snapshot, and
             after ``retire``.
         revision: A number that changes whenever the shadow's content may have changed.
         sequence: The number of the newest delta; 0 before the first.
@@ -124,17 +123,17 @@ class Shadow:
 
     @property
     def queued(self) -> int:
-        """The number of averaging results that the learner's last published parameters lack."""
+        """The number of changes from averaging that the learner has yet to report as applied."""
         return len(self._deltas)
 
     @property
     def full(self) -> bool:
-        """Whether the learner has so many averaging results to apply that no exchange may start."""
+        """Whether the learner has so many changes left to apply that no averaging may start."""
         return len(self._deltas) >= MAX_QUEUED
 
     @property
     def moves(self) -> bool:
-        """Whether ``freeze`` would need a free buffer, because it must change a shared one."""
+        """Whether adding the pending changes needs a free buffer, as the current one is shared."""
         return self.ready and self._missing > 0 and not self._pool.is_exclusive(self._buffer)
 
     def publish(self, buffer: int, version: int, applied_through: int) -> None:
@@ -143,8 +142,8 @@ class Shadow:
         Args:
             buffer: The pool buffer with the snapshot. It passes from the caller to the shadow.
             version: The number of updates in the snapshot.
-            applied_through: The sequence number of the last delta that the snapshot contains. The
-                buffers of the deltas up to this one are released.
+            applied_through: The sequence number of the last change from averaging (delta) that the
+                snapshot contains. The buffers of the deltas up to this one are released.
 
         Raises:
             ValueError: No delta with that number has been queued.
@@ -165,11 +164,15 @@ class Shadow:
         self.revision += 1
 
     def retire(self) -> None:
-        """Marks the held parameters as unusable for averaging, until the learner publishes anew."""
+        """Marks this copy of the parameters as outdated, until the learner hands over a new one."""
         self.ready = False
 
     def queue(self, buffer: int) -> int:
-        """Takes over the buffer of a new averaging result, and returns its sequence number."""
+        """Queues a change from averaging, to be added to this copy of the parameters.
+
+        It takes ownership of the buffer with index ``buffer``, and returns the change's sequence
+        number.
+        """
         self.sequence += 1
         self._deltas.append(buffer)
         self._missing += 1
@@ -177,9 +180,9 @@ class Shadow:
         return self.sequence
 
     def freeze(self) -> int:
-        """Adds pending averaging results to the held parameters; returns their buffer's index.
+        """Adds the pending changes from averaging to this copy of the parameters, and locks it.
 
-        The caller becomes a holder, so the buffer is read-only until the caller releases it.
+        Returns the index of its buffer, which stays unchanged until the caller releases it.
         """
         while self._missing:
             before = self._buffer
@@ -215,10 +218,10 @@ class Squares(NamedTuple):
 def delta_into(
     peer: Vector, own: Vector, out: Vector, digest: xxhash.xxh3_64 | None = None
 ) -> Squares:
-    """Writes ``MIXING_WEIGHT`` * (peer - own) to ``out``, in one pass over the vectors.
+    """Writes the change that averages ``own`` with ``peer`` to ``out``, in one pass.
 
-    The peer's delta is exactly the negative of this one, because rounding is symmetric in sign. So
-    an exchange adds zero to the sum over all nodes.
+    The change is ``MIXING_WEIGHT`` * (peer - own). The peer's change is exactly its negative,
+    because rounding is symmetric in sign. So averaging keeps the sum over all nodes.
 
     Args:
         peer: The peer's parameters, a contiguous array f32[numel].
@@ -288,9 +291,10 @@ def relative_distance(
 
 
 def refusal(own_square_norm: float, peer_square_norm: float, distance: float) -> str | None:
-    """Returns why a peer's snapshot is rejected ("nonfinite", "norm" or "diverged"), or None.
+    """Returns why a peer's parameters must not be averaged with this node's, or None.
 
-    ``distance`` is the result of ``relative_distance``.
+    The reason is "nonfinite" for inf or nan, "norm" if the norms differ by more than the factor
+    ``MAX_NORM_RATIO``, and "diverged" if the relative ``distance`` exceeds ``MAX_DISTANCE``.
     """
     if not math.isfinite(distance):
         return "nonfinite"
@@ -312,7 +316,7 @@ def _block_square_norm(block: Vector) -> float:
 
 
 class Snapshot(NamedTuple):
-    """A frozen copy of this node's parameters.
+    """A read-only copy of this node's parameters, for averaging with a peer.
 
     Attributes:
         buffer: The index of the pool buffer with the copy. The receiver must release it.
@@ -342,9 +346,10 @@ class Snapshots:
         self._last: tuple[int, Snapshot] | None = None
 
     def freeze(self) -> Snapshot:
-        """Returns this node's parameters, pending averaging included, with checksum and norm.
+        """Returns a read-only copy of this node's parameters, with its checksum and norm.
 
-        The caller must release the snapshot's buffer, which is read-only until then.
+        It includes changes from averaging that the learner has yet to apply. The caller must
+        release its buffer.
         """
         buffer = self._shadow.freeze()
         if self._last is None or self._last[0] != self._shadow.revision:
@@ -362,13 +367,13 @@ class Snapshots:
     def compare(
         self, own: Snapshot, payload: memoryview | None, checksum: int, out: int
     ) -> tuple[float, str | None]:
-        """Checks a peer's parameters, and computes the delta ``MIXING_WEIGHT`` * (peer - own).
+        """Checks a peer's parameters, and writes the change that averages with them to ``out``.
 
         Args:
-            own: The frozen parameters of this node.
+            own: The read-only copy of this node's parameters.
             payload: The bytes of the peer's parameters.
             checksum: The checksum that the peer has sent with them.
-            out: The index of the pool buffer for the delta.
+            out: The index of the pool buffer for the change, ``MIXING_WEIGHT`` * (peer - own).
 
         Returns:
             The relative distance, and the reason why the peer's parameters can't be used, or None.

@@ -51,26 +51,25 @@ EXCHANGE_SHARE = 0.05
 
 
 def affordable_staleness(steps: int, working_s: float, exchange_s: float) -> int:
-    """Returns the fewest optimiser steps between exchanges that keep averaging cheap.
+    """Returns how many optimiser steps to make between two averagings, so that these stay cheap.
 
-    Exchanges then take at most ``EXCHANGE_SHARE`` of a round, which is one rollout and its update.
-
-    The limit counts optimiser steps, and is at least ``ROUND_STEPS_MIN``.
+    It is the smallest number with which averaging takes at most ``EXCHANGE_SHARE`` of
+    ``working_s``, but at least ``ROUND_STEPS_MIN``.
 
     Args:
-        steps: The number of optimiser steps in a round.
-        working_s: The duration of the round's rollout and update, without waits.
-        exchange_s: The shortest duration of an exchange.
+        steps: The number of optimiser steps per rollout.
+        working_s: The duration of one rollout and its optimiser steps, without waits.
+        exchange_s: The shortest measured duration of averaging with a peer.
     """
     return max(ROUND_STEPS_MIN, math.ceil(steps * exchange_s / (EXCHANGE_SHARE * working_s)))
 
 
 class StalenessLimit:
-    """Decides whether the learner may make its next update, or must wait for a neighbour.
+    """Makes the learner wait after too many updates without averaging with a neighbour.
 
     Attributes:
-        max_staleness: The number of updates (>= 1) that the learner may make without new
-            parameters. With "auto", the caller may change it at any time.
+        max_staleness: The number of updates (>= 1) that the learner may make without a neighbour's
+            new parameters. With "auto", the caller may change it at any time.
         max_wait_s: The longest duration of one wait, in seconds (> 0).
         waited_s: The total duration of all waits, up to the last call of ``ask``.
         waits: The number of waits so far.
@@ -92,7 +91,10 @@ class StalenessLimit:
         self._asked_at = 0.0
 
     def set_eligible(self, eligible: Iterable[int]) -> None:
-        """Sets the ranks that the learner may wait for, and forgets the versions of all others."""
+        """Sets the ranks of the peers that the learner may wait for when it needs to average.
+
+        It forgets which parameters it has seen from all other peers, because they may restart.
+        """
         self._eligible = frozenset(eligible)
         for rank in self._applied_versions.keys() - self._eligible:
             del self._applied_versions[rank]
@@ -100,11 +102,11 @@ class StalenessLimit:
     def record_delta(self, rank: int, peer_version: int, updates: int) -> bool:
         """Records that the learner has averaged with ``rank`` after ``updates`` own updates.
 
-        ``peer_version`` counts the updates in the peer's parameters. A newer one resets the
-        staleness.
+        ``peer_version`` is the number of updates in the peer's parameters.
 
         Returns:
-            Whether the delta came from newer parameters than the last one of that peer.
+            Whether that number is higher than last time. Only then does the count of updates
+                without averaging restart.
         """
         if peer_version <= self._applied_versions.get(rank, -1):
             return False
@@ -113,11 +115,14 @@ class StalenessLimit:
         return True
 
     def staleness(self, updates: int) -> int:
-        """Returns how many of the learner's ``updates`` came after a peer's last new parameters."""
+        """Returns the number of updates since the learner last averaged with new peer parameters.
+
+        ``updates`` is the learner's total so far.
+        """
         return updates - self._fresh_at_update
 
     def ask(self, updates: int, now: float) -> float | None:
-        """Starts, continues or ends a wait for a peer's new parameters before the next update.
+        """Decides whether the learner may update now or must first average, and tracks its waits.
 
         Args:
             updates: The number of updates so far.
@@ -125,7 +130,7 @@ class StalenessLimit:
 
         Returns:
             None if the next update may start. Otherwise the time at which the wait ends at the
-                latest. The caller then applies deltas, publishes, and asks again by that time.
+                latest. The caller must apply any results of averaging, and ask again by that time.
         """
         if self._wait_since is not None:
             self.waited_s += now - self._asked_at

@@ -35,7 +35,10 @@ YOUNG_S = 30.0  # A run that is older than this never joins another run.
 
 
 class LiveNode(NamedTuple):
-    """A live node: a peer with a session in each direction, or a node known from heartbeats."""
+    """Another live node, described as needed to decide whether to start a run or join one.
+
+    ``version`` is the number of updates in its model. ``run_id`` is empty while it waits for a run.
+    """
 
     rank: int
     phase: str
@@ -53,11 +56,10 @@ def run_to_join(seen: Sequence[LiveNode]) -> bytes:
 
 
 def leads(rank: int, version: int, seen: Sequence[LiveNode]) -> bool:
-    """Returns whether the node with ``rank`` and ``version`` should start the run.
+    """Returns whether the node with ``rank`` is the one that should start the run.
 
-    It should if all others wait and it has the highest version. In a tie, the lowest rank wins.
-
-    ``version`` is the number of updates in its model, and ``seen`` holds the other live nodes.
+    It is if all other live nodes (``seen``) are waiting, and its model has the most updates
+    (``version``). In a tie, the lowest rank wins.
     """
     return all(
         node.phase == Phase.WAITING and (-version, rank) < (-node.version, node.rank)
@@ -71,11 +73,12 @@ class Startup:
     Args:
         node: The state of this node.
         known: The table of the run's processes.
-        joiner: The part that copies another node's state.
-        donor: The part that sends this node's state.
+        joiner: The object that receives a peer's parameters and optimiser state.
+        donor: The object that sends this node's parameters and optimiser state.
         run_id: The id that the run gets if this node starts it.
         resumed: Whether this node has learned in that run before. It then joins no other.
-        starts_anew: Whether this node is meant to start a new run; see ``History``.
+        starts_anew: Whether this node must refuse to join a run in which its rank has trained
+            before.
     """
 
     def __init__(
@@ -102,7 +105,10 @@ class Startup:
         self._failures_before = 0  # The count of failed transfers when ``rejoin`` was called.
 
     def deadline(self, now: float) -> float:
-        """Returns when the next timeout ends, in monotonic seconds; inf once this node learns."""
+        """Returns the monotonic time of the next timeout in waiting for nodes or copying a model.
+
+        The result is inf if there is none.
+        """
         if self._node.phase is Phase.JOINING:
             return self._joiner.deadline()
         if self._node.phase is not Phase.WAITING:
@@ -112,8 +118,11 @@ class Startup:
         return min((end for end in ends if end > now), default=math.inf)
 
     def step(self, now: float) -> None:
-        """Starts or joins a run if it is time, unless the learner is copying a state."""
-        self._notice_predecessor()
+        """Advances this node towards training: starts or joins a run, or copies a peer's model.
+
+        It does nothing while the learner saves or loads a model for a transfer.
+        """
+        self._report_earlier_training()
         if self._node.halted or self._joiner.installing or self._donor.capturing:
             return
         if self._node.rejoining:
@@ -126,9 +135,10 @@ class Startup:
     # ---- waiting ---------------------------------------------------------------------------------
 
     def _look_for_run(self, now: float) -> None:
-        """Joins a run of other nodes, or starts one if enough nodes wait and this one leads.
+        """Joins the run of other nodes, or starts one if none exists and enough nodes are waiting.
 
-        A node that resumes a checkpoint fails if the others are in a different run.
+        Only the node whose model has the most updates starts a run. A node that resumes a
+        checkpoint fails if the others are in a different run.
         """
         node = self._node
         seen = self._live_nodes(now)
@@ -190,9 +200,10 @@ class Startup:
         return now >= node.since + self._settings.start_timeout_s
 
     def captured(self, version: int, now: float) -> None:
-        """Starts the run if this node was waiting for its learner to copy the initial state.
+        """Starts the run, once the learner has copied the initial model for the other nodes.
 
-        ``version`` counts the updates in that copy. A node that is joining again discards the copy.
+        ``version`` is the number of updates in that model. The call has no effect on a running
+        node. A node that is replacing its model with a peer's discards the copy.
         """
         if self._node.rejoining:
             self._donor.withdraw()  # The state was requested before this node began to join again.
@@ -220,8 +231,12 @@ class Startup:
         node.run_id = b""
         node.enter(Phase.WAITING, now)
 
-    def _notice_predecessor(self) -> None:
-        """Fails or warns, once, if this rank has trained before in a run that it isn't resuming."""
+    def _report_earlier_training(self) -> None:
+        """Warns once if this node is joining a run in which it trained before its restart.
+
+        The node fails instead if it was meant to start a new run. Nothing happens if it resumes
+        that run from a checkpoint.
+        """
         node = self._node
         if (
             self._predecessor_noticed
@@ -264,11 +279,11 @@ class Startup:
         return [member for member in same_run if member.live and member.established]
 
     def adopted(self, version: int, now: float) -> None:
-        """Enters the phase RUNNING, after the learner has installed the state of another node.
+        """Enters RUNNING after the learner has loaded a peer's parameters and optimiser state.
 
-        ``version`` is the number of updates in the installed parameters.
+        ``version`` is the number of updates in those parameters.
         """
-        self._notice_predecessor()
+        self._report_earlier_training()
         if self._node.halted:
             return
         if self._node.rejoining:
@@ -294,13 +309,14 @@ class Startup:
         self._node.enter(Phase.JOINING, now)
 
     def gives_way(self, run: str, now: float) -> bool:
-        """Leaves this node's new run for a peer's run, if that began slightly earlier.
+        """Switches to a peer's run if two runs began at about the same time and that one is older.
 
-        Run ids begin with the time in seconds, so the smaller id is older. No node joins a much
-        older run, because that is probably a leftover.
+        This node then copies a model from that run. It never switches if it has resumed a
+        checkpoint or has been running for ``YOUNG_S`` seconds, nor to a much older run, which is
+        probably a leftover.
 
         Args:
-            run: The id of the peer's run, as 16 hex digits.
+            run: The id of the peer's run as 16 hex digits, which begin with its start time.
             now: The time in monotonic seconds.
 
         Returns:

@@ -40,7 +40,10 @@ class _Stage(Enum):
 
 
 class Joiner:
-    """Copies the parameters and optimiser state of one peer (the donor), or else of the next."""
+    """Downloads a peer's parameters and optimiser state, so that this node can join its run.
+
+    If the transfer fails, it tries another peer.
+    """
 
     def __init__(self, node: NodeState, parts: Mapping[str, Vector]) -> None:
         self._node = node
@@ -69,24 +72,29 @@ class Joiner:
         self._reset_to(_Stage.SEARCHING)
 
     def cancel(self) -> None:
-        """Abandons the transfer, without telling the sending peer."""
+        """Abandons the download of a peer's model, without telling that peer."""
         self._reset_to(_Stage.IDLE)
 
     def finish(self) -> StateData:
-        """Ends the transfer after the learner has installed the state; returns its last message."""
+        """Ends the download of a peer's model, after the learner has loaded it.
+
+        Returns the header of the last vector, which has the model's update count and the run's step
+        counts. Raises ValueError if no complete model has arrived.
+        """
         if self._stage is not _Stage.INSTALLING or self._adopted is None:
             raise ValueError("nothing is being adopted")
         self._stage = _Stage.IDLE
         return self._adopted
 
     def deadline(self) -> float:
-        """Returns when the request for the current vector times out; inf without a request."""
+        """Returns when the wait for a part of the model times out (monotonic seconds), or inf."""
         return self._give_up_at
 
     def on_timer(self, donors: Collection[Member], now: float) -> None:
-        """Chooses one of ``donors``, repeats a lost request, or gives up on the current donor.
+        """Advances the download of a model from one of ``donors``, the peers that can send one.
 
-        ``donors`` are the peers that can send their parameters and optimiser state.
+        It chooses a peer if it has none, repeats a request after a reconnect, and gives up on a
+        peer that is gone or too slow.
         """
         donor = self._donor
         if donor is not None and self._stage is _Stage.FETCHING:
@@ -113,7 +121,7 @@ class Joiner:
         )
 
     def _choose(self, donors: Collection[Member], now: float) -> None:
-        """Picks a random peer, if possible not the last that failed, and asks for its state."""
+        """Asks a random peer in ``donors`` for its model, avoiding the one that failed last."""
         others = [member for member in donors if member.rank != self._failed_rank]
         candidates = sorted(others or donors, key=lambda member: member.rank)
         donor = self._node.rng.choice(candidates)
@@ -125,19 +133,19 @@ class Joiner:
         self._ask_next(donor, now)
 
     def _ask_next(self, donor: Member, now: float) -> None:
-        """Requests the next vector of the peer's state, and restarts the timeout."""
+        """Requests the next vector of the peer's model or optimiser, and restarts the timeout."""
         self._give_up_at = now + 2 * self._settings.exchange_timeout_s
         self._ask(donor)
 
     def _ask(self, donor: Member) -> None:
-        """Requests the awaited vector of the peer's state, without restarting the timeout."""
+        """Requests the next missing vector of the peer's model or optimiser; keeps the timeout."""
         self._request_session = donor.session_out
         self._node.send(
             donor, StateRequest(session=donor.session_out, state_id=self._state_id, part=self._part)
         )
 
     def _fail(self, reason: str, now: float) -> None:
-        """Logs a failed transfer, and prepares to try another peer after a short pause."""
+        """Logs why downloading a model failed, and prepares to try another peer after a pause."""
         self._node.counters["adoption_failures"] += 1
         if self._donor is not None:
             self._failed_rank = self._donor.rank
@@ -148,7 +156,7 @@ class Joiner:
         self._reset_to(_Stage.SEARCHING)
 
     def _reset_to(self, stage: _Stage) -> None:
-        """Switches to ``stage``, and forgets the sending peer and the timeout."""
+        """Sets the download's ``stage``, and forgets the sending peer and the timeout."""
         self._stage = stage
         self._donor = None
         self._give_up_at = math.inf
@@ -158,9 +166,8 @@ class Joiner:
     ) -> None:
         """Checks and stores one vector of a peer's parameters or optimiser state.
 
-        It then asks for the next vector.
-
-        After the last part, the learner gets ``AdoptState``.
+        It then asks for the next vector, or after the last one tells the learner to load them all.
+        A damaged vector makes the download start over, if possible from another peer.
         """
         if member is not self._donor or self._stage is not _Stage.FETCHING:
             return
@@ -218,13 +225,14 @@ class Donor:
         self._transfers: dict[tuple[int, int], float] = {}
 
     def array(self, part: int) -> Vector:
-        """Returns one vector of the copied state: 0 is the parameters, the rest the optimiser's."""
+        """Returns the parameters (part 0) or an optimiser vector, as copied for joining nodes."""
         return self._arrays[part]
 
     def on_request(self, member: Member, request: StateRequest, now: float) -> None:
         """Sends a joining peer the requested vector of the parameters or optimiser state.
 
-        If that state has been replaced, this sends the first part of the current or of a new state.
+        If the peer has just begun, or its copy has been replaced, it gets the first vector of a
+        recent copy. It may have to wait until the learner has made one.
         """
         held = self._held
         if held is not None and request.state_id == self._state_id:
@@ -240,7 +248,10 @@ class Donor:
             self.on_timer(now)
 
     def on_timer(self, now: float) -> None:
-        """Asks the learner for a newer state if a peer waits for one and no transfer is active."""
+        """Asks the learner for a new copy of model and optimiser if a joining peer waits for one.
+
+        It waits until no other peer is downloading the old copy.
+        """
         if self._waiting and not self.capturing:
             timeout_s = self._node.settings.exchange_timeout_s
             self._transfers = {
@@ -265,7 +276,10 @@ class Donor:
         self._node.out.learner(CaptureState(state_id=self._state_id))
 
     def on_captured(self, captured: StateCaptured, now: float) -> bool:
-        """Starts to serve the learner's copy of its state; returns False if it wasn't asked for."""
+        """Makes the learner's new copy of model and optimiser available to joining peers.
+
+        Returns False, and does nothing, if this is not the copy that was last requested.
+        """
         if not self.capturing or captured.state_id != self._state_id:
             return False
         self.capturing = False
@@ -273,7 +287,10 @@ class Donor:
         return True
 
     def hold(self, state: StateCaptured, now: float) -> None:
-        """Records that the transfer arrays hold ``state``, and starts sending to waiting peers."""
+        """Marks the copy of model and optimiser as ready, and starts sending it to waiting peers.
+
+        The copy must already be in the arrays ``parts``; ``state`` gives its update counts.
+        """
         self._state_id += 1
         self._held = state
         self._held_since = now
@@ -284,7 +301,10 @@ class Donor:
             self._send(member, 0, now)
 
     def _send(self, member: Member, part: int, now: float) -> None:
-        """Sends vector ``part`` of the copied state to a joining peer, and tracks the transfer."""
+        """Sends a joining peer vector ``part`` (0: parameters, others: optimiser state).
+
+        It also records whether that peer's download is still in progress.
+        """
         held = self._held
         if held is None or member.link is None or part >= len(self._arrays):
             return

@@ -27,7 +27,10 @@ SMOOTHING = 0.1  # The weight of the newest value in running means.
 
 
 class StepFactor:
-    """Estimates the factor on one node's learning rate from the distances to its peers.
+    """Estimates by how much to raise the learning rate, because averaging shortens the steps.
+
+    The mean of n independent steps is sqrt(n) times shorter than one step. How independent the
+    nodes' steps are follows from the distances between their parameters.
 
     Args:
         momentum: The decay of the optimiser's first moment, in [0, 1); 0 if it has none.
@@ -45,7 +48,7 @@ class StepFactor:
         self.restart()
 
     def restart(self) -> None:
-        """Forgets all measurements, for example after this node has copied another's state."""
+        """Resets the learning rate's factor to 1, and forgets the measurements behind it."""
         self.value = 1.0
         self._independence = 0.0  # This is the estimate of 1 - rho.
         self._updates = 0  # The number of updates since the last exchange.
@@ -72,9 +75,10 @@ class StepFactor:
 
         Args:
             live: The number of live nodes, this one included; at least 2.
-            square_distance: The squared distance D^2 between the two snapshots.
-            square_moved: The sum of the squared lengths of this node's changes of its parameters
-                since the last exchange.
+            square_distance: The squared distance between the two nodes' parameters before
+                averaging.
+            square_moved: The sum of the squared lengths of this node's own updates since it last
+                averaged.
         """
         self._exchanges += SMOOTHING * (1.0 - self._exchanges)
         self._updates_per_exchange += SMOOTHING * (self._updates - self._updates_per_exchange)

@@ -29,6 +29,6 @@ class Topology:
         return self.adjacency[index]
 
     def digest(self) -> str:
-        """Returns 32 hex digits that are equal exactly for equal graphs."""
+        """Returns a hash of the graph's edges as 32 hex digits, which nodes compare."""
         text = ";".join(",".join(map(str, sorted(row))) for row in self.adjacency)
         return hashlib.blake2b(text.encode(), digest_size=DIGEST_BYTES).hexdigest()

@@ -21,7 +21,7 @@ _log = logging.getLogger(__name__)
 
 
 class Rejections:
-    """Counts the failed handshakes of a node's incoming and outgoing connections, and logs them."""
+    """Counts the failed handshakes of a node's connections, and logs each reason once."""
 
     def __init__(self) -> None:
         self.keys_denied = 0
@@ -29,19 +29,22 @@ class Rejections:
         self._logged: set[str] = set()
 
     def log(self, text: str) -> None:
-        """Logs ``text`` as a warning, unless the same text has been logged before."""
+        """Logs ``text`` as a warning, unless it or ``LOGGED_MAX`` other texts have been logged."""
         if text not in self._logged and len(self._logged) < LOGGED_MAX:
             self._logged.add(text)
             _log.warning("%s", text)
 
 
 class Gatekeeper:
-    """Tells libzmq which keys may connect, and logs failed connections to this node.
+    """Admits only peers with an allowed public key, and logs failed connections to this node.
 
-    Create it before the ROUTER socket of the same context, pass ``monitor_address`` to that socket,
-    and close it after the socket.
+    It answers libzmq's authentication requests. Create it before the ROUTER socket of the same
+    context, pass ``monitor_address`` to that socket, and close it after the socket.
 
     Args:
+        poller: The poller with which it registers its sockets. Pass the poller's results to
+            ``serve``.
+        rejections: The object that counts and logs the failures.
         allowed: The public keys that may connect, in lower-case hex, or None if the node uses no
             keys.
     """
@@ -64,7 +67,7 @@ class Gatekeeper:
         poller.register(self._monitor, zmq.POLLIN)
 
     def serve(self, ready: Mapping[object, int]) -> None:
-        """Handles pending authentication requests and failed handshakes.
+        """Accepts or denies the key of a connecting peer, and counts and logs failed handshakes.
 
         Args:
             ready: The readable sockets, as the poller has returned them.
@@ -81,14 +84,15 @@ class Gatekeeper:
                     self._rejections.log(f"a connection to this node was rejected: {explanation}")
 
     def close(self) -> None:
+        """Closes the sockets that receive authentication requests and handshake failures."""
         self._monitor.close()
         self._zap.close(linger=0)
 
     def _answer(self, request: list[bytes]) -> None:
-        """Accepts or denies one ZeroMQ authentication request, by whether its key is allowed.
+        """Tells libzmq whether a connecting peer's key is allowed; counts and logs it if not.
 
-        Its frames are: link, "", version, request id, domain, address, identity, mechanism and
-        public key.
+        ``request`` has the frames of ZeroMQ's authentication protocol: routing id, "", version,
+        request id, domain, address, identity, mechanism and public key.
         """
         link, _, version, request_id, _, address, _, _, key = request
         public = key.hex()
@@ -106,9 +110,10 @@ class Gatekeeper:
 
 
 def failed_handshakes(monitor: sockets.Socket) -> Iterator[tuple[int, int]]:
-    """Yields the event and the value of each failed handshake that ``monitor`` has received.
+    """Yields (event, error code) for each failed handshake that waits in the socket ``monitor``.
 
-    Depending on the event, the value is a ZAP status, an errno or a protocol error.
+    The event is one of ``zmq.EVENT_HANDSHAKE_FAILED_*``. Depending on it, the code is an
+    authentication status such as 400, an errno or a ``zmq.PROTOCOL_ERROR_*``.
     """
     while monitor.poll(0):
         event = parse_monitor_message(monitor.recv_multipart())
@@ -116,11 +121,11 @@ def failed_handshakes(monitor: sockets.Socket) -> Iterator[tuple[int, int]]:
 
 
 def explain_failure(value: int, keyed: bool) -> str:
-    """Returns a message that explains why a handshake failed.
+    """Returns a message for the user that explains why the handshake with a peer failed.
 
     Args:
-        value: The protocol error that libzmq has reported.
-        keyed: Whether this node has a key.
+        value: The ``zmq.PROTOCOL_ERROR_*`` code that libzmq has reported.
+        keyed: Whether this node has a key, and so encrypts its connections.
     """
     if value == zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC:
         return "the peer expects another key. Check this node's line in every copy of hosts.txt"

@@ -25,12 +25,12 @@ WILDCARD = "*"
 
 
 class PortInUse(NetworkError):
-    """Other programs listen on the ports of all ranks that this process could claim."""
+    """This process can't become a node: every port that hosts.txt offers to it is in use."""
 
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """The rank that this process has reserved.
+    """The line of hosts.txt that this process has reserved, by listening on its port.
 
     Attributes:
         rank: The index of the node in hosts.txt.
@@ -43,7 +43,7 @@ class Claim:
     key: SecretKey | None = None
 
     def close(self) -> None:
-        """Frees the port, unless the proxy has taken over the listener."""
+        """Closes the listening socket. This frees the port, unless ZeroMQ has taken it over."""
         self.listener.close()
 
 
@@ -62,7 +62,7 @@ def is_own_address(address: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """The name and the addresses of this machine. Tests replace them.
+    """This machine's name, and functions to recognise its addresses. Tests pass a fake machine.
 
     Attributes:
         hostname: The machine's name.
@@ -77,7 +77,7 @@ class Machine:
     )
 
     def own_addresses(self, hosts: HostList) -> dict[Host, list[str]]:
-        """Returns each node's addresses that belong to this machine. Names are resolved once."""
+        """Maps each node to its IP addresses on this machine; nodes elsewhere get an empty list."""
         addresses = self.look_up(tuple(host.address for host in hosts))
         return {
             host: [address for address in addresses.get(host.address, ()) if self.is_own(address)]
@@ -95,10 +95,10 @@ def claim_rank(
     machine: Machine | None = None,
     resumed: Collection[str] = (),
 ) -> Claim:
-    """Claims the first rank with this machine's address and an unused port, and listens there.
+    """Finds this process's line in hosts.txt, and reserves it by listening on its port.
 
-    A node belongs to this machine if its address does. If there is no such node, the nodes whose
-    host is the machine's own name belong to it. A node with a loopback address listens on that
+    It takes the first line with an address of this machine and an unused port. If no address
+    matches, it looks for the machine's own name. A node with a loopback address listens on that
     address, and any other node on all addresses.
 
     Args:
@@ -120,11 +120,15 @@ def claim_rank(
         ConfigError: ``name`` is unknown, or ``listen`` is not an address of this machine.
     """
     machine = machine or Machine()
-    candidates = [_named(hosts, name, machine)] if name is not None else _matching(hosts, machine)
+    candidates = (
+        [_named(hosts, name, machine)]
+        if name is not None
+        else _nodes_on_this_machine(hosts, machine)
+    )
     if listen is not None:
-        candidates = [_listening(candidates, listen)]
+        candidates = [_apply_listen_option(candidates, listen)]
     if hosts.keyed:
-        candidates = _with_key(candidates, keys)
+        candidates = _keep_nodes_with_secret_key(candidates, keys)
     for host, address in candidates:
         if not hosts.keyed and not insecure and not _is_loopback(address):
             where = "all addresses of this machine" if address == WILDCARD else address
@@ -159,10 +163,12 @@ def _named(hosts: HostList, name: str, machine: Machine) -> tuple[Host, str]:
     raise ConfigError(f"the hosts file has no node {name!r}. It has: {_listed(hosts)}.")
 
 
-def _matching(hosts: HostList, machine: Machine) -> list[tuple[Host, str]]:
-    """Returns the nodes of this machine, each with the address to listen on.
+def _nodes_on_this_machine(hosts: HostList, machine: Machine) -> list[tuple[Host, str]]:
+    """Returns the nodes of hosts.txt that are on this machine, each with the address to listen on.
 
-    There may be several only if all of them have loopback addresses.
+    Raises:
+        NetworkError: There is no such node, or there are several and not all of them have loopback
+            addresses.
     """
     local_addresses = machine.own_addresses(hosts)
     matching = [host for host in hosts if local_addresses[host]]
@@ -189,10 +195,13 @@ def _matching(hosts: HostList, machine: Machine) -> list[tuple[Host, str]]:
     return candidates
 
 
-def _with_key(
+def _keep_nodes_with_secret_key(
     candidates: list[tuple[Host, str]], keys: Sequence[SecretKey]
 ) -> list[tuple[Host, str]]:
-    """Returns the candidates whose secret key is among ``keys``, or raises SecurityError."""
+    """Keeps the (node, listening address) pairs whose node has its secret key among ``keys``.
+
+    Raises SecurityError if no pair is left.
+    """
     public_keys = {key.public for key in keys}
     usable = [(host, address) for host, address in candidates if host.key in public_keys]
     if usable:
@@ -221,9 +230,11 @@ def _with_key(
 
 
 def _listening_address(host: Host, local_addresses: list[str], machine: Machine) -> str:
-    """Returns the node's address if it is a loopback address, else the wildcard.
+    """Returns the address on which the node ``host`` listens: a loopback address, or "*" for all.
 
-    The machine's own name never counts as loopback, although /etc/hosts may map it to 127.0.1.1.
+    ``local_addresses`` are the node's IP addresses on this machine. If all are loopback addresses,
+    the first one is chosen. A node listed under the machine's own name always gets "*", although
+    /etc/hosts may map that name to 127.0.1.1.
     """
     only_loopback = bool(local_addresses) and all(map(_is_loopback, local_addresses))
     if only_loopback and not _is_own_name(host.address, machine.hostname):
@@ -231,8 +242,15 @@ def _listening_address(host: Host, local_addresses: list[str], machine: Machine)
     return WILDCARD
 
 
-def _listening(candidates: list[tuple[Host, str]], listen: str) -> tuple[Host, str]:
-    """Returns the candidate that ``--listen`` selects, with the given port and address."""
+def _apply_listen_option(candidates: list[tuple[Host, str]], listen: str) -> tuple[Host, str]:
+    """Applies the option ``--listen``: returns the node to run, and the address to listen on.
+
+    ``candidates`` are the (node, address) pairs that this process could run. The port in ``listen``
+    chooses among them, and replaces the port of the returned node.
+
+    Raises:
+        NetworkError: Several candidates match.
+    """
     address, port = _parse_listen(listen)
     chosen = [host for host, _ in candidates if host.port == port]
     if not chosen:
@@ -243,9 +261,10 @@ def _listening(candidates: list[tuple[Host, str]], listen: str) -> tuple[Host, s
 
 
 def _parse_listen(listen: str) -> tuple[str, int | None]:
-    """Splits the value of ``--listen`` into an address and a port, which is None if missing.
+    """Splits the value of ``--listen`` into an IP address and a port, which is None if missing.
 
-    "*", "0.0.0.0" and "[::]" become the wildcard.
+    "*", "0.0.0.0" and "[::]" all become "*", which means every address of this machine. An invalid
+    value raises ConfigError.
     """
     host = listen
     port = None

@@ -27,14 +27,18 @@ _log = logging.getLogger(__name__)
 
 
 def is_file(peers: Path) -> bool:
-    """Returns whether ``--peers`` names a file, not ``dns:`` or ``slurm:``. It may not exist."""
+    """Returns whether the value of ``--peers`` is a file path, not ``dns:...`` or ``slurm:...``.
+
+    It doesn't check that the file exists.
+    """
     return not str(peers).startswith((DNS, SLURM))
 
 
 def read_hosts(peers: Path, environ: Mapping[str, str] = os.environ) -> tuple[str, HostList]:
-    """Returns the text of the hosts.txt that ``peers`` names, and its nodes.
+    """Returns the list of nodes that the option ``--peers`` names, as hosts.txt text and parsed.
 
-    For ``dns:NAME:PORT`` and ``slurm:``, the text is generated from the current addresses or tasks.
+    ``peers`` is a file, ``dns:NAME:PORT`` or ``slurm:``. For the last two, the text is generated
+    from the name's current addresses, or from the Slurm variables in ``environ``.
 
     Raises:
         ConfigError: The file, DNS name or job can't be read, or a line is invalid.
@@ -60,11 +64,11 @@ def hosts_at_start(
     limit_s: float,
     environ: Mapping[str, str] = os.environ,
 ) -> tuple[str, HostList]:
-    """Returns the text and the nodes of the hosts.txt that ``peers`` names, for a starting node.
+    """Returns the nodes that ``--peers`` names, as hosts.txt text and parsed, once all are known.
 
-    With ``dns:NAME:PORT``, it first waits until the name has ``wait_for`` addresses. The DNS server
-    learns of the nodes one after the other, and nodes with different lists would not find each
-    other.
+    A file or a Slurm job is read at once. With ``dns:NAME:PORT``, it first waits until the name has
+    exactly ``wait_for`` addresses. The DNS server learns of the nodes one after the other, and
+    nodes with different lists would not find each other.
 
     Raises:
         ConfigError: ``wait_for`` is "all", but a DNS name doesn't tell how many nodes will come.
@@ -101,7 +105,7 @@ def hosts_at_start(
 
 
 def name_in_slurm_job(peers: Path, environ: Mapping[str, str] = os.environ) -> str | None:
-    """Returns this node's host:port in a Slurm job, or None if its address has to identify it.
+    """Returns the host:port of this Slurm task, or None unless ``peers`` begins with ``slurm:``.
 
     Call ``read_hosts`` first, which checks that the process is a task of a job.
     """
@@ -145,7 +149,10 @@ def _addresses(name: str) -> tuple[str, ...] | None:
 
 
 def hosts_text(addresses: Collection[str], port: int) -> str:
-    """Returns one ``host:port`` line per address, sorted. IPv6 is used only if there is no IPv4."""
+    """Returns a hosts.txt with one sorted ``address:port`` line for each IP address.
+
+    IPv6 addresses are left out if there is an IPv4 address.
+    """
     parsed = [ipaddress.ip_address(address) for address in addresses]
     version = min((address.version for address in parsed), default=4)
     chosen = sorted((address for address in parsed if address.version == version), key=int)

@@ -42,7 +42,7 @@ def look_up(host: str) -> Future[tuple[str, ...]]:
 
 
 def look_up_all(hosts: Iterable[str], limit_s: float = START_LIMIT_S) -> dict[str, tuple[str, ...]]:
-    """Returns the addresses of every host. An unknown name has no addresses.
+    """Resolves host names in parallel, and maps each to its IP addresses, or to () if unknown.
 
     Names without an answer after ``limit_s`` seconds are logged and left out.
     """

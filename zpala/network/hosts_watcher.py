@@ -23,33 +23,34 @@ _log = logging.getLogger(__name__)
 
 
 class HostsChange(NamedTuple):
-    """The new list of nodes, and the graph over it."""
+    """The nodes of an edited hosts.txt, and the topology that says which of them are neighbours."""
 
     hosts: HostList
     topology: Topology
 
 
 class HostsFile:
-    """Watches a hosts.txt for changes.
+    """Watches hosts.txt during a run for added nodes and changed addresses.
 
     Args:
         path: The file to watch.
         hosts: The nodes that the file listed when this node started.
-        topology: The graph over these nodes.
+        topology: The graph that says which of these nodes are neighbours.
     """
 
     def __init__(self, path: Path, hosts: HostList, topology: Topology) -> None:
         self._path = path
         self._hosts = hosts
         self._topology = topology
-        self._last_stamps: list[_Stamp | None] | None = None  # from the last check
-        self._parsed_stamps: list[_Stamp | None] | None = None  # from the last time it was read
+        self._last_stamps: list[_Stamp | None] | None = None  # the stamps at the last check
+        self._parsed_stamps: list[_Stamp | None] | None = None  # the stamps at the last reading
         self._problem = ""
 
     def poll(self) -> HostsChange | None:
-        """Checks the file, and returns the new nodes and topology if they have changed.
+        """Returns the new nodes and topology if hosts.txt has changed, and None otherwise.
 
-        The file must stay the same between two calls, so that a half-written file is not read.
+        A change is read only after the file has stayed the same for two calls, because it may be
+        half-written. An invalid change is logged and ignored.
         """
         previous_stamps = self._last_stamps
         self._last_stamps = self._stamps()
@@ -85,12 +86,13 @@ class HostsFile:
         return [_stamp(self._path), _stamp(Path(self._topology.source))]
 
     def _parse(self) -> HostsChange | None:
-        """Reads the file, and returns the new nodes and topology, or None if nothing differs.
+        """Reads hosts.txt, and returns its nodes and topology, or None if no node has changed.
 
         Raises:
             OSError: The file can't be read.
             UnicodeDecodeError: The file is not text.
-            ConfigError: The file or its change is invalid.
+            ConfigError: The file is invalid, a known node is missing or has another name or key, or
+                the topology doesn't fit the new number of nodes.
         """
         with self._path.open("rb") as file:
             content = file.read(BYTES_MAX + 1)

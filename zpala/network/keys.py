@@ -36,7 +36,7 @@ _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 @dataclass(frozen=True, slots=True)
 class SecretKey:
-    """A key pair.
+    """The key pair with which a node proves its identity and encrypts its connections.
 
     Attributes:
         public: The public key as 64 lower-case hex digits, as in hosts.txt.
@@ -132,7 +132,9 @@ def secret_keys(place: Path | None) -> tuple[SecretKey, ...]:
 
 
 def with_keys(hosts: HostList, folder: Path) -> str:
-    """Returns a hosts.txt in which every node has the public key of ``folder/NAME.key``.
+    """Returns the text of a hosts.txt for ``hosts``, with a public key added to every line.
+
+    The key of the node NAME comes from the file ``folder/NAME.key``.
 
     Raises:
         SecurityError: A key can't be read.
@@ -145,7 +147,7 @@ def with_keys(hosts: HostList, folder: Path) -> str:
 
 
 def read_key(path: Path) -> SecretKey:
-    """Reads the key pair from a file.
+    """Reads a secret key from a file that only this user can access, and derives the public key.
 
     It checks the owner and the mode of the opened file, so that nobody can replace the file between
     the check and the reading.
@@ -182,9 +184,10 @@ def read_key(path: Path) -> SecretKey:
 
 
 def _check_owner(path: Path, status: os.stat_result) -> None:
-    """Raises SecurityError unless the key is a regular file that only this user can access.
+    """Raises SecurityError unless the key file is a regular file that only this user can access.
 
-    A file of root that its group can read is accepted, too, as Kubernetes mounts Secrets so.
+    ``status`` is the result of ``os.fstat`` for ``path``. A file that belongs to root and that its
+    group can read is accepted too, because Kubernetes mounts Secrets that way.
     """
     if not stat.S_ISREG(status.st_mode):
         raise SecurityError(

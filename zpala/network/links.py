@@ -27,13 +27,12 @@ from zpala.network.keys import SecretKey
 
 REDIAL_S: Final = 5.0
 REDIAL_MAX_S: Final = 60.0
-FAILED_HANDSHAKES_MAX: Final = (
-    5  # failed handshakes in a row before a warning; a starting peer has fewer
-)
+# A warning follows this many failed handshakes in a row. A peer that is starting causes fewer.
+FAILED_HANDSHAKES_MAX: Final = 5
 
 
 class _Route(NamedTuple):
-    """The connection to one address of a peer."""
+    """The ZeroMQ socket to one IP address of a peer, and the socket that reports its failures."""
 
     dealer: sockets.Socket
     monitor: sockets.Socket  # receives the events of ``dealer``
@@ -41,12 +40,13 @@ class _Route(NamedTuple):
 
 @dataclass(slots=True)
 class _Link:
-    """The state of the connection to one peer.
+    """The state of the outgoing connection to one peer.
 
     Attributes:
         lookup: The DNS lookup of the peer's host name, until its result has been used.
-        routes: One route per address. After the first frame, only the route that sent it is left.
-        hello: The HELLO message that waits for the connection.
+        routes: The sockets to each of the peer's addresses. Once a message has been sent, only the
+            sockets of that address are left.
+        hello: The encoded HELLO, this node's introduction, while it waits for the connection.
         failing_since: The time since which nothing could be sent, or None if sending works.
         redial_after_s: Seconds of failure after which the connection is replaced.
         failed_handshakes: Number of handshakes in a row that were broken off.
@@ -61,13 +61,16 @@ class _Link:
 
 
 class Links:
-    """The outgoing connections of one node.
+    """Opens a node's outgoing connections to its peers, sends on them, and replaces failed ones.
 
     Args:
         poller: The poller with which the sockets are registered.
         hosts: The addresses and public keys of the peers. The attribute of this name may be
             replaced at any time.
-        payload_bytes: The size of the largest frame from a peer.
+        payload_bytes: The size of the largest array that a peer sends.
+        dead_link_s: A connection that can't transmit for this many seconds is closed.
+        own_key: This node's key pair, or None for connections without encryption.
+        rejections: The object that counts and logs failed handshakes.
     """
 
     def __init__(
@@ -96,21 +99,27 @@ class Links:
             self._connect(rank, self._links[rank])
 
     def hangup(self, rank: int) -> None:
-        """Closes the connection to ``rank``, if any. Queued messages get half a second to leave."""
+        """Closes the connection to the peer ``rank``, if any, and doesn't reconnect.
+
+        Queued messages get half a second to leave.
+        """
         if rank in self._links:
             self._disconnect(self._links.pop(rank))
 
     def drop(self, rank: int, now: float) -> None:
-        """Closes the connection to ``rank``. Reconnects later, as after a failure at ``now``."""
+        """Disconnects from the peer ``rank`` for a while; ``maintain`` reconnects 5 to 60 s later.
+
+        The delay counts from ``now``, the time in seconds of a monotonic clock.
+        """
         if rank in self._links:
             self._disconnect(self._links[rank])
             self._links[rank].failing_since = now
 
     def send(self, rank: int, frame: bytes, now: float, *, keep: bool) -> bool:
-        """Sends one frame to ``rank``, and returns False if the frame is lost.
+        """Sends an encoded message to the peer ``rank``; returns False if it had to be discarded.
 
-        With ``keep``, the frame is stored until there is a connection. It replaces a frame that was
-        stored earlier.
+        With ``keep``, a message that can't be sent yet is stored until there is a connection, and
+        replaces any message stored earlier. ``now`` is the monotonic time in seconds.
         """
         link = self._links.get(rank)
         if link is None:
@@ -124,7 +133,7 @@ class Links:
         return sent or keep
 
     def dealers(self) -> list[tuple[int, sockets.Socket]]:
-        """Returns the peer's rank and the DEALER socket of every connection."""
+        """Returns (peer's rank, ZeroMQ socket) for each outgoing connection."""
         return [(rank, route.dealer) for rank, link in self._links.items() for route in link.routes]
 
     def maintain(self, ready: Mapping[object, int], now: float) -> bool:
@@ -154,13 +163,14 @@ class Links:
         return denied
 
     def close(self) -> None:
+        """Closes the connections to all peers."""
         for link in self._links.values():
             self._disconnect(link)
 
     def _connect(self, rank: int, link: _Link) -> None:
-        """Connects to the peer if its name has been resolved.
+        """Opens a socket to each address of the peer ``rank``, if its DNS lookup has just finished.
 
-        If the lookup has failed, it is repeated later, as for any connection that can't send.
+        Otherwise it does nothing. A failed lookup is logged, and ``maintain`` repeats it later.
         """
         if link.lookup is None or not link.lookup.done():
             return
@@ -190,7 +200,7 @@ class Links:
             link.routes.append(_Route(dealer, monitor))
 
     def _disconnect(self, link: _Link, keep: _Route | None = None) -> None:
-        """Closes the sockets to all addresses of one peer, except those of ``keep``."""
+        """Closes the sockets to all addresses of one peer, except those of the address ``keep``."""
         for route in [route for route in link.routes if route is not keep]:
             link.routes.remove(route)
             self._poller.unregister(route.dealer)
@@ -200,7 +210,7 @@ class Links:
             route.dealer.close(linger=sockets.LEAVE_LINGER_MS)
 
     def _send_hello(self, link: _Link) -> None:
-        """Tries to send the stored HELLO, if there is one, and forgets it once it is sent."""
+        """Tries to send the introduction (HELLO) that waits for this peer; forgets it once sent."""
         if link.hello is not None and self._transmit(link, link.hello):
             link.hello = None
 

@@ -48,20 +48,24 @@ _log = logging.getLogger(__name__)
 
 
 class Proxy:
-    """The thread that owns a node's network sockets, and runs the gossip protocol on them.
+    """The thread that owns a node's network sockets, and exchanges its messages with the peers.
+
+    It passes incoming messages and timers to the gossip protocol, a state machine without I/O, and
+    carries out the actions that the protocol returns.
 
     Args:
+        supervisor: The supervisor that is told if the thread fails.
         protocol: The node's protocol. After ``start()``, only the proxy thread may use it and its
-            buffers, except for the buffers that an event lends to the learner.
+            buffers, except for the buffers that an event lends to the training thread.
         hosts: The addresses and public keys of the peers.
         claim: This node's key and its listening socket, which the proxy takes over. Without a key,
             nothing is encrypted.
         dead_link_s: A connection that can't transmit for this many seconds is closed. It must be
-            longer than the longest exchange.
+            longer than the longest exchange of parameters.
         terminate: A function that ends this process as SIGTERM does. The proxy thread calls it.
 
     Attributes:
-        events: The queue of events for the learner.
+        events: The queue of the protocol's events for the training thread.
         rejections: The counts of failed handshakes.
     """
 
@@ -96,7 +100,7 @@ class Proxy:
         self._worker.start()
 
     def stop(self, limit_s: float = 10.0) -> None:
-        """Leaves the run, unless the protocol has left it already, and ends the thread.
+        """Ends the proxy thread, which first tells the peers that this node leaves, if it hasn't.
 
         Raises:
             Error: The thread hasn't ended after ``limit_s`` seconds.
@@ -108,30 +112,40 @@ class Proxy:
         os.close(self._wake_writer)
 
     def call(self, method: Callable[..., Iterable[events.Action]], *arguments: object) -> None:
-        """Makes the proxy thread call the protocol's ``method(*arguments, now)``.
+        """Queues a call of the protocol's ``method`` for the proxy thread, and returns at once.
 
-        Only the thread that starts and stops the proxy may use this.
+        That thread calls ``method(*arguments, now)`` with the monotonic time, and carries out the
+        returned actions. Only the thread that starts and stops the proxy may use this.
         """
         self._calls.append((method, arguments))
         self._wake()
 
     def _wake(self) -> None:
-        """Ends the thread's wait in ``poll``."""
+        """Wakes the proxy thread from its wait for sockets, so that it sees new calls or a stop."""
         with suppress(BlockingIOError):  # a full pipe ends it, too
             os.write(self._wake_writer, b"\0")
 
     def change_hosts(self, hosts: HostList, topology: Topology) -> None:
-        """Passes a changed hosts.txt and its topology to the protocol. Any thread may call this."""
+        """Queues the nodes and topology of an edited hosts.txt for the proxy thread to apply.
+
+        Any thread may call this.
+        """
         self._calls.append((self._on_hosts, (hosts, topology)))
 
     def _on_hosts(self, hosts: HostList, topology: Topology, now: float) -> list[events.Action]:
-        """Applies a changed hosts.txt to the allowed keys, the connections and the protocol."""
+        """Gives an edited hosts.txt to the key check, the connections and the gossip protocol.
+
+        Returns the actions that the protocol asks for in response.
+        """
         self._gatekeeper.allowed = {host.key for host in hosts}
         self._links.hosts = hosts
         return self._protocol.on_hosts(hosts, topology, now)
 
     def _run(self, worker: Worker) -> None:
-        """Opens the sockets, handles events until stopped, leaves the run, and closes them."""
+        """Runs the proxy thread: opens the sockets, and handles events until ``worker`` stops.
+
+        Then it tells the peers that this node leaves, and closes the sockets.
+        """
         encrypted = self._claim.key is not None
         with ExitStack() as stack:
             # One I/O thread moves 1 GB/s, but encrypts only 0.34 GB/s.
@@ -179,9 +193,10 @@ class Proxy:
                 self._discard_incoming()
 
     def _discard_incoming(self) -> None:
-        """Discards incoming messages while the peers read this node's LEAVE message.
+        """Discards incoming messages for up to ``HANGUP_S`` seconds before the sockets close.
 
-        If the socket were closed with unread messages, the kernel would discard the LEAVE.
+        If a socket were closed with unread messages, the kernel would discard the LEAVE message,
+        which tells the peers that this node leaves.
         """
         deadline = time.monotonic() + HANGUP_S
         while (remaining_s := deadline - time.monotonic()) > 0:
@@ -214,7 +229,10 @@ class Proxy:
         self._perform(protocol.on_cost(time.thread_time() - cpu_start_s, time.monotonic()))
 
     def _read_router(self) -> None:
-        """Passes up to ``MESSAGES_PER_TURN`` pending requests and heartbeats to the protocol."""
+        """Reads up to ``MESSAGES_PER_TURN`` messages from incoming connections, and handles them.
+
+        The gossip protocol gets each request, heartbeat or decoding error.
+        """
         for _ in range(MESSAGES_PER_TURN):
             try:
                 routing_id, *frames = self._router.recv_multipart(zmq.DONTWAIT, copy=False)
@@ -236,11 +254,11 @@ class Proxy:
                 self._perform(self._protocol.on_up(link, message, now, key))
 
     def _read_dealer(self, rank: int, dealer: sockets.Socket) -> None:
-        """Handles the messages from ``rank`` until the socket is empty.
+        """Passes the pending replies of the peer ``rank``, from its socket, to the gossip protocol.
 
-        libzmq aborts the process if the connection ends between two frames that are read; it checks
-        this at every hundredth frame. So a peer that sends invalid messages, or more than can be
-        read, is disconnected for a while.
+        A peer that sends an invalid message, or ``MESSAGES_PER_TURN`` messages at once, is
+        disconnected for a while. The socket must not keep unread frames, because libzmq aborts the
+        process if the connection ends between two frames of a message.
         """
         for _ in range(MESSAGES_PER_TURN):
             if dealer.closed:  # an action of the last message has closed it
@@ -262,7 +280,11 @@ class Proxy:
         self._links.drop(rank, time.monotonic())
 
     def _perform(self, actions: Iterable[events.Action]) -> None:
-        """Carries out actions in order, then the actions that they cause."""
+        """Carries out the gossip protocol's actions in order, and any that they cause in turn.
+
+        An action sends a message, connects, disconnects, logs, queues an event for the training
+        thread, or ends the process.
+        """
         todo = deque(actions)
         while todo:
             match todo.popleft():
@@ -284,9 +306,10 @@ class Proxy:
                     _log.log(_LEVELS[level], text)
 
     def _send_up(self, rank: int, message: m.UpMessage) -> Iterable[events.Action]:
-        """Sends a request or heartbeat to ``rank``; returns the protocol's actions if it is lost.
+        """Sends a request or heartbeat to the peer ``rank`` over the outgoing connection.
 
-        A HELLO is stored until there is a connection.
+        If sending fails, it tells the gossip protocol, and returns the actions that this asks for.
+        Only a HELLO, this node's introduction, is stored until there is a connection.
         """
         now = time.monotonic()
         sent = self._links.send(rank, codec.encode(message), now, keep=isinstance(message, m.Hello))
@@ -295,9 +318,11 @@ class Proxy:
     def _send_down(
         self, link: bytes, message: m.DownMessage, payload: events.Payload | None
     ) -> Iterable[events.Action]:
-        """Sends a reply, and the array that ``payload`` names, on the incoming connection ``link``.
+        """Sends a reply to a peer, with the parameter array that ``payload`` refers to, if any.
 
-        Returns the protocol's actions after the array is released or the connection is found lost.
+        ``link`` is the ZeroMQ routing id of the peer's incoming connection. Afterwards the gossip
+        protocol learns that it may reuse the array, and whether sending has failed. The result is
+        the actions that the protocol then asks for.
         """
         parts: list[Any] = [link, codec.encode(message)]
         if payload is not None:

@@ -90,9 +90,11 @@ def router_socket(
     own_key: SecretKey | None = None,
     monitor: str | None = None,
 ) -> Socket:
-    """Returns a ROUTER socket that accepts connections on ``listener``, which it takes over.
+    """Returns the ZeroMQ ROUTER socket on which a node accepts the connections of its peers.
 
     Args:
+        listener: The listening TCP socket. The ROUTER takes it over.
+        dead_link_s: A connection that can't transmit for this many seconds is closed.
         own_key: This node's key pair. If it is given, only keys that ``authentication.Gatekeeper``
             allows can connect.
         monitor: The address at which a ``monitor_socket`` receives failed handshakes.
@@ -126,10 +128,12 @@ def dealer_socket(
     peer_key: str | None = None,
     monitor: str | None = None,
 ) -> Socket:
-    """Returns a DEALER socket that connects and reconnects to ``address`` in the background.
+    """Returns a ZeroMQ DEALER socket that connects and reconnects to one peer in the background.
 
     Args:
-        payload_bytes: The size of the largest frame from the peer.
+        address: The peer's endpoint, such as "tcp://10.0.0.2:5670".
+        payload_bytes: The size of the largest array that the peer may send.
+        dead_link_s: A connection that can't transmit for this many seconds is closed.
         own_key: This node's key pair.
         peer_key: The peer's public key. If both keys are given, the socket connects only to the
             node with this key, and gives up when that node rejects ``own_key``.
@@ -187,12 +191,12 @@ def _network_socket(
 
 
 def monitor_address() -> str:
-    """Returns a new inproc address at which one socket can report its failed handshakes."""
+    """Returns a new in-process ZeroMQ address, at which a socket can report failed handshakes."""
     return f"inproc://monitor-{next(_monitor_ids)}"
 
 
 def monitor_socket(context: Context, address: str) -> Socket:
-    """Returns a socket that receives the events of the socket created with ``monitor=address``.
+    """Returns a socket that receives the failed handshakes of the one with ``monitor=address``.
 
     Close it after calling ``disable_monitor`` on the monitored socket.
     """
@@ -204,9 +208,10 @@ def monitor_socket(context: Context, address: str) -> Socket:
 
 
 def thread_socket(address: str, *, bind: bool, timeout_s: float) -> Socket:
-    """Returns one end of an inproc connection between two threads.
+    """Returns one end of a ZeroMQ connection between two threads, at the in-process ``address``.
 
-    Each thread creates, uses and closes its own end. ``recv`` waits at most ``timeout_s`` seconds.
+    One end passes ``bind=True``, and the other connects to it. Each thread creates, uses and closes
+    its own end. ``recv`` waits at most ``timeout_s`` seconds.
     """
     new_socket: Socket = zmq.Context.instance().socket(zmq.PAIR)
     new_socket.setsockopt(zmq.LINGER, 0)

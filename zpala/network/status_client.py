@@ -69,15 +69,15 @@ def ask(
     *,
     stop: bytes | None = None,
 ) -> list[Answer]:
-    """Asks all nodes for their status, ``THREADS`` at a time, and returns their answers.
+    """Asks all nodes in parallel for their status, or to stop; returns one answer per node.
 
     Args:
         hosts: The nodes to ask.
-        keys: The secret keys of this machine.
+        keys: The secret keys of this machine. The first one that belongs to a node is used.
         answer_s: Seconds to wait for an answer at each address of a node. Resolving its name may
             take up to ``LOOKUP_S`` seconds more.
-        stop: The id of a run whose nodes shall stop, or empty bytes for any run. The nodes answer
-            first, and then end as after SIGTERM.
+        stop: The id of a run whose nodes shall stop, empty bytes for any run, or None to stop
+            nothing. The nodes answer first, and then end as after SIGTERM.
     """
     own_key = next((key for key in keys if any(host.key == key.public for host in hosts)), None)
     context: sockets.Context = zmq.Context()
@@ -99,10 +99,10 @@ def _ask(
     *,
     stop: bytes | None,
 ) -> Answer:
-    """Asks one node for its status, trying its addresses in turn; returns that or the problem.
+    """Returns one node's status, or the reason why none of its addresses gave one.
 
-    With ``stop`` (a run id, or empty for any run), the node is also told to stop. ``answer_s`` is
-    the timeout per address.
+    With ``stop`` (a run id, or empty for any run), the node is also told to stop. ``key`` is the
+    key pair to connect with, and ``answer_s`` is the timeout per address in seconds.
     """
     if host.key is not None and key is None:
         advice = "no secret key of a line in hosts.txt; give --key, or run this on a node's machine"
@@ -138,9 +138,10 @@ def _ask_at(
     question: bytes,
     answer_s: float,
 ) -> Answer:
-    """Connects to one address of a node, sends ``question``, and returns the reply or problem.
+    """Asks a node at one IP address for its status; returns that, or the reason for no answer.
 
-    ``question`` is an encoded QUERY or STOP, and ``answer_s`` is the timeout.
+    ``question`` is the encoded request for the status or to stop. ``key`` is the key pair to
+    connect with, and ``answer_s`` is the timeout in seconds.
     """
     endpoint = sockets.endpoint(address, host.port)
     monitor_address = sockets.monitor_address()
@@ -164,10 +165,11 @@ def _converse(
     *,
     keyed: bool,
 ) -> Answer:
-    """Sends ``question`` once connected, and returns the node's status or why there is none.
+    """Sends a request over the socket ``dealer``; returns the node's status or why there is none.
 
-    It waits about ``answer_s`` seconds. ``monitor`` receives the failed handshakes of ``dealer``,
-    and ``keyed`` says whether this side uses a key.
+    ``question`` is the encoded request for the status or to stop. It waits about ``answer_s``
+    seconds for the connection and the reply. ``monitor`` receives the failed handshakes of
+    ``dealer``, and ``keyed`` says whether this side uses a key.
     """
     asked_at: float | None = None
     advice = "the node is starting or hangs, or another program has its port; read its log.txt"
@@ -237,7 +239,10 @@ def wait_until_closed(hosts: Sequence[Host], limit_s: float) -> list[bool]:
 
 
 def _is_closed(host: Host, addresses: Sequence[str]) -> bool:
-    """Returns whether the node's port refuses connections at one address and accepts at none."""
+    """Returns whether the node no longer listens on its port, by trying TCP connections.
+
+    At least one of its ``addresses`` must refuse the connection, and none may accept it.
+    """
     answers = [_probe(host, address) for address in addresses]
     return None not in answers and any(
         answer is not None and answer.problem is NoAnswer.PORT_CLOSED for answer in answers

@@ -21,7 +21,7 @@ NAMED_MAX = 8  # the most nodes that an error lists
 
 
 def load_topology(name_or_path: str, size: int) -> Topology:
-    """Loads a topology, and checks that its graph is symmetric and connected.
+    """Loads the graph of which nodes are neighbours, and checks that it is symmetric and connected.
 
     Args:
         name_or_path: The name of a built-in topology, ``path/to/mine.py`` or
@@ -72,7 +72,10 @@ def shipped_topologies() -> dict[str, Path]:
 
 
 def _find(name_or_path: str) -> Path:
-    """Returns the file of a built-in topology or of a user's path; else raises ConfigError."""
+    """Returns the file of a topology, given a built-in name or a .py or .edges path.
+
+    Raises ConfigError if there is no such topology.
+    """
     shipped = shipped_topologies()
     if name_or_path in shipped:
         return shipped[name_or_path]
@@ -114,9 +117,10 @@ def _load_function(path: Path) -> Callable[[int, int], Iterable[int]]:
 def _neighbours_of(
     path: Path, function: Callable[[int, int], Iterable[int]], index: int, size: int
 ) -> frozenset[int]:
-    """Returns the ranks from ``function(index, size)``, a topology file's ``neighbours``.
+    """Calls a topology file's ``neighbours`` function, and returns the neighbours of one node.
 
-    Raises ConfigError, which names ``path``, if the call fails or a rank is invalid.
+    ``index`` is the node's rank, and ``size`` is the number of nodes. Raises ConfigError, which
+    names the file ``path``, if the call fails or returns an invalid rank.
     """
     call = f"neighbours({index}, {size})"
     try:

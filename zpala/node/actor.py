@@ -44,13 +44,16 @@ _socket_numbers = itertools.count()
 
 
 def shards(num_envs: int, actors: int) -> list[range]:
-    """Divides ``num_envs`` columns into one range per actor. The sizes differ by at most one."""
+    """Splits ``range(num_envs)`` into one range per actor. The sizes differ by at most one."""
     edges = [num_envs * number // actors for number in range(actors + 1)]
     return [range(start, stop) for start, stop in itertools.pairwise(edges)]
 
 
 class Actor:
-    """A thread that steps the environments of some columns of the rollout.
+    """A thread that steps some of a node's environments with the actions that the learner chooses.
+
+    It reads the actions from ``rollout``, and writes observations and rewards into it. That buffer
+    has a row for every step, and a column for every environment or agent.
 
     Args:
         make: Creates the environments, in the actor's thread. It takes a function, which it calls
@@ -116,9 +119,10 @@ class Actor:
         self._worker.launch()
 
     def start(self) -> None:
-        """Starts the thread, and waits until the first observations are in row 0.
+        """Starts the thread, and waits until it has created and reset its environments.
 
-        Raises the errors of ``Worker.start``, or ``Interrupted``.
+        Their first observations are then in row 0 of the rollout. Raises ``EnvironmentFailed``
+        after a failure or a timeout, and ``Interrupted`` if the node has to stop.
         """
         calls = 0
         began = logged_at = time.monotonic()
@@ -142,19 +146,26 @@ class Actor:
         self._worker.start(self._limit_s * len(self.columns), progress)
 
     def send_actions(self, t: int) -> None:
-        """Tells the actor to step with the actions of row ``t``, which are in the rollout."""
+        """Starts a step of the environments with the actions in row ``t`` of the rollout.
+
+        It returns at once. ``wait`` waits for the end of the step.
+        """
         self.busy = True
         self._sent_at = time.monotonic()
         self.socket.send(t.to_bytes(4, "little"), zmq.DONTWAIT)
 
     def time_left(self) -> float:
-        """Estimates the seconds until the current step ends. Returns 0 if it has ended."""
+        """Estimates the seconds until the environments finish their current step.
+
+        Returns 0 if they have finished, and a negative number if the step is overdue.
+        """
         return 0.0 if self.socket.poll(0) else self._sent_at + self.step_s - time.monotonic()
 
     def wait(self) -> list[Episode]:
         """Waits until the environments have stepped, and returns the episodes that have ended.
 
-        The episodes carry the node's numbers of their environments, not the actor's.
+        ``Episode.environment`` is an index into all environments of the node, not only this
+        actor's.
 
         Raises:
             EnvironmentFailed: An environment has raised an exception or hangs.
@@ -190,10 +201,10 @@ class Actor:
                 )
 
     def wrapper_states(self, limit_s: float) -> list[WrapperState]:
-        """Returns the state of the environments' wrappers.
+        """Returns each environment's wrapper state, such as the running means of a normaliser.
 
-        If they don't answer within ``limit_s`` seconds, it returns the last known state. Workers
-        that are in the middle of a step are not asked, because the learner would have to wait.
+        It returns the last known states if the actor's thread doesn't answer within ``limit_s``
+        seconds, or if worker processes are in the middle of a step.
         """
         if self.busy and self._uses_workers and self._environments is not None:
             return list(self._environments.recent_wrapper_states)
@@ -211,8 +222,8 @@ class Actor:
         """Sets attributes of the environments at their next resets, and waits for confirmation.
 
         Args:
-            args: All attributes that callbacks have set, by name.
-            kept: The names in ``args`` that an earlier call has set and that aren't set again.
+            args: All attributes that callbacks have set so far, by name.
+            kept: The names in ``args`` to skip, because an earlier call has set them.
 
         Raises:
             ValueError: An environment has no such attribute.
@@ -237,9 +248,10 @@ class Actor:
             raise ValueError(error)
 
     def set_checked_args(self, args: Mapping[str, Any], kept: Sequence[str]) -> None:
-        """Sends attributes for the environments to the actor's thread, and returns without waiting.
+        """Sets the attributes ``args`` of the environments at their next resets, without waiting.
 
-        Another actor must have accepted them in ``set_args``, which explains the arguments.
+        Another actor's ``set_args`` must have confirmed that the attributes exist. ``kept`` has the
+        names in ``args`` to skip, because an earlier call has set them.
         """
         with suppress(zmq.Again):  # The thread has failed, and the next wait reports that.
             self.socket.send(_CHECKED_ARGS + json.dumps([args, kept]).encode(), zmq.DONTWAIT)
@@ -262,7 +274,10 @@ class Actor:
             self.socket.close()
 
     def _run(self, worker: Worker) -> None:
-        """Runs ``_serve`` as the body of the thread, and treats ``Interrupted`` as a normal end."""
+        """Runs the actor's thread: steps the environments on request until ``worker`` is stopped.
+
+        ``Interrupted`` counts as a normal end.
+        """
         with suppress(Interrupted):  # ``_count_call`` raises it to end the thread.
             self._serve(worker)
 
@@ -333,7 +348,7 @@ class Actor:
             )
 
     def _count_call(self) -> None:
-        """Counts a call from which an environment has returned.
+        """Records that an environment has returned from a call, which shows that it doesn't hang.
 
         Raises ``Interrupted`` if the thread has to end, so that it can end within a step, too.
         """
@@ -348,7 +363,10 @@ class Actor:
 def _try_set_args(
     environments: Environments, args: Mapping[str, Any], kept: Sequence[str] = ()
 ) -> str:
-    """Sets attributes of the environments. Returns the error message, or "" on success."""
+    """Sets the attributes ``args`` of the environments, except those named in ``kept``.
+
+    Returns "" on success, and the error message if an attribute doesn't exist.
+    """
     try:
         environments.set_args(args, kept)
         return ""
@@ -357,7 +375,7 @@ def _try_set_args(
 
 
 def start_actors(actors: Sequence[Actor]) -> None:
-    """Starts all actors at the same time; see ``Actor.start``."""
+    """Starts the actors' threads together, and waits until all have reset their environments."""
     for actor in actors:
         actor.launch()
     for actor in actors:
@@ -367,8 +385,8 @@ def start_actors(actors: Sequence[Actor]) -> None:
 def ready_actors(actors: Sequence[Actor], limit_s: float) -> list[Actor]:
     """Returns the ``actors`` whose environments have finished their current step.
 
-    It waits at most ``limit_s`` seconds for the first one. A step that hangs is ended by the
-    timeout of its worker. Raises the errors of ``Actor.check``.
+    It waits at most ``limit_s`` seconds for the first one, so the list may be empty. Raises the
+    ``Error`` of any failed thread, or ``Interrupted`` if the node has to stop.
     """
     actors[0].check()
     poller = zmq.Poller()
@@ -379,10 +397,10 @@ def ready_actors(actors: Sequence[Actor], limit_s: float) -> list[Actor]:
 
 
 def set_args_of(actors: Sequence[Actor], args: Mapping[str, Any], kept: Sequence[str]) -> None:
-    """Sets the attributes ``args`` on the environments of all ``actors``.
+    """Sets the attributes ``args`` on the environments of all ``actors``, at their next resets.
 
-    ``kept`` names those that have not been set again since the last call; see ``Actor.set_args``.
-    It waits for only one actor, and chooses an idle one if there is any.
+    ``kept`` has the names in ``args`` to skip, because an earlier call has set them. Only one actor
+    has to confirm, an idle one if possible. Raises ValueError if an attribute doesn't exist.
     """
     first = min(actors, key=lambda actor: actor.busy, default=None)
     if first is not None:

@@ -38,9 +38,10 @@ _log = logging.getLogger(__name__)
 
 
 def scales_with_nodes(config: Config) -> bool:
-    """Returns whether batch and learning rate follow the number of nodes.
+    """Returns whether batch size and learning rate are adapted to the number of nodes.
 
-    A custom algorithm may lack the setting; then they don't.
+    That needs ``gossip.enabled`` and ``algorithm.scale_with_nodes``, which a custom algorithm may
+    lack.
     """
     return config.gossip.enabled and getattr(config.algorithm, "scale_with_nodes", False)
 
@@ -48,8 +49,9 @@ def scales_with_nodes(config: Config) -> bool:
 def own_environments(config: Config, spec: EnvironmentSpec, nodes: int, cores: int) -> int:
     """Returns the number of environments that this node steps in a run of ``nodes`` nodes.
 
-    That is ``num_envs``, or a share of it for algorithms with one optimiser step per rollout.
-    A node keeps at least as many environments as it can step in parallel.
+    That is usually ``num_envs``. The nodes divide ``num_envs`` among them if the algorithm makes
+    one optimiser step per rollout, and the environments run in worker processes or return images. A
+    node keeps at least as many environments as it can step in parallel.
 
     Args:
         config: The run's settings, with the number of workers decided.
@@ -69,9 +71,10 @@ def own_environments(config: Config, spec: EnvironmentSpec, nodes: int, cores: i
 
 
 class BatchShare:
-    """Divides the run's batch among the nodes, by choosing the length of this node's rollouts.
+    """Shortens this node's rollouts, so that all nodes together collect one batch of the set size.
 
-    It also sets ``algorithm.nodes`` and ``algorithm.share``.
+    It keeps the full length if most nodes find that faster. It tells the algorithm the number of
+    nodes (``algorithm.nodes``) and this node's fraction of the batch (``algorithm.share``).
 
     Attributes:
         num_steps: This node's share of the run's ``num_steps``, if all nodes are equally fast.
@@ -93,14 +96,15 @@ class BatchShare:
 
     @property
     def in_round(self) -> bool:
-        """Whether the next rollout is a part of a batch that the nodes learn from together."""
+        """Whether the next rollout is shortened, because the nodes collect one batch together."""
         return self.num_steps < self._whole_steps
 
     @property
     def prefers_whole(self) -> bool:
-        """Whether this node expects faster training if every node collects a whole batch.
+        """Whether this node votes against dividing each batch among the nodes.
 
-        The majority of the nodes decides, because a round needs partners.
+        It does if it expects faster training when every node collects a whole batch. The majority
+        decides.
         """
         return bool(self._obstacle)
 
@@ -128,11 +132,11 @@ class BatchShare:
             _log.info("with %d nodes, %s", nodes, self._description(nodes, stays_whole))
 
     def step_factor(self, rollout: Rollout) -> float:
-        """Returns the factor of the learning rate for a ``rollout`` that is a part of a batch.
+        """Returns the learning rate's multiplier for a ``rollout`` that is part of a shared batch.
 
-        The factor gives every env_step of every node the same weight in the average. The gradients
-        of small minibatches are mostly noise, by which Adam divides. So the signal in an optimiser
-        step grows with the square root of the minibatch's size.
+        The factor is ``sqrt(nodes * collected steps / planned steps)``, which gives every
+        environment step of every node the same weight in the average. The root is needed because
+        the gradients of small minibatches are mostly noise, by which Adam divides.
         """
         shares = rollout.valid_steps() / (self.num_steps * rollout.num_envs)
         return math.sqrt(self._algorithm.nodes * shares)
@@ -140,13 +144,15 @@ class BatchShare:
     def measured(
         self, steps: float, simulating_s: float, learning_s: float, exchange_s: float
     ) -> None:
-        """Records the durations of an update, and decides whether dividing the batch is faster.
+        """Records an update's durations, and decides if dividing batches among nodes is faster.
+
+        ``prefers_whole`` tells the decision.
 
         Args:
-            steps: The mean number of steps in a column of the rollout.
-            simulating_s: The duration of the rollout, without the waits for peers.
-            learning_s: The duration of learning from it, without the waits for peers.
-            exchange_s: The shortest duration of an exchange.
+            steps: The mean number of steps per environment or agent in the rollout.
+            simulating_s: The time for collecting the rollout, without the waits for peers.
+            learning_s: The time for learning from it, without the waits for peers.
+            exchange_s: The shortest time that averaging with a peer has taken.
         """
         if not steps:
             return

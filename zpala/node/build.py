@@ -70,9 +70,10 @@ _log = logging.getLogger(__name__)
 
 
 def check_environment(config: Config, rank: int) -> Probe:
-    """Creates node ``rank``'s environment on trial, and returns its spaces and need for workers.
+    """Creates the environment on trial, and returns its spaces and need for worker processes.
 
-    It also checks the environment for evaluations. Raises ConfigError.
+    The node's ``rank`` gives the trial a simulator index that no other node uses. Raises
+    ConfigError if the environment can't be created, or has other spaces with ``run.eval_args``.
     """
     probe = _probe_for_resuming(config, rank) or probe_environment(config, BLOCK * rank)
     evaluation_config = config.with_workers(1) if probe.needs_workers else config
@@ -83,13 +84,15 @@ def check_environment(config: Config, rank: int) -> Probe:
 def choose_workers(
     config: Config, probe: Probe, record: Record, earlier: Record | None, free_bytes: int
 ) -> tuple[int, str]:
-    """Returns the number of worker processes, and the reason for that number.
+    """Returns the number of processes that step the environments, and the reason for the log.
 
-    ``probe`` is the result of a trial of the environment. ``record`` has the settings of this
-    process, and ``earlier`` those of the checkpoint that it resumes, if any.
-    With "auto", the decision in the ``earlier`` record stays if the environments are the same.
+    With ``environment.workers = "auto"``, a resumed node keeps its earlier number if the
+    environments are the same. Otherwise ``probe`` decides.
 
     Args:
+        probe: The result of creating the environment on trial.
+        record: The current settings.
+        earlier: The settings of the checkpoint that the node resumes from, if there is one.
         free_bytes: This node's share of the free memory.
     """
     settings = config.environment
@@ -101,19 +104,19 @@ def choose_workers(
 
 
 def _decision_holds(earlier: Record, current: Record) -> bool:
-    """Returns whether the number of workers in ``earlier`` is still valid for ``current``.
+    """Returns whether a run that resumes with ``current`` can keep ``earlier``'s number of workers.
 
-    It is if the environment and the settings that decide that number are the same.
+    It can if the environment, ``workers``, ``num_envs`` and ``deterministic`` are unchanged.
     """
     deciding = {"environment.workers", "environment.num_envs", "run.deterministic"}
     return earlier.task == current.task and deciding.isdisjoint(earlier.differences(current))
 
 
 def _probe_for_resuming(config: Config, rank: int) -> Probe | None:
-    """Finds the environment's spaces without stepping it, if the run's workers are already chosen.
+    """Finds the environment's spaces for a resumed run, without timing its steps again.
 
-    Steps may be expensive. Returns None unless workers is "auto" and the run directory records a
-    choice for the same environment and settings.
+    Steps may be expensive. Returns None unless ``environment.workers`` is "auto" and the run
+    directory records a number of worker processes for the same environment and settings.
     """
     if config.environment.workers != "auto" or config.run.directory is None:
         return None
@@ -130,9 +133,10 @@ def _probe_for_resuming(config: Config, rank: int) -> Probe | None:
 
 
 def evaluation_instances(config: Config, rank: int, folder: Path) -> list[Instance]:
-    """Returns the instances (index and directory) of the node's evaluation environments.
+    """Returns a unique index and a directory in ``folder`` for each evaluation environment.
 
-    With workers, the default is one, because such a simulator may be large or need a licence.
+    ``run.eval_envs`` sets their number. With worker processes, the default is one, because such a
+    simulator may be large or need a licence.
     """
     settings = config.environment
     default = 1 if settings.worker_count else min(settings.num_envs, EVALUATION_MAX)
@@ -142,7 +146,11 @@ def evaluation_instances(config: Config, rank: int, folder: Path) -> list[Instan
 
 
 def check_evaluation(config: Config, spec: EnvironmentSpec, rank: int = 0) -> None:
-    """Raises ConfigError if the model for ``spec`` can't be evaluated with ``run.eval_args``."""
+    """Raises ConfigError unless the environment works with ``run.eval_args`` and keeps its spaces.
+
+    ``spec`` has the spaces of training. The node's ``rank`` gives the trial environment a simulator
+    index that no other node uses.
+    """
     if not config.run.eval_args:
         return
     try:
@@ -171,15 +179,18 @@ def check_evaluation(config: Config, spec: EnvironmentSpec, rank: int = 0) -> No
 
 
 def automatic_device(node: int, gpus: int) -> str:
-    """Returns the device of this machine's node number ``node``, counted from 0.
+    """Returns "cuda:N" for the ``node``-th node on this machine (from 0), or "cpu" without GPUs.
 
-    The nodes get the GPUs in turn, or the CPU if there is no GPU.
+    The nodes get the ``gpus`` GPUs in turn.
     """
     return f"cuda:{node % gpus}" if gpus else "cpu"
 
 
 def choose_device(config: NodeConfig, node: int) -> torch.device:
-    """Returns the device of this machine's node number ``node``, and makes a GPU the current one.
+    """Returns the device that ``config.device`` names. A numbered GPU becomes the current one.
+
+    ``node`` is the node's position among those on this machine, from 0. With "auto", it selects the
+    GPU.
 
     Raises:
         Error: The machine doesn't have the device.
@@ -228,9 +239,9 @@ class Parts:
 
 
 def build_parts(config: Config, spec: EnvironmentSpec, rank: int, device: torch.device) -> Parts:
-    """Builds the network, its flat vectors, the optimiser and the algorithm on ``device``.
+    """Builds a node's network, optimiser and algorithm on ``device``.
 
-    The initial parameters are equal on every node.
+    The initial parameters are equal on every node. ``rank`` changes only the algorithm's seed.
     """
     check_functions(config.algorithm)
     network = _build_network(config, spec, device)
@@ -334,7 +345,8 @@ def build_collector(
 ) -> Collector:
     """Creates the rollout buffer, and the collector that fills it with environment steps.
 
-    With several workers, none waits for another, unless the run is deterministic or the algorithm
+    With several worker processes, each steps at its own pace (``FirstReady``). All environments
+    step together (``LockStep``) otherwise, and also if the run is deterministic or the algorithm
     lacks ``SUPPORTS_UNEVEN_STEPS``.
     """
     settings = config.environment
@@ -373,12 +385,14 @@ def build_actors(
     wrapper_states: Sequence[WrapperState] = (),
     args: Mapping[str, Any] | None = None,
 ) -> list[Actor]:
-    """Creates the actor threads, which step the environments into ``collector.buffer``.
+    """Creates the threads that step the node's environments, without starting them.
 
-    It doesn't start them.
+    They write into ``collector.buffer``. It also seeds the process's global random generators.
 
     Args:
-        folder: The folder that contains the directories of the environment instances.
+        folder: The folder in which every environment gets its own directory.
+        threads: The number of CPU threads that the environments of all actors may use together.
+        interrupted: Returns true if the node has to stop, which ends every wait for an actor.
         updates: The number of updates before these environments start. Their seeds depend on it, so
             that a resumed node gets new episodes.
         wrapper_states: The wrapper states of earlier environments. If there are more environments
@@ -449,10 +463,10 @@ def build_actors(
 
 
 def _number_of_actors(settings: EnvironmentConfig, collector: Collector) -> int:
-    """Returns the number of actor threads.
+    """Returns the number of threads that step the environments.
 
-    Each worker has an actor if it steps at its own pace. In lock step, a second actor lets the GPU
-    choose actions while the CPU steps environments.
+    If the worker processes step at their own pace, each gets a thread. Otherwise one thread is
+    enough. With a GPU there are two, so that it chooses actions for one while the other steps.
     """
     if isinstance(collector, FirstReady):
         return min(settings.worker_count, settings.num_envs, ACTORS_MAX)
@@ -462,14 +476,15 @@ def _number_of_actors(settings: EnvironmentConfig, collector: Collector) -> int:
 
 
 def _without_folder(value: object) -> object:
-    """Removes the folder from a string that names a file. Returns other values as they are."""
+    """Shortens ``path/to/file.py:Name`` to ``file.py:Name``. Returns other values unchanged."""
     return file_label(value) if isinstance(value, str) else value
 
 
 def _source_fields(config: Config) -> dict[str, str]:
-    """Returns the checksums of the user's files by name, so that an error can name the file.
+    """Returns checksums of the user's source files by file name, for comparison between nodes.
 
-    Callbacks and schedules may differ between nodes, so their files are left out.
+    They cover environment, wrappers, network and algorithm. Callbacks and schedules may differ
+    between nodes, so their files are left out.
     """
     files = source_files(
         [

@@ -154,10 +154,11 @@ class Callbacks:
         self._connection, self._actors = connection, actors
 
     def load_state(self, state: Mapping[str, Sequence[Any]], args: str = "{}") -> None:
-        """Loads the ``state`` of a checkpoint into the callbacks of the same classes.
+        """Restores the callbacks from a checkpoint, by calling their ``load_state_dict``.
 
         Args:
-            args: The arguments that callbacks had set on the environments, as JSON.
+            state: The saved states by class name, one for each callback of that class.
+            args: The attributes that callbacks had set on the environments, as JSON.
         """
         self._args = args
         self.state = {name: list(states) for name, states in state.items()}
@@ -182,13 +183,17 @@ class Callbacks:
         self.state = state
 
     def call(self, method: str, *arguments: object) -> None:
-        """Calls ``method`` of every callback. Raises Error."""
+        """Calls the method named ``method`` of every callback. Raises Error if one fails."""
         for callback, name in self._callbacks:
             with _callback_errors(name, method):
                 getattr(callback, method)(*arguments)
 
     def start(self, progress: float = 0.0) -> None:
-        """Calls ``on_run_start``, at the used fraction ``progress`` of the budget. Raises Error."""
+        """Calls ``on_run_start`` of every callback. Raises Error if a callback raises.
+
+        Before that, it gives the environments any attributes that a peer's callbacks have set.
+        ``progress`` is the fraction of ``run.total_env_steps`` that is already used.
+        """
         self.started = True
         self.progress = progress
         self._apply_newest_args()
@@ -207,7 +212,11 @@ class Callbacks:
         self.call("on_update")
 
     def row(self, row: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Stores a new ``row`` of metrics, and returns it with the callbacks' metrics added."""
+        """Returns the metrics in ``row`` plus the callbacks' own, and keeps them for callbacks.
+
+        It adds the values that callbacks have logged (``custom/NAME``), and the numeric attributes
+        that they have set on the environments (``env_args/NAME``).
+        """
         # At the end of the run, the connection's arguments are newer than ``env_args``.
         decided = _parse_arguments(self._connection.decision.args)
         args = {
@@ -251,9 +260,11 @@ class Callbacks:
         return {name: argument.value for name, argument in _parse_arguments(self._args).items()}
 
     def set_env_args(self, args: Mapping[str, Any]) -> None:
-        """Sets attributes on the environments of all nodes. Raises ValueError.
+        """Sets the attributes ``args`` on the environments of all nodes, at their next resets.
 
-        It has an effect only on the live node with the lowest rank, which decides for the run.
+        Callbacks run on every node, so only the call on the live node with the lowest rank has an
+        effect. Raises ValueError if an attribute doesn't exist, or the values don't fit in a JSON
+        message.
         """
         arguments = _parse_arguments(self._args)
         for name, value in args.items():
@@ -281,7 +292,7 @@ class Callbacks:
             self._connection.decide(text)
 
     def log(self, name: str, value: float) -> None:
-        """Adds a metric. Raises TypeError unless ``value`` is a Python, NumPy or PyTorch number."""
+        """Logs ``value`` as the metric ``custom/<name>``. Raises TypeError for a non-number."""
         try:
             self.logged[f"custom/{name}"] = float(value)
         except (TypeError, ValueError, RuntimeError):

@@ -56,7 +56,7 @@ class Collector(ABC):
         self._valid_share = 1.0  # the share of the last rollout's cells that were env_steps
 
     def shorten(self, num_steps: int) -> None:
-        """Makes the next rollouts ``num_steps`` long, at most as long as the first one."""
+        """Sets the length of the next rollouts to ``num_steps``, at most the original length."""
         if num_steps != self.rollout.num_steps:
             self.rollout = self._whole.head(num_steps)
 
@@ -67,12 +67,18 @@ class Collector(ABC):
         meanwhile: Meanwhile,
         is_due: IsDue | None = None,
     ) -> None:
-        """Steps the environments of ``actors`` to fill ``rollout``. Raises as ``Actor.wait`` does.
+        """Chooses actions and steps the environments of ``actors`` until ``rollout`` is full.
 
         Args:
-            progress: The used share of the run's budget, in [0, 1].
-            meanwhile: Is called before every wait for environments.
-            is_due: Returns true to end the rollout early. The remaining cells are then invalid.
+            progress: The used fraction of ``run.total_env_steps``, for the algorithm's schedules.
+            meanwhile: Does other work before every wait for the environments. It gets the number of
+                environment steps so far, and a function that returns the seconds available.
+            is_due: Gets the mean number of steps per environment so far, and returns true to end
+                the rollout early. The rest of the rollout is then marked as invalid.
+
+        Raises:
+            Error: An environment or another thread has failed.
+            Interrupted: The node has to stop.
         """
 
         def meanwhile_by_cells(cells: int, time_left: Callable[[], float]) -> None:
@@ -91,9 +97,9 @@ class Collector(ABC):
         """
 
     def restarted(self) -> None:
-        """Forgets the running episodes, because new actors have replaced all old ones.
+        """Forgets the running episodes after all environments were replaced by new ones.
 
-        No step may be under way.
+        Call it while no environment is stepping.
         """
         self._order = EpisodeOrder(self.rollout.num_envs // self.rollout.spec.agents)
         self.buffer.restarted()
@@ -105,15 +111,19 @@ class Collector(ABC):
     ) -> float:
         """Fills the rollout, and returns the mean number of steps per environment or agent.
 
-        The arguments are those of ``collect``, but ``meanwhile`` takes the number of filled cells
-        (one step of one environment or agent, valid or not) instead of env_steps.
+        Args:
+            progress: The used fraction of ``run.total_env_steps``.
+            meanwhile: Does other work before every wait. It gets the number of filled entries of
+                the rollout, valid or not, and a function that returns the seconds available.
+            is_due: Gets the mean number of steps so far, and returns true to end the rollout early.
         """
 
 
 class LockStep(Collector):
-    """Steps all environments together, and fills one row after the other.
+    """Fills rollouts by stepping all environments together: each step waits for the slowest one.
 
-    While the environments of one actor step, the learner chooses actions for those of the next.
+    While the environments of one actor thread step, the learner chooses actions for those of the
+    next.
     """
 
     def __init__(self, algorithm: Algorithm, rollout: Rollout, report: Report) -> None:
@@ -123,6 +133,7 @@ class LockStep(Collector):
         self._last_step: list[tuple[Tensor, Tensor]] = []
 
     def carry(self) -> None:
+        """Moves the last observations to the start of the next rollout, after an update."""
         for last_row, values in self._last_step:
             last_row.copy_(values)
         self._last_step = []
@@ -131,6 +142,11 @@ class LockStep(Collector):
     def _fill(
         self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile, is_due: IsDue | None
     ) -> float:
+        """Steps all environments together until the rollout is full or ``is_due`` returns true.
+
+        Returns the number of steps per environment. It calls ``meanwhile`` before every wait.
+        ``progress`` is the used fraction of ``run.total_env_steps``.
+        """
         algorithm = self.algorithm
         rollout = self.buffer
         report = self._report
@@ -166,9 +182,9 @@ class LockStep(Collector):
         return filled
 
     def _end_at(self, filled: int) -> None:
-        """Ends the rollout after ``filled`` steps.
+        """Ends the rollout early, after ``filled`` steps, by marking the rest as invalid.
 
-        ``carry`` later moves the last step to the buffer's last row, from which acting continues.
+        It remembers the last real step, so that ``carry`` can begin the next rollout from it.
         """
         buffer = self.buffer
         per_step = [buffer.terminated, buffer.truncated, buffer.valid, *buffer.extra.values()]
@@ -178,9 +194,10 @@ class LockStep(Collector):
 
 
 class FirstReady(Collector):
-    """Fills rollouts without waiting for slow actors: it acts, in one batch, for the ready ones.
+    """Fills rollouts without waiting for slow environments.
 
-    Steps that are under way continue during the update. See ``StepQueue``.
+    It chooses actions, in one batch, for all environments that have finished their step. Steps that
+    are under way continue during the update; see ``StepQueue``.
     """
 
     def __init__(self, algorithm: Algorithm, rollout: Rollout, report: Report) -> None:
@@ -193,6 +210,11 @@ class FirstReady(Collector):
     def _fill(
         self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile, is_due: IsDue | None
     ) -> float:
+        """Steps each actor whenever it is idle, until the rollout is full or ``is_due`` is true.
+
+        Returns the mean number of steps per environment or agent. It calls ``meanwhile`` before
+        every wait. ``progress`` is the used fraction of ``run.total_env_steps``.
+        """
         queue = self._queue
         report = self._report
         queue.resize(self.rollout, ends_early=is_due is not None)
@@ -221,10 +243,10 @@ class FirstReady(Collector):
         return steps
 
     def _act(self, idle: Sequence[Actor], progress: float) -> None:
-        """Chooses the next actions for the ``idle`` actors, and writes them into ``buffer``.
+        """Chooses actions for the ``idle`` actors' environments, and writes them to ``buffer``.
 
-        The batch spans all columns from the first idle actor to the last. The results for busy
-        actors between them are dropped.
+        It uses one forward pass, which may cover busy actors, too; their results are dropped.
+        ``progress`` is the used fraction of ``run.total_env_steps``.
         """
         algorithm = self.algorithm
         current = self.buffer
@@ -245,7 +267,7 @@ class FirstReady(Collector):
 
 
 def _time_left(actors: Sequence[Actor]) -> float:
-    """Returns the seconds that the learner can spend without a notable delay of any actor."""
+    """Estimates the seconds that the learner has for other work until an actor needs actions."""
     if ready_actors(actors, 0.0):
         return 0.0
     # A step that is overdue is a slow one, and will probably last as long again.

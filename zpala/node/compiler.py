@@ -60,14 +60,14 @@ class CompileError(Exception):
 
 @dataclass(slots=True)
 class _Step:
-    """A function that may be compiled, for inputs of one shape.
+    """A function for acting or learning, with the state of its compilation for one input shape.
 
     Attributes:
         purpose: "acting" or "learning", for the log.
-        function: The plain function.
-        inputs: The first argument of its first call.
-        fixed: The second argument of its first call.
-        plain_s: The total time of all calls of the plain function.
+        function: The uncompiled function.
+        inputs: The batch of its first call, as an example for tracing.
+        fixed: The other tensors of that call, by name.
+        plain_s: The total time of all calls of the uncompiled function.
         trace: The traced function, or None before it is traced.
         library: The path of the compiled ``trace`` in the cache. It is set together with ``trace``.
         compiled: The compiled function, or None before it is loaded.
@@ -86,7 +86,11 @@ class _Step:
 def build_compiler(
     config: Config, spec: EnvironmentSpec, flat: FlatParameters, interrupted: Callable[[], bool]
 ) -> Compiler | None:
-    """Returns a ``Compiler`` for acting and learning, or None if the run shouldn't compile them."""
+    """Returns the object that compiles the algorithm's acting and learning to machine code.
+
+    Returns None if the settings turn compiling off, or if the network runs on a GPU or takes
+    images. ``interrupted`` returns true to end a wait for the compiler.
+    """
     wanted = config.node.compile
     if wanted is False or (wanted == "auto" and config.run.deterministic):
         return None
@@ -154,6 +158,7 @@ class Compiler(Executor):
     def act(
         self, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed
     ) -> Outputs:
+        """Chooses actions with ``function(inputs, fixed)``, in compiled form if it is ready."""
         if self.acting_batches_vary:  # Every batch size would need its own library.
             return self.run(function, inputs, fixed)
         return self._call("acting", function, inputs, fixed)
@@ -161,6 +166,7 @@ class Compiler(Executor):
     def learn(
         self, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed
     ) -> Outputs:
+        """Computes gradients with ``function(inputs, fixed)``, in compiled form if it is ready."""
         return self._call("learning", function, inputs, fixed)
 
     def updated(self, progress: float, now: float) -> None:
@@ -204,9 +210,10 @@ class Compiler(Executor):
         inputs: Inputs,
         fixed: Fixed,
     ) -> Outputs:
-        """Runs ``function`` in compiled form if it has one, and otherwise runs and times it.
+        """Returns ``function(inputs, fixed)``. It uses the compiled form if one is ready.
 
-        A deterministic run first waits for the compilation. ``purpose`` is "acting" or "learning".
+        Uncompiled calls are timed, to decide whether compiling is worthwhile. A deterministic run
+        waits for the compilation at the first call. ``purpose`` is "acting" or "learning".
         """
         tensors = (*inputs, *fixed.values())
         key = (function, *[None if tensor is None else tensor.shape for tensor in tensors])
@@ -225,11 +232,11 @@ class Compiler(Executor):
         return outputs
 
     def _gain_s(self, step: _Step, done: float, left: float) -> float:
-        """Estimates the seconds that the compiled ``step`` would save in the rest of the run.
+        """Estimates the seconds that compiling the function ``step`` would save until the end.
 
         Args:
-            done: The share of the run's budget that was used since this process's first update.
-            left: The share of the budget that remains.
+            done: The fraction of ``run.total_env_steps`` used since this process's first update.
+            left: The fraction that remains.
         """
         if done <= 0.0:
             return 0.0
@@ -239,7 +246,10 @@ class Compiler(Executor):
         return SAVED_SHARE * step.plain_s * future
 
     def _wait_for(self, step: _Step) -> None:
-        """Compiles ``step`` and blocks until it is loaded or has failed. Raises ``Interrupted``."""
+        """Compiles the function ``step``, and blocks until it is loaded or compiling has failed.
+
+        Raises ``Interrupted`` if the node has to stop.
+        """
         while step.compiled is None and not self._failed:
             if self._interrupted():
                 raise Interrupted
@@ -293,7 +303,10 @@ class Compiler(Executor):
 
 
 class _Job:
-    """Compiles ``step`` to a library in a child process, when no other local node compiles."""
+    """The compilation of one traced function to a shared library, in a child process.
+
+    ``poll`` starts that process once no other node on this machine is compiling.
+    """
 
     def __init__(self, step: _Step, program: Program) -> None:
         self.step = step
@@ -342,7 +355,10 @@ class _Job:
 
 
 def _build(connection: Connection, program: Program, library: Path) -> None:
-    """Compiles ``program`` to ``library`` in the child, and sends any error to the parent."""
+    """Compiles the traced ``program`` to the shared library ``library``, in the child process.
+
+    If that fails, it sends the error message to the parent over ``connection``.
+    """
     try:
         build_library(program, library)
     except Exception as error:  # PyTorch raises many types.

@@ -26,8 +26,9 @@ class Console:
     """Prints a node's log lines, metrics and summary. Use it as a context manager around the node.
 
     Args:
-        followed: Whether another program shows both log.txt and stderr. If so, stderr gets only the
-            lines that are not in the file, in the file's format.
+        followed: Whether a parent process (``zpala launch``) shows both this node's log.txt and its
+            stderr. If so, stderr gets only the lines that are not in the file, so that none appears
+            twice.
     """
 
     def __init__(self, *, followed: bool = False) -> None:
@@ -59,11 +60,11 @@ class Console:
             set_handlers(self._file, self._stderr)
 
     def row(self, row: Row) -> None:
-        """Shows one row of metrics. Never raises."""
+        """Prints the current metrics as one line on stdout. Never raises."""
         self._print(format_line(row))
 
     def summary(self, node: str, reason: EndReason, checkpoint: Path | None) -> None:
-        """Shows how the run ended for this node. Never raises."""
+        """Prints why the node has ended, its checkpoint, and how to resume an unfinished run."""
         text = f"[{node}] ended ({reason}), checkpoint {checkpoint or 'none'}"
         if reason not in FINISH_REASONS and checkpoint is not None:
             run = checkpoint.parents[3]  # The path is RUN/nodes/NAME/checkpoints/final.
@@ -83,6 +84,7 @@ class _StderrHandler(logging.Handler):
     """Writes to zpala's own stderr, which an environment can't close or replace."""
 
     def emit(self, record: logging.LogRecord) -> None:
+        """Writes the formatted log record to stderr."""
         try:
             print_error(self.format(record))
         except Exception:  # The record's arguments can't be formatted.

@@ -19,7 +19,10 @@ HELD_MAX = 100
 
 
 class EpisodeOrder:
-    """Holds back an episode until all episodes that began no later have ended."""
+    """Sorts finished episodes by their start, so that recent means don't favour short episodes.
+
+    It holds back an episode until all episodes that began no later have ended.
+    """
 
     def __init__(self, num_envs: int) -> None:
         self._steps = 0
@@ -29,9 +32,10 @@ class EpisodeOrder:
         self._held: list[tuple[int, int, Episode]] = []
 
     def step(self, ended: Sequence[Episode]) -> list[Episode]:
-        """Takes the episodes that a step has ended, and returns those that are next in order.
+        """Takes the episodes that have just ``ended``, and returns those that can be reported now.
 
-        Call it after every step of any environments.
+        An episode can be reported once all episodes that began no later have ended. Call it after
+        every step of any environments.
         """
         self._steps += 1
         if not ended:

@@ -58,14 +58,14 @@ _log = logging.getLogger(__name__)
 class Evaluations:
     """Evaluates copies of the model in a child process during training, and keeps the best one.
 
-    Create and use it in the main thread, before the environments.
+    Use it only in the main thread.
 
     Args:
         node: The node's directory.
         capture: Returns a copy of the model.
-        step_s: The timeout of one step of the environment. An evaluation may take ``TIMEOUTS``
-            times as long for each episode of an instance.
-        instances: The identities of an evaluation's environments.
+        step_s: The timeout of one environment step. An evaluation may take ``TIMEOUTS`` times as
+            long for each episode that one environment plays.
+        instances: A unique index and a directory for each of the evaluation's environments.
         env_steps: The number of environment steps of all nodes when this node starts.
         start_method: The way in which the evaluation's process starts; see ``ChildProcess``.
         child_main: Runs in the evaluation's process, with the arguments of the command ``zpala``.
@@ -144,7 +144,7 @@ class Evaluations:
 
     @property
     def has_news(self) -> bool:
-        """Whether an evaluation has ended that ``news`` hasn't returned yet."""
+        """Whether the metrics of a finished evaluation are waiting to be fetched with ``news``."""
         return bool(self._results)
 
     @property
@@ -156,9 +156,9 @@ class Evaluations:
         )
 
     def finish(self, env_steps: int, interrupted: Callable[[], bool]) -> None:
-        """Waits for the running evaluation, then for a last one if it is due.
+        """Waits for the running evaluation, then runs a last one if one is due at ``env_steps``.
 
-        Call it when training has ended normally.
+        Call it when training has ended normally. It returns early if ``interrupted`` returns true.
         """
         announced = False
         while not interrupted():
@@ -180,6 +180,7 @@ class Evaluations:
             self._thread.join(STOP_S)
 
     def _running(self) -> bool:
+        """Returns whether an evaluation is in progress."""
         return self._thread is not None and self._thread.is_alive()
 
     def _evaluate(self, content: Content, env_steps: int) -> None:
@@ -251,7 +252,7 @@ class Evaluations:
         return "the best so far"
 
     def _run_process(self, path: Path) -> None:
-        """Runs ``zpala eval`` on the checkpoint ``path``, and writes its ``EVALUATION`` file.
+        """Runs ``zpala eval`` on the checkpoint folder ``path``, and saves the JSON result there.
 
         Raises:
             RuntimeError: The process has failed or timed out.

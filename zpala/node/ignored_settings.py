@@ -29,9 +29,9 @@ _log = logging.getLogger(__name__)
 def warn_of_ignored_settings(
     config: Config, spec: EnvironmentSpec, network: Network, hosts: HostList
 ) -> None:
-    """Logs a warning for each changed setting without effect.
+    """Logs a warning for each setting that the user has changed but that this run ignores.
 
-    Pass ``config`` as the user gave it.
+    Pass ``config`` as the user gave it, before the node has resolved values such as "auto".
     """
     for name, reason in _without_effect(config, spec, network, hosts):
         value = attrgetter(name)(config)
@@ -42,7 +42,10 @@ def warn_of_ignored_settings(
 def _without_effect(
     config: Config, spec: EnvironmentSpec, network: Network, hosts: HostList
 ) -> Iterator[tuple[str, str]]:
-    """Yields the dotted name of every setting that this run ignores, and the end of its warning."""
+    """Yields ``(name, reason)`` for every setting that this run ignores.
+
+    An example is ``("run.init_parts", "without run.init_from")``.
+    """
     run = config.run
     environment = config.environment
     algorithm = config.algorithm

@@ -28,14 +28,14 @@ from zpala.runs.trained_models import (
 
 @dataclass(frozen=True, slots=True)
 class Weights:
-    """The data that a new run takes from an earlier one.
+    """The trained parameters of an earlier run, from which a new run starts (``run.init_from``).
 
     Attributes:
         source: The path of the earlier run, for error messages.
         network: The description of the earlier run's network, or "" if it is unknown.
         parameters: The float32 parameters by name, including the statistics of observations.
         wrapper_states: The wrapper states of the earlier run's environments.
-        record: The record of the earlier run.
+        record: The settings, spaces and code checksums of the earlier run.
     """
 
     source: Path
@@ -45,9 +45,9 @@ class Weights:
     record: Record
 
     def compare(self, now: Record, parts: Sequence[str]) -> None:
-        """Logs how the record ``now`` of the new run differs from the earlier one.
+        """Warns if the new run's setup, ``now``, differs from the one that trained these weights.
 
-        ``parts`` has the patterns of the parameters to take over. If it is empty, all are taken.
+        ``parts`` has the name patterns of the parameters to load. If it is empty, all are loaded.
 
         Raises:
             ConfigError: The new run takes the whole network, but has another kind of observation.
@@ -57,11 +57,11 @@ class Weights:
         warn_of_changes(self.record, now, str(self.source))
 
     def chosen(self, network: Network, parts: Sequence[str]) -> dict[str, torch.Tensor]:
-        """Returns the parameters that the new ``network`` takes over, by name.
+        """Returns the earlier run's parameters that are to be loaded into ``network``, by name.
 
         Args:
-            parts: Patterns that select parameters; see ``matching``. Without any, both networks
-                must be equal.
+            parts: Name patterns that select parameters. Without any, all are selected, and both
+                networks must have the same architecture.
 
         Raises:
             ConfigError: A selected parameter is missing in one network or has another shape, or a
@@ -103,9 +103,10 @@ class Weights:
 def were_replaced_by_peer(
     current: Mapping[str, torch.Tensor], initial: Mapping[str, torch.Tensor]
 ) -> bool:
-    """Returns whether ``current`` is too far from ``initial`` to be the result of some updates.
+    """Guesses whether a peer's parameters have replaced the ``initial`` ones that this node loaded.
 
-    In that case, the parameters come from a peer that has started with other ones.
+    It returns true if ``current`` is further from ``initial`` than half the norm of ``initial``. A
+    few updates would not move the parameters that far.
     """
     names = [name for name in initial if not name.startswith(STATISTICS)]
     square_moved = sum(
@@ -121,7 +122,9 @@ def _shape(shape: Sequence[int] | None) -> str:
 
 
 def modules_of(chosen: Collection[str], names: Sequence[str], depth: int = 1) -> list[str]:
-    """Returns the shortest list of module and parameter names that covers exactly ``chosen``.
+    """Shortens the parameter names ``chosen``: a module's name stands for all of its parameters.
+
+    For example, ``head.weight`` and ``head.bias`` become ``head``.
 
     Args:
         chosen: The names of some parameters.
@@ -139,7 +142,10 @@ def modules_of(chosen: Collection[str], names: Sequence[str], depth: int = 1) ->
 
 
 def weights(run: Path) -> Weights:
-    """Loads the weights of ``run`` for ``run.init_from``. Raises ConfigError if it has none."""
+    """Loads the trained parameters of the earlier ``run``, so that a new run can start from them.
+
+    With several nodes' checkpoints, it takes their mean. Raises ConfigError if there is none.
+    """
     if not run.exists() and not refers_to_best(run):
         raise ConfigError(
             f"run.init_from = {run}: there is no such run on this machine. Copy it, or start this "

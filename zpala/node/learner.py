@@ -42,14 +42,16 @@ def train(
     environment_share: float = 1.0,
     updated: Callable[[Progress], EndReason | None] = lambda progress: None,
 ) -> tuple[EndReason, Progress]:
-    """Trains until the cluster has used its budget or reached its target.
+    """Averages with peers, collects a rollout and learns from it, in a loop until the run ends.
 
-    The actors must have started, so that ``collector.buffer`` has the first observations.
+    The run ends when all nodes together have made ``run.total_env_steps`` steps, or have reached a
+    target score. The actors must have started, so that ``collector.buffer`` has the first
+    observations.
 
     Args:
         log: Is called with a row of metrics whenever one is due.
-        faults: The folder in which the batch of a loss that is not finite is saved.
-        environment_share: This node's share of the run's ``num_envs``.
+        faults: The folder in which a batch is saved if its loss is not finite.
+        environment_share: This node's number of environments, as a fraction of ``num_envs``.
         updated: Is called after every update, before the next rollout, and may restart the
             environments. Returns a reason to end training now, or None to continue.
 
@@ -93,7 +95,7 @@ def train(
 
 
 class Learner:
-    """The stages of one update, in the order in which ``train`` calls them.
+    """Performs the stages of an update: averaging with peers, collecting a rollout, and learning.
 
     An update takes one of two forms. In a *round*, the nodes divide one batch among them and learn
     at the same time; see ``BatchShare``. Otherwise each node learns at its own pace, and
@@ -142,9 +144,10 @@ class Learner:
         return self.step_factor * self._scheduled_lr
 
     def average(self) -> int:
-        """Averages with peers, and returns the number of updates since a peer's last parameters.
+        """Averages the parameters with peers, between two updates.
 
-        If that staleness exceeds its limit, it first waits for a peer.
+        Returns the number of updates since a peer's parameters last arrived. If that number has
+        reached its limit (``gossip.max_staleness``), it first waits for a peer.
         """
         connection = self._connection
         self.progress = self._current_progress()
@@ -159,14 +162,18 @@ class Learner:
         return staleness
 
     def follow_schedules(self, run_progress: float) -> None:
-        """Moves the schedules to ``run_progress``, the used fraction of the run's budget."""
+        """Sets the learning rate and the position of the other schedules for the next update.
+
+        ``run_progress`` is the used fraction of ``run.total_env_steps``.
+        """
         self._run_progress = run_progress
         self._scheduled_lr = value_at(self._config.algorithm.lr, run_progress)
 
     def collect_rollout(self) -> float:
-        """Fills the rollout and sets ``step_factor``. Returns the seconds that filling took.
+        """Collects the next rollout, and returns the seconds that this took.
 
-        In a round, it then waits for the peers, so that all learn at the same time.
+        It also sets the learning rate's multiplier, ``step_factor``. If the nodes divide a batch
+        among them, it then waits for the peers, so that all learn at the same time.
         """
         collector = self._collector
         connection = self._connection
@@ -220,10 +227,10 @@ class Learner:
     # ---- called by the collector and the algorithm -----------------------------------------------
 
     def _poll_round(self, steps: float) -> bool:
-        """Averages after ``steps`` steps of a rollout. Returns whether it is time to learn from it.
+        """Returns whether to end the rollout, because the nodes' shared batch is ready.
 
-        That is the case when the next round is due, in which the nodes learn from one batch
-        together.
+        It first averages with the peers, and tells them that this node has collected ``steps``
+        steps per environment.
         """
         return self._connection.collected(self.progress, steps / self._share.num_steps)
 
@@ -242,7 +249,7 @@ class Learner:
         self._check_finite(finite)
 
     def _average_within_update(self) -> None:
-        """Averages between two optimiser steps of one update."""
+        """Averages the parameters with peers, between two optimiser steps of one update."""
         if self._share.in_round:
             self._connection.average(self.progress)
             return
@@ -287,15 +294,15 @@ class Learner:
 
 
 class StepScaling:
-    """Scales the learning rate and gradient clipping with the number of live nodes.
+    """Scales the learning rate and gradient clipping with the number of nodes that average.
 
-    It measures how far learning moves a sample of the parameters. ``StepFactor`` computes the
-    factor from that.
+    It measures how far learning moves a sample of the parameters. ``StepFactor`` compares that with
+    the distance to the peers, and computes the learning rate's multiplier.
 
     Args:
-        environment_share: This node's share of the run's ``num_envs``. While nodes are missing, the
-            batch is smaller than the run's, and the learning rate falls with the square root of its
-            size.
+        environment_share: This node's number of environments, as a fraction of ``num_envs``. While
+            nodes are missing, the batch is smaller than the run's, and the learning rate falls with
+            the square root of its size.
     """
 
     def __init__(
@@ -324,9 +331,10 @@ class StepScaling:
             self._square_moved.zero_()
 
     def begin(self, connection: Connection) -> float:
-        """Begins to measure how far the parameters move, and returns the learning rate factor.
+        """Returns the learning rate's multiplier, updated from the latest averagings with peers.
 
-        Call it whenever the connection may have averaged.
+        It also copies a sample of the parameters, so that ``end`` can measure how far learning
+        moves them. Call it whenever ``connection`` may have averaged.
         """
         factor = self._factor
         if factor is None:
@@ -346,10 +354,10 @@ class StepScaling:
         return factor.value * math.sqrt(min(1.0, self._live_nodes * self._environment_share))
 
     def end(self) -> None:
-        """Measures how far learning has moved the parameters since ``begin``.
+        """Records how far learning has moved the parameters since ``begin``.
 
-        It also scales gradient clipping with the number of nodes.
-        Call it before the connection may average again. A node without peers measures nothing.
+        The learning rate's multiplier is estimated from that. It also scales gradient clipping with
+        the number of nodes. Call it before the next averaging with peers.
         """
         factor = self._factor
         if factor is None or self._algorithm.optimizer.steps == self._steps_at_begin:

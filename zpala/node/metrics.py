@@ -31,7 +31,7 @@ _log = logging.getLogger(__name__)
 
 
 class _EpisodeSummary(NamedTuple):
-    """The part of an episode that the means need, and that a checkpoint keeps."""
+    """A finished episode's return, length, metrics and crash flag, for means and checkpoints."""
 
     return_: float
     length: int
@@ -39,19 +39,22 @@ class _EpisodeSummary(NamedTuple):
     crashed: bool
 
     def merit(self, measure: Measure) -> float | None:
-        """Returns the value of ``measure``, signed so that higher is better, or None if missing."""
+        """Returns the episode's return or metric that ``measure`` names, or None if it is missing.
+
+        The value is negated if lower is better.
+        """
         value = self.return_ if measure.name == RETURN else self.metrics.get(measure.name)
         return None if value is None else measure.merit(value)
 
 
 class Report:
-    """Collects a node's training metrics. ``row`` returns those of the latest interval.
+    """Collects a node's training metrics, and summarises them in one log row per interval.
 
     Args:
-        frame_skip: The number of frames per env_step: 4 in Atari, otherwise 1.
+        frame_skip: The number of frames per environment step: 4 in Atari, otherwise 1.
         interval_s: The longest time between two rows.
         now: The current time, in monotonic seconds.
-        targets: The measures that can end the run.
+        targets: The quantities (return or episode metrics) whose target values end the run.
     """
 
     def __init__(
@@ -84,19 +87,19 @@ class Report:
         self._last_cpu_s = time.process_time()
 
     def elapsed_s(self, now: float) -> float:
-        """Returns the seconds since the run started for this node."""
+        """Returns the seconds since this process began to train, without earlier processes."""
         return now - self._started
 
     def env_steps(self, of_process: int) -> int:
-        """Returns the node's env_steps: ``of_process`` plus those of its earlier processes."""
+        """Returns the node's environment steps: those before resuming, plus ``of_process``."""
         return self._before_env_steps + of_process
 
     def updates(self, of_process: int) -> int:
-        """Returns the node's updates: ``of_process`` plus those of its earlier processes."""
+        """Returns the node's total updates: those before resuming, plus ``of_process``."""
         return self._before_updates + of_process
 
     def state(self, now: float) -> dict[str, Any]:
-        """Returns the state that a checkpoint stores as JSON."""
+        """Returns the training time, last episodes and worst scores, as JSON for a checkpoint."""
         episodes = [list(episode) for episode in self._episodes]
         return {
             "time_s": round(self._before_s + self.elapsed_s(now), 3),
@@ -105,7 +108,10 @@ class Report:
         }
 
     def load_state(self, state: Mapping[str, Any], env_steps: int, updates: int) -> None:
-        """Continues from a saved ``state``, and from the node's ``env_steps`` and ``updates``."""
+        """Restores training time and last episodes from a checkpoint's ``state``.
+
+        ``env_steps`` and ``updates`` are the node's totals at that checkpoint.
+        """
         self._before_s = float(state["time_s"])
         self._before_env_steps = env_steps
         self._before_updates = updates
@@ -128,7 +134,7 @@ class Report:
             self._add(_EpisodeSummary(episode.return_, episode.length, metrics, episode.crashed))
 
     def _add(self, episode: _EpisodeSummary) -> None:
-        """Appends ``episode`` to the last 100, and updates each target's worst value so far."""
+        """Adds ``episode`` to the last 100, and tracks the worst value of each target metric."""
         self._episodes.append(episode)
         for measure in self._targets:
             if (merit := episode.merit(measure)) is not None:
@@ -152,10 +158,10 @@ class Report:
         return len([episode for episode in self._last_episodes(count) if episode.crashed])
 
     def newest_metrics(self, count: int) -> tuple[MetricMean, ...]:
-        """Returns the mean of each target's measure over the last ``count`` episodes.
+        """Returns the mean over the last ``count`` episodes of each metric that has a target value.
 
-        The values are signed so that higher is better. A crashed episode counts as the worst one so
-        far.
+        Reaching such a target ends the run. The values are signed so that higher is better. A
+        crashed episode counts as the worst one so far.
         """
         means = []
         for measure in self._targets:
@@ -169,7 +175,7 @@ class Report:
         return tuple(means)
 
     def check_targets(self) -> None:
-        """Warns, once, if a target that should end the run uses a metric that episodes lack."""
+        """Warns once if the run should end at a target value of a metric that episodes lack."""
         known = metric_means(episode.metrics for episode in self._episodes)
         missing = [
             measure.name for measure in self._targets if measure.name not in (RETURN, *known)
@@ -224,9 +230,9 @@ class Report:
         return now - self._last_row_at >= min(self._interval_s, 1.0 + self.elapsed_s(now) / 4)
 
     def row(self, now: float, *, env_steps: int, updates: int) -> Row:
-        """Returns the metrics of the interval that ends now. The keys are TensorBoard tags.
+        """Returns the metrics since the last call, by TensorBoard tag, and starts a new interval.
 
-        ``env_steps`` and ``updates`` are the counts of this process, without earlier ones.
+        ``env_steps`` and ``updates`` are this process's totals, without those before a resume.
         """
         elapsed_s = max(now - self._last_row_at, 1e-9)
         interval_updates = max(updates - self._last_updates, 1)
@@ -272,7 +278,7 @@ class Report:
 
 
 def cluster_return_row(view: View) -> Row:
-    """Returns the mean return of the cluster's last episodes, and the share that have crashed."""
+    """Returns two metrics of all nodes' last episodes: mean return and fraction of crashes."""
     return {
         "charts/cluster_return": round(view.return_mean, 3),
         "charts/cluster_crashed_share": round(view.crashed_share, 4),
@@ -280,9 +286,10 @@ def cluster_return_row(view: View) -> Row:
 
 
 def gossip_row(connection: Connection, elapsed_s: float, env_steps: int) -> Row:
-    """Returns the cluster's part of a row of metrics, without numbers that are not known yet.
+    """Returns the metrics of averaging with peers, and the steps, speed and return of all nodes.
 
-    ``env_steps`` is the count of this process.
+    Numbers that are not known yet are left out. ``elapsed_s`` and ``env_steps`` are the training
+    time and the environment steps of this process.
     """
     view = connection.view
     staleness_limit = connection.staleness_limit

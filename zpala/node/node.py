@@ -190,12 +190,13 @@ def _log_setup(built: _Built, requested: Config, hosts: HostList, hosts_source: 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Built:
-    """Everything that a node needs for training, before any file is written or thread is started.
+    """The parts and settings of a node that is ready to start: network, device, port and more.
 
     Attributes:
         config: The settings, with the numbers of this node's workers and environments.
         run_envs: The number of environments in the run's settings.
         config_toml: The run's settings as TOML, without this node's changes.
+        run: The run directory.
         resumes: Whether ``run`` may already have a directory of this node.
         starts_anew: Whether the node is meant to start a new run; see ``History``.
         earlier: The checkpoint from which the node resumes, if there is one.
@@ -236,9 +237,10 @@ def _build(
     read_weights: Callable[[], Weights] | None,
     stack: ExitStack,
 ) -> _Built:
-    """Builds the node's parts, so that errors come before it writes files or connects to peers.
+    """Prepares a node: reserves its port, builds its network, and finds its run and checkpoint.
 
-    The arguments are those of ``run_node``. ``stack`` releases the node's port at the end.
+    Invalid settings thus fail before the node creates its directory or connects to peers. The
+    arguments are those of ``run_node``. ``stack`` releases the port at the end.
     """
     check_deterministic(config, len(hosts))
     machine = Machine()
@@ -328,7 +330,11 @@ def _build(
 
 
 class _Node:
-    """A running node with its threads. ``stack`` stops everything that the node starts."""
+    """One training process of a run, with its environments, peers, checkpoints and evaluations.
+
+    The constructor restores any checkpoint and starts the environments. Call ``train``, then
+    ``finish``. Closing ``stack`` stops everything that the node has started.
+    """
 
     def __init__(
         self,
@@ -631,8 +637,9 @@ class _Node:
         self._collector.restarted()
 
     def _capture_for_checkpoint(self, reason: EndReason | None) -> Content:
-        """Copies the state for a checkpoint, without a replay buffer that is too costly now.
+        """Returns a copy of the node's state for a checkpoint.
 
+        It leaves out the replay buffer if writing it would take too much time or disk space.
         ``reason`` tells why training has ended, and is None while it continues.
         """
         content = self._capture(reason)
@@ -712,10 +719,10 @@ class _Node:
         self._console.summary(self._built.host.name, reason, checkpoint)
 
     def _call_back(self, call: Callable[..., None], *arguments: object) -> None:
-        """Runs ``call(*arguments)``, a method of ``Callbacks``, unless training has never started.
+        """Runs the user's callbacks at the end of training, through ``call(*arguments)``.
 
-        An ``Error`` is logged and changes the exit status. It isn't raised, so that the last
-        checkpoint is still written.
+        It does nothing if training has never started. An ``Error`` is logged and changes the exit
+        status. It isn't raised, so that the last checkpoint is still written.
         """
         try:
             if self._callbacks.started:
@@ -726,10 +733,9 @@ class _Node:
 
 
 def _terminate(listener: int) -> None:
-    """Ends this process as SIGTERM does.
+    """Sends SIGTERM to this process, and keeps the socket ``listener`` open until it has ended.
 
-    ``zpala stop`` waits until the port is closed. So a duplicate of ``listener`` keeps the port
-    open until the process has ended.
+    ``listener`` is a file descriptor. ``zpala stop`` takes the closed port as the sign of the end.
     """
     os.dup(listener)
     os.kill(os.getpid(), signal.SIGTERM)

@@ -62,9 +62,10 @@ class Probe:
     failed: bool = False
 
     def workers(self, num_envs: int, free_bytes: int) -> int:
-        """Returns the number of workers for "auto".
+        """Returns the number of worker processes for ``environment.workers = "auto"``.
 
-        That is none, or one for each environment as far as ``WORKERS_MAX`` and the memory allow.
+        That is 0 if the environment needs none. Otherwise it is one per environment, as far as
+        ``WORKERS_MAX`` and the free memory allow.
         """
         if not self.needs_workers:
             return 0
@@ -72,14 +73,14 @@ class Probe:
 
 
 @dataclass(frozen=True, slots=True)
-class _Task:
+class _ProbeTask:
     """The instructions for a probe, which is a trial of an environment before a run.
 
     Attributes:
         config: The settings of the environment.
-        instances: The identities of the one or two environments that the probe may create.
-        decides: Whether the probe decides about workers. Otherwise it only finds the spec.
-        measures: Whether measured times may influence the decision.
+        instances: An index and a directory for each of the one or two trial environments.
+        decides: Whether to find out if worker processes are needed, besides finding the spaces.
+        measures: Whether measured times may influence that decision.
     """
 
     config: EnvironmentConfig
@@ -93,13 +94,13 @@ def specification(
     instance: Instance | None = None,
     call: Callable[..., EnvironmentSpec] = call_in_thread,
 ) -> EnvironmentSpec:
-    """Returns the spaces and limits of the environment that ``config`` names.
+    """Creates the environment of ``config`` briefly, and returns its spaces and limits.
 
     Args:
-        instance: The identity of the environment that is created. The default is that of a command
-            outside a run.
-        call: Runs the function that creates an environment without workers. The default runs it in
-            a new thread, as training does.
+        instance: The index and directory for that environment. The default is a temporary one.
+        call: Takes a function that creates the environment and a timeout, and runs the function.
+            The default uses a new thread, as training does. It isn't used for a user's environment
+            with worker processes, which is created in a child process.
 
     Raises:
         ConfigError: The name is unknown, zpala doesn't support the environment, or its constructor
@@ -110,7 +111,7 @@ def specification(
         in_child = config.worker_count > 0 and not _is_shipped(config)
     with temporary_instances(1) as (temporary,):
         if in_child:
-            return _probe_in_child(_Task(config, [instance or temporary])).spec
+            return _probe_in_child(_ProbeTask(config, [instance or temporary])).spec
         with creation_errors(config):
             return call(
                 lambda: environment_spec(
@@ -123,13 +124,13 @@ def specification(
 def probe_environment(config: Config, first: int) -> Probe:
     """Creates the environment on trial, to find its spaces and whether it needs worker processes.
 
-    At most ``num_envs`` instances exist at once.
-
     Args:
-        first: The index of the first instance.
+        first: The first of the one or two indices that the trial environments get. A simulator may
+            derive its port from its index.
 
     Raises:
-        ConfigError: ``specification`` raises it, or the node has more instances than indices.
+        ConfigError: The environment can't be created or isn't supported, or it takes an index and
+            ``num_envs`` exceeds the indices of a node.
     """
     settings = config.environment
     with creation_errors(settings):
@@ -146,14 +147,15 @@ def probe_environment(config: Config, first: int) -> Probe:
             return Probe(
                 specification(settings, instances[0]), settings.workers > 0, "the settings say so"
             )
-        task = _Task(settings, instances, decides=True, measures=not config.run.deterministic)
+        task = _ProbeTask(settings, instances, decides=True, measures=not config.run.deterministic)
         return _probe_in_thread(task) if _is_shipped(settings) else _probe_in_child(task)
 
 
 def _is_shipped(config: EnvironmentConfig) -> bool:
-    """Returns whether the environment and its wrappers are Gymnasium's own or an Atari game.
+    """Returns whether the environment is Gymnasium's own or an Atari game, without custom wrappers.
 
-    These leave nothing behind in a process.
+    Such an environment leaves no programs or global state behind, so its trial needs no child
+    process.
     """
     named = resolve(config.id)
     if any(":" in wrapper.partition("(")[0] for wrapper in config.wrappers):
@@ -188,18 +190,19 @@ def creation_errors(config: EnvironmentConfig) -> Iterator[None]:
 
 
 def _open(
-    task: _Task, instance: Instance, alive: Callable[[], None]
+    task: _ProbeTask, instance: Instance, alive: Callable[[], None]
 ) -> AbstractContextManager[Environments]:
-    """Returns a context manager that creates one environment for the probe, and closes it.
+    """Returns a context manager that creates one trial environment, and closes it.
 
-    ``alive`` is called whenever the environment has returned from a call.
+    ``instance`` has the environment's index and directory. ``alive`` is called whenever the
+    environment has returned from a call, to show that it doesn't hang.
     """
     return probed_environment(
         task.config.id, instance=instance, alive=alive, **task.config.options()
     )
 
 
-def _is_vector(task: _Task, environments: Environments) -> bool:
+def _is_vector(task: _ProbeTask, environments: Environments) -> bool:
     """Returns whether the environment is vectorised: one object steps many environments."""
     spec = environments.spec
     return (
@@ -210,10 +213,11 @@ def _is_vector(task: _Task, environments: Environments) -> bool:
     )
 
 
-def _decide_by_speed(task: _Task, environments: Environments) -> Probe:
-    """Decides by the duration of a step whether the environment gets worker processes.
+def _decide_by_speed(task: _ProbeTask, environments: Environments) -> Probe:
+    """Times the environment's steps, and decides that it needs worker processes if they are slow.
 
-    Vector environments get none. Neither does any environment if ``task.measures`` is false.
+    A vector environment is not timed and gets none. The same holds for any environment in a
+    deterministic run (``task.measures`` is false).
     """
     spec = environments.spec
     if _is_vector(task, environments):
@@ -239,12 +243,13 @@ def _decide_by_speed(task: _Task, environments: Environments) -> Probe:
 
 
 def _decide(
-    task: _Task, environments: Environments, start_s: float, alive: Callable[[], None]
+    task: _ProbeTask, environments: Environments, start_s: float, alive: Callable[[], None]
 ) -> Probe:
     """Decides whether the user's environment needs worker processes.
 
-    It does if it is slow, holds its own resources, starts programs, or fails in a second thread.
-    Call it in the main thread of the child process.
+    It does if it is slow, takes ``zpala_instance`` (for its own port or files), or starts programs,
+    or if a second copy fails in another thread. Call it in the main thread of the trial's child
+    process.
 
     Args:
         start_s: The seconds that creating ``environments`` took.
@@ -277,10 +282,11 @@ def _decide(
     return probe
 
 
-def _reset_another(task: _Task, alive: Callable[[], None]) -> None:
-    """Creates and resets a second environment, as an actor without workers would.
+def _reset_another(task: _ProbeTask, alive: Callable[[], None]) -> None:
+    """Tests whether a second copy of the environment can be created and reset in this thread.
 
-    This fails for environments that need the main thread, or a process of their own.
+    It raises for environments that need the main thread, or a process of their own. ``alive`` is
+    called whenever the environment has returned from a call.
     """
     with _open(task, task.instances[-1], alive) as environments:
         columns = environments.spec.columns(1)
@@ -290,7 +296,7 @@ def _reset_another(task: _Task, alive: Callable[[], None]) -> None:
 # ---- where the probe runs ------------------------------------------------------------------------
 
 
-def _probe_in_thread(task: _Task) -> Probe:
+def _probe_in_thread(task: _ProbeTask) -> Probe:
     """Creates the environment in a thread, and times it to decide whether it needs workers."""
     returned = threading.Event()
 
@@ -310,12 +316,12 @@ def _probe_in_thread(task: _Task) -> Probe:
 
 @dataclass(frozen=True, slots=True)
 class _Alive:
-    """The child's message that the environment has returned from a call."""
+    """A heartbeat from the process that tries out an environment: the environment doesn't hang."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Rejected:
-    """The child's message that the environment can't be created.
+    """A message from the process that tries out an environment: it can't be created.
 
     ``cause`` is a separate field, because pickling ``error`` drops it.
     """
@@ -324,11 +330,11 @@ class _Rejected:
     cause: BaseException | None
 
 
-def _probe_in_child(task: _Task) -> Probe:
-    """Creates the environment in a child process, to find its spaces and its need for workers.
+def _probe_in_child(task: _ProbeTask) -> Probe:
+    """Creates the environment in a child process, to find its spaces and if it needs workers.
 
-    An environment that crashes or hangs after its spec is known gets workers, because only with
-    workers does a node survive that.
+    If it crashes or hangs after its spaces are known, it gets worker processes, because only with
+    them does a node survive that. Raises ConfigError if it can't be created.
     """
     config = task.config
     spec: EnvironmentSpec | None = None
@@ -373,10 +379,11 @@ def _messages(child: ChildProcess, limit_s: float) -> Iterator[object]:
         child.wait(CLOSE_S)
 
 
-def _probe_for_parent(parent: Connection, task: _Task) -> None:
-    """Probes the environment in the child process, and sends the results to ``parent``.
+def _probe_for_parent(parent: Connection, task: _ProbeTask) -> None:
+    """Creates the environment on trial in a child process, and sends the findings to ``parent``.
 
-    It sends the spec, then the ``Probe``. It closes the environment last, because that may hang.
+    It sends heartbeats, the environment's spaces, and then whether it needs worker processes
+    (``Probe``), or else an error. It closes the environment last, because that may hang.
     """
     sent_at = -math.inf
 
@@ -412,14 +419,18 @@ _launchers_probe: Probe | None = None
 
 
 def inherit_probe(probe: Probe) -> None:
-    """Stores the result of ``zpala launch``'s trial of the environment for this process's node.
+    """Stores ``zpala launch``'s findings about the environment in a global of this process.
 
-    The node then creates no environments other than those that it trains with.
+    The node then uses these spaces and this need for worker processes, instead of creating a trial
+    environment itself.
     """
     global _launchers_probe
     _launchers_probe = probe
 
 
 def inherited_probe() -> Probe | None:
-    """Returns the result of ``zpala launch``'s trial of the environment, or None without one."""
+    """Returns the environment's spaces and need for workers, as ``zpala launch`` has found them.
+
+    Returns None if no launcher has passed them to this process.
+    """
     return _launchers_probe

@@ -71,7 +71,10 @@ class Monitor:
         self._updated_at = now
 
     def answer(self, path: str) -> tuple[HTTPStatus, str]:
-        """Returns the status and the body for a GET request of ``path``."""
+        """Returns the HTTP status and body for a GET of ``path``: /metrics, /healthz or /readyz.
+
+        /readyz fails before the first update, and /healthz after a long time without one.
+        """
         match path:
             case "/metrics":
                 return HTTPStatus.OK, exposition(self.row)
@@ -124,7 +127,7 @@ class _Server(ThreadingHTTPServer):
         self._free_slots = threading.Semaphore(CONNECTIONS_MAX)
 
     def verify_request(self, request: object, client_address: object) -> bool:
-        """Returns false if too many connections are open. The server then closes this one."""
+        """Reserves a slot for a new connection. Returns false, which closes it, if none is free."""
         return self._free_slots.acquire(blocking=False)
 
     def process_request_thread(self, request: Any, client_address: Any) -> None:
@@ -135,7 +138,7 @@ class _Server(ThreadingHTTPServer):
             self._free_slots.release()
 
     def handle_error(self, request: object, client_address: object) -> None:
-        """Ignores clients that disconnect."""
+        """Ignores errors in handling a request, such as a client that disconnects."""
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -145,6 +148,7 @@ class _Handler(BaseHTTPRequestHandler):
     timeout = REQUEST_S
 
     def do_GET(self) -> None:
+        """Answers a request for /metrics, /healthz or /readyz with plain text."""
         status, text = self.server.monitor.answer(self.path.partition("?")[0])
         self.send_response(status)
         self.send_header("Content-Type", "text/plain; version=0.0.4; charset=utf-8")
@@ -153,4 +157,4 @@ class _Handler(BaseHTTPRequestHandler):
         self.wfile.write(text.encode())
 
     def log_message(self, format: str, *args: Any) -> None:
-        """Logs nothing, because probes come every few seconds."""
+        """Logs nothing, because health checks come every few seconds."""

@@ -52,7 +52,10 @@ class ReplayKeeping:
         self._warned_of_disk = False
 
     def announce(self, spec: EnvironmentSpec) -> None:
-        """Logs a line if checkpoints may lack the replay buffer."""
+        """Tells the user in the log if some or all checkpoints will lack the replay buffer.
+
+        The environment's ``spec`` serves to estimate the buffer's final size.
+        """
         settings = self._config.algorithm
         run = self._config.run
         if not isinstance(settings, ReplaySettings) or self._setting is True:
@@ -76,9 +79,10 @@ class ReplayKeeping:
             )
 
     def admit(self, size: int, now: float) -> bool:
-        """Decides whether the current checkpoint gets a replay buffer of ``size`` bytes.
+        """Returns whether the current checkpoint should include a replay buffer of ``size`` bytes.
 
-        If it does, the pause until the next write begins.
+        With ``keep_replay = "auto"``, the buffer must fit on the disk, and a large one is written
+        only at long intervals. A true result records ``now`` as the time of the last write.
         """
         if self._setting != "auto":
             return True
@@ -88,13 +92,15 @@ class ReplayKeeping:
         return True
 
     def load(self, checkpoint: Path, task: str) -> Mapping[str, Tensor]:
-        """Returns the node's newest replay buffer, mapped into memory.
+        """Returns the tensors of the node's newest saved replay buffer, mapped into memory.
 
-        Logs a warning if the buffer comes from another checkpoint, or if there is none.
+        The result is empty if there is no usable buffer. It warns of that, and of a buffer that
+        comes from another checkpoint.
 
         Args:
             checkpoint: The checkpoint that the node resumes from.
-            task: The ``Record.task`` of this process, which identifies its environment.
+            task: The checksum of the current environment. With ``keep_replay = "auto"``, a buffer
+                from another environment isn't used.
         """
         source = checkpoint_with_replay(self._node / "checkpoints")
         if source is None and self._setting is None:

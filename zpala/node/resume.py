@@ -47,7 +47,9 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """A call of ``zpala node`` or ``zpala launch``, described so that its run can be found.
+    """The settings and hosts of a ``zpala node`` or ``zpala launch`` command.
+
+    They are compared with earlier runs, to find one that the command continues.
 
     Attributes:
         hosts_text: The content of its hosts.txt.
@@ -62,17 +64,19 @@ class Command:
 
     @property
     def hosts(self) -> HostList:
+        """The run's nodes, parsed from ``hosts_text``."""
         return parse_hosts(self.hosts_text, "hosts.txt")
 
     @property
     def is_remote(self) -> bool:
-        """Whether this is ``zpala launch --peers``."""
+        """Whether the command starts nodes on other machines (``zpala launch --peers``)."""
         return self.node is None and self.hosts_text.startswith(PEERS_HEADER)
 
     def own_directories(self, run: Path) -> list[Path]:
         """Returns the existing directories in ``run`` of the nodes that this command runs.
 
-        For ``zpala launch --peers``, that is ``run`` itself once it has records.
+        If it starts them on other machines, their files may not have arrived yet. The result is
+        then ``[run]``, once ``run`` has stored settings.
         """
         # The files of remote nodes may not have arrived yet.
         if self.is_remote and (run / "records").is_dir():
@@ -83,7 +87,7 @@ class Command:
         return [path] if path.exists() else []
 
     def advice(self, run: Path) -> str:
-        """Returns a sentence that tells the user how to continue ``run`` anyway."""
+        """Returns a sentence for messages that tells the user how to force resuming ``run``."""
         quoted = shlex.quote(str(run))
         if self.node is None:
             return (
@@ -125,7 +129,12 @@ def resumed_launch(
 ) -> tuple[Config, int]:
     """Returns the settings and the number of nodes of the run that ``zpala launch --resume`` names.
 
-    The command names the run as its ``argument`` or with ``--run-dir``.
+    Args:
+        argument: The run directory, or None if ``--run-dir`` names it.
+        overrides: The settings from the command line, by dotted name.
+        environ: The environment variables, which may hold settings, too.
+        trust: Whether the code of the run may be executed, even if this user has not trained it
+            here.
 
     Raises:
         ConfigError: The command names no run of ``zpala launch``, or the settings are invalid.
@@ -161,10 +170,10 @@ def resumed_launch(
 
 
 def starts_anew(run: Path, node: str, resume: Resume) -> bool:
-    """Returns whether ``node`` is meant to start a new run in the directory ``run``.
+    """Returns whether the user clearly wants ``node`` to start a new run in the directory ``run``.
 
-    A node without files of any run doesn't count as starting anew, because it may only have lost
-    its files.
+    That holds with ``NEVER``. With ``UNFINISHED``, it holds if the node has logged no metrics in
+    ``run``, but has a directory in another run. A node without any files may only have lost them.
     """
     if resume is not Resume.UNFINISHED:
         return resume is Resume.NEVER
@@ -194,7 +203,10 @@ def known_nodes(config: Config, hosts: HostList) -> list[str]:
 
 
 def _check_named(command: Command, run: Path) -> None:
-    """Raises RunDirectoryError unless ``command`` can continue the ``run`` that it names."""
+    """Raises RunDirectoryError unless ``command`` can resume ``run``, its ``--run-dir``.
+
+    The run must have the same settings, code and nodes, and be neither finished nor running.
+    """
     directory = command.own_directories(run)[0]
     differences = _differences(command, directory)
     if differences is None:
@@ -240,7 +252,9 @@ def _unfinished_run(command: Command, runs: list[Path]) -> Path | None:
 
 
 def _new_run(command: Command, stem: str, runs: list[Path]) -> Path:
-    """Returns the directory for a new run: one that peers have just taken, or a newly reserved one.
+    """Returns the directory for a new run, which it creates with the next free number.
+
+    If peers have just created one and this node is still missing there, it returns that instead.
 
     Args:
         stem: The name of the directory without its number.
@@ -302,9 +316,10 @@ def _has_finished(run: Path) -> bool:
 
 
 def _may_be_running(node: Path) -> bool:
-    """Returns whether a process may be running in the directory of a node.
+    """Returns whether the node with the directory ``node`` may still be running.
 
-    File locks tell that for certain only on this machine.
+    File locks tell that for certain only on this machine. A node on another machine counts as
+    running until it records an exit status.
     """
     process = read_process_facts(node)
     if process is None:  # The node is still creating its directory.
@@ -313,9 +328,9 @@ def _may_be_running(node: Path) -> bool:
 
 
 def _differences(command: Command, node: Path) -> Differences | None:
-    """Returns the settings and code in which ``command`` differs from the directory ``node``.
+    """Returns the settings and source files that differ between ``command`` and an earlier run.
 
-    Returns None if that directory has no record of them that can be read.
+    ``node`` is a node's directory in that run. Returns None if its stored settings can't be read.
     """
     try:
         record = newest_record(node)
@@ -344,7 +359,10 @@ def _has_same_nodes(command: Command, run: Path) -> bool:
 
 
 def _has_same_addresses(command: Command, run: Path) -> bool:
-    """Returns whether ``run`` and ``command`` list the same hosts at their common ranks."""
+    """Returns whether the hosts.txt files of ``run`` and ``command`` agree in names and addresses.
+
+    If one list is longer, its additional nodes are ignored.
+    """
     try:
         _, before = read_hosts(run / "hosts.txt")
     except ConfigError:
@@ -356,17 +374,21 @@ def _has_same_addresses(command: Command, run: Path) -> bool:
 
 
 def _node_directories(run: Path) -> list[Path]:
+    """Returns the sorted directories ``run/nodes/NAME``, one for each node with files there."""
     return sorted(run.glob("nodes/*/"))
 
 
 def _stem(config: Config, origin: str) -> str:
-    """Returns the name of a numbered run without its number."""
+    """Returns a run directory's name without its number: ``environment__preset__s<seed>__origin``.
+
+    ``origin`` is the name of the first node, or of the machine that runs ``zpala launch``.
+    """
     parts = (config.environment.label, config.preset or "default", f"s{config.run.seed}", origin)
     return "__".join(map(directory_name, parts))
 
 
 def _numbered_runs(stem: str) -> list[Path]:
-    """Returns the runs whose names begin with ``stem``, the newest one first.
+    """Returns the run directories ``runs/<stem>__<number>``, the highest number first.
 
     A directory without hosts.txt doesn't count, because another node is just creating it.
     """

@@ -84,13 +84,16 @@ class Saver:
         self._writer: threading.Thread | None = None
 
     def due(self, updates: int) -> bool:
-        """Returns whether a checkpoint is due. ``updates`` includes those before a resume."""
+        """Returns whether a checkpoint is due. ``updates`` is the node's total, across resumes."""
         if self._every_updates is not None:
             return updates % self._every_updates == 0
         return time.monotonic() - self._tried_at >= self._interval_s and not self._busy()
 
     def save(self) -> None:
-        """Copies the state and writes it in the background. A failure is only logged."""
+        """Writes a checkpoint in a background thread. A failure is only logged.
+
+        It waits for that thread if the checkpoint has a replay buffer, or ``every_updates`` is set.
+        """
         content = self._start(None)
         if content is not None and (self._every_updates is not None or content.replay):
             self._wait(None)
@@ -113,10 +116,10 @@ class Saver:
         return self.last
 
     def _start(self, reason: EndReason | None) -> Content | None:
-        """Copies the node's state, starts a thread that writes it as a checkpoint, and returns it.
+        """Copies the node's state, and starts a thread that writes it as a checkpoint.
 
-        ``reason`` tells why training has ended, and is None for a checkpoint during training.
-        If the state can't be read or is not finite, it logs the reason and returns None.
+        Returns the copy. If the state can't be read or is not finite, it logs an error and returns
+        None. ``reason`` tells why training has ended, and is None during training.
         """
         self._tried_at = time.monotonic()
         self.failed = True
@@ -284,10 +287,13 @@ def check_resumable(checkpoint: Checkpoint, record: Record, network: Network) ->
 def restore(
     checkpoint: Checkpoint, config: Config, record: Record, parts: Parts, report: Report
 ) -> History:
-    """Loads ``checkpoint`` into a new node, and logs the settings that have changed.
+    """Loads the parameters, optimiser and counters of ``checkpoint`` into ``parts`` and ``report``.
 
-    It returns the model's version, the optimiser's steps and the run's identity, for gossip.
-    It doesn't load the replay buffer.
+    It logs the settings that have changed, and doesn't load the replay buffer.
+
+    Returns:
+        The state that the connection to the peers starts from: the step counts of model and
+        optimiser, and the run's identity.
 
     Raises:
         ConfigError: The checkpoint belongs to another network or algorithm.
@@ -346,11 +352,11 @@ def restore(
 
 
 def warn_of_jumps(config: Config, budget_before: int, cluster_env_steps: int) -> None:
-    """Warns of schedules whose values jump because the budget has changed.
+    """Warns if a resumed run's schedules jump because ``run.total_env_steps`` has changed.
 
-    ``cluster_env_steps`` are now another fraction of the budget. The progress is not held at its
-    old value, because a finished run would then train on with its last learning rate, which is
-    often 0.
+    ``budget_before`` is the old value of that setting. The steps of all nodes so far,
+    ``cluster_env_steps``, are now another fraction of it. The old fraction is not kept, because a
+    finished run would then train on with its last learning rate, which is often 0.
     """
     budget = config.run.total_env_steps
     before = min(cluster_env_steps / budget_before, 1.0)

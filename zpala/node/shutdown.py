@@ -91,7 +91,10 @@ class Ending:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        """Sets ``exit_code`` from the exception ``error``, if there is one."""
+        """Sets the process's ``exit_code`` from the exception ``error``, if there is one.
+
+        It has the signature of ``__exit__``, for ``ExitStack.push``, and suppresses nothing.
+        """
         if isinstance(error, KeyboardInterrupt | Interrupted):
             self.exit_code = self.signal_status or int(ExitCode.MEMORY)
         elif error is not None:
@@ -114,7 +117,7 @@ class Ending:
         return self.signal is not None
 
     def end_within(self, seconds: float = EXIT_LIMIT_S) -> None:
-        """Ends the process after ``seconds``, even if a thread hangs."""
+        """Starts a timer that kills the process if it is still running after ``seconds``."""
         self._timer = threading.Timer(seconds, lambda: os._exit(self.exit_code))
         self._timer.daemon = True
         self._timer.start()
@@ -137,7 +140,11 @@ class Ending:
 
 
 def exit_code_of(error: BaseException) -> int:
-    """Returns the exit status for ``error``."""
+    """Returns the process's exit status for ``error``.
+
+    That is the status that a zpala ``Error`` carries, ``CUDA`` for a GPU failure, or else
+    ``UNEXPECTED``.
+    """
     match error:
         case Error():
             return error.exit_code
@@ -162,9 +169,10 @@ def log_error(error: Exception) -> None:
 
 
 def _error_in_code(error: Error) -> BaseException | None:
-    """Returns the exception of an environment, a callback or a thread that caused ``error``.
+    """Returns the original exception behind zpala's ``error``, whose traceback is worth logging.
 
-    Returns None for invalid input, which needs no traceback.
+    It comes from an environment, a callback or a thread. Returns None if there is none, and for
+    invalid settings.
     """
     if isinstance(error, ConfigError):
         return None

@@ -27,7 +27,9 @@ def start_node(
     resume: Resume = Resume.NEVER,
     environ: Mapping[str, str] = os.environ,
 ) -> int:
-    """Runs one node of the hosts in ``peers`` to its end, and returns the exit status.
+    """Runs ``zpala node``: trains as one node of a run until it ends, and returns the exit status.
+
+    ``peers`` lists all nodes. It is a hosts file, ``slurm:`` or ``dns:NAME:PORT``.
 
     Raises:
         ConfigError: The input is invalid (exit status 2).

@@ -25,12 +25,11 @@ _THIS_THREAD = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)
 
 
 def slow_step_s(environments: Environments) -> float | None:
-    """Returns the mean seconds per step, resets included, or None if the steps are fast.
+    """Times random steps. Returns their mean seconds if it exceeds ``SLOW_STEP_S``, else None.
 
-    Steps are fast if they take at most ``SLOW_STEP_S``. The longest call doesn't count, because an
-    environment may load or compile something once. The measurement ends as soon as the other calls
-    have taken longer than ``STEPS`` fast steps may, so it needs only two expensive steps. A crash
-    ends it, too.
+    Resets are included. The longest call doesn't count, because an environment may load or compile
+    something once. The measurement ends early once the steps are clearly slow, so it needs only two
+    expensive steps. A crash ends it, too.
 
     Raises:
         EnvironmentFailed: The environment crashed before two steps were measured.
@@ -76,7 +75,10 @@ def _random_steps(environments: Environments) -> Iterator[bool]:
 
 
 def legal_action(action: NDArray[Any], mask: NDArray[np.uint8], space: ActionSpace) -> NDArray[Any]:
-    """Returns ``action``, i64[...], with the next legal choice wherever ``mask`` forbids one."""
+    """Returns ``action``, i64[...], with each choice that ``mask`` forbids replaced by a legal one.
+
+    It takes the next higher legal choice, and wraps around. Continuous actions stay unchanged.
+    """
     if isinstance(space, Box):
         return action
     choices = np.ravel(action).copy()
@@ -88,9 +90,9 @@ def legal_action(action: NDArray[Any], mask: NDArray[np.uint8], space: ActionSpa
 
 
 def _durations(environments: Environments) -> Iterator[float]:
-    """Yields the seconds of each of ``STEPS`` steps. The first one includes the reset.
+    """Makes ``STEPS`` steps with random actions, and yields the seconds that each takes.
 
-    If no episode has ended by then, it also measures a second reset.
+    The first one includes the reset. If no episode has ended by then, it also times a second reset.
     """
     steps = _random_steps(environments)
     ended: list[bool] = []

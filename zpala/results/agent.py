@@ -27,11 +27,11 @@ from zpala.runs.trained_models import Parameters
 
 
 class Turn(NamedTuple):
-    """The moment between two steps of the environments.
+    """One step of a playing agent: the episodes that have just ended, and its next actions.
 
     Attributes:
         ended: The episodes that ended in the previous step.
-        actions: The actions for the next step, with shape [columns, ...].
+        actions: The actions for the next step, with one row for each agent of each environment.
     """
 
     ended: list[Episode]
@@ -44,15 +44,16 @@ def turns(
     wrapper_states: Sequence[WrapperState],
     sampler: torch.Generator | None,
 ) -> Iterator[Turn]:
-    """Resets the environments and plays episodes without end.
+    """Resets the environments, and lets ``agent`` play in them without end.
 
-    It yields before every step, so that the caller can render or stop there.
+    Before every step, it yields the chosen actions and the episodes that have just ended, so that
+    the caller can render or stop there.
 
     Args:
         agent: The algorithm that chooses the actions.
         environments: The environments to step.
-        wrapper_states: The states of the wrappers after training. Their running statistics stay
-            frozen.
+        wrapper_states: The states of the environments' wrappers after training, such as the
+            statistics that normalise observations. They are loaded and stay frozen.
         sampler: The random generator for sampling actions. With None, the agent takes its best
             action.
     """
@@ -75,10 +76,10 @@ def turns(
 def specification_here(
     config: EnvironmentConfig, instance: Instance | None = None
 ) -> EnvironmentSpec:
-    """Creates a trained run's environment on this machine, and returns a description of its spaces.
+    """Creates the environment briefly on this machine, and returns a description of its spaces.
 
-    ``instance`` is the environment's identity, such as its port and folder. None uses a temporary
-    one.
+    ``instance`` gives the simulator its own folder, and an index from which it can derive a port.
+    The default is a temporary one.
 
     Raises:
         ConfigError: The environment can't be created, for example because its package is missing.
@@ -90,11 +91,14 @@ def specification_here(
 def checked_specification(
     config: Config, record: Record, instance: Instance | None = None
 ) -> EnvironmentSpec:
-    """Creates the environment, and returns a description of its spaces, compared with training.
+    """Returns a description of the environment's spaces, and warns of changes since training.
 
-    ``record`` has the settings, spaces and code of training. It logs differences, and raises the
-    ConfigError of ``specification_here``, which explains ``instance``, or of
-    ``compare_with_training``.
+    It creates the environment briefly. ``record`` has the settings, spaces, code and package
+    versions of training. ``instance`` gives the simulator its own folder and port index.
+
+    Raises:
+        ConfigError: The environment can't be created, or its observations have other parts than in
+            training.
     """
     spec = specification_here(config.environment, instance)
     compare_with_training(config, spec, record)
@@ -102,7 +106,10 @@ def checked_specification(
 
 
 def compare_with_training(config: Config, spec: EnvironmentSpec, record: Record) -> None:
-    """Logs the spaces, code and versions that differ from the ``record`` of training.
+    """Warns if the spaces, the user's code or package versions have changed since training.
+
+    ``config`` and ``spec`` describe the current settings and spaces, and ``record`` describes those
+    of training.
 
     Raises:
         ConfigError: The observation has other parts than in training.

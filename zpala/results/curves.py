@@ -67,13 +67,13 @@ class Speed:
 
     @property
     def lasting(self) -> float:
-        """The ratio ``last / first``. It is 1 if the node has kept its speed."""
+        """The speed at the end of training divided by that at the start; 1 means no slowdown."""
         return self.last / self.first
 
 
 @dataclass(frozen=True, slots=True)
 class Curve:
-    """The points of one node. All vectors have the same length, with NaN for missing values.
+    """The learning curve of one node, as vectors with one value per point, or NaN if missing.
 
     Attributes:
         node: Name of the node's directory.
@@ -102,23 +102,24 @@ class Curve:
     rows: Sequence[Mapping[str, Any]]
 
     def metric(self, name: str) -> Vector:
-        """Returns the values of any metric in the rows, such as ``env/is_success``."""
+        """Returns the logged metric ``name``, such as ``env/is_success``, at each point, or NaN."""
         return _column(self.rows, name)
 
     @property
     def crashed_shares(self) -> Vector:
-        """The share of crashed episodes among those of ``returns``."""
+        """At each point, the share of the node's recent episodes that a simulator crash ended."""
         return self.metric("charts/crashed_share")
 
     @property
     def cluster_crashed_shares(self) -> Vector:
-        """The share of crashed episodes among those of ``cluster_returns``."""
+        """At each point, the share of all nodes' recent episodes that a simulator crash ended."""
         return self.metric("charts/cluster_crashed_share")
 
     def cluster_env_steps_of(self, metric: str | None) -> Vector:
-        """Returns the cluster's env_steps that the values of ``metric`` belong to.
+        """Returns the x values for plotting ``metric``: the env_steps of all nodes at each point.
 
-        An evaluation takes time, so its result belongs to an older model than its row.
+        For a metric from evaluations, it is the count at which the evaluated model was taken,
+        because the result is logged later. None stands for the training return.
         """
         if metric is None or not metric.startswith(EVAL):
             return self.cluster_env_steps
@@ -128,17 +129,17 @@ class Curve:
 
 @dataclass(frozen=True, slots=True)
 class RunCurves:
-    """The curves of all nodes of one run.
+    """The learning curves of all nodes of one run, with the run's labels for a plot.
 
     Attributes:
         label: The run's label in the legend. Runs with the same label repeat one experiment.
         name: The name or path of the run directory.
         curves: One curve per node.
         facts: The parts of the plot's title, such as the environment and the algorithm.
-        settings: The settings that affect learning, except those that may differ between
-            repetitions. Empty for a .csv file.
-        cluster: The content of the run's hosts.txt, followed by ``facts``. It identifies the
-            directories of one run on several machines. Empty for a .csv file.
+        settings: The settings that affect learning, except the seed and the target. Empty for a
+            .csv file.
+        cluster: The content of the run's hosts.txt, followed by ``facts``. Directories from several
+            machines belong to one run if these match. Empty for a .csv file.
     """
 
     label: str
@@ -196,7 +197,7 @@ def read_runs(runs: Sequence[Path], labels: Sequence[str] = ()) -> list[RunCurve
 
 
 def _warn_of_absent_nodes(run: RunCurves) -> None:
-    """Logs the nodes that the hosts.txt of ``run`` lists, and that have no curve."""
+    """Warns of nodes that are in the run's hosts.txt, but whose metrics were not found."""
     if not run.cluster:
         return
     drawn = {curve.node for curve in run.curves}
@@ -213,9 +214,10 @@ def _warn_of_absent_nodes(run: RunCurves) -> None:
 
 
 def _merge_machines(parts: Sequence[RunCurves]) -> list[RunCurves]:
-    """Merges the directories of one run on several machines into one ``RunCurves``.
+    """Joins curves that were read from different machines' directories of the same run.
 
-    Directories that have a node with the same name belong to different runs.
+    Two parts belong to one run if their hosts.txt and title parts match, and they have no node in
+    common. The result has one entry per run.
     """
     runs: list[RunCurves] = []
     for part in parts:
@@ -237,9 +239,11 @@ def _merge_machines(parts: Sequence[RunCurves]) -> list[RunCurves]:
 
 
 def _is_same_cluster(one: tuple[str, ...], other: tuple[str, ...]) -> bool:
-    """Returns whether two values of ``RunCurves.cluster`` describe the same run.
+    """Returns whether two run directories hold the same run, judging by hosts.txt and settings.
 
-    One hosts.txt may be longer than the other, because a node that joins late adds lines.
+    Each tuple has the text of hosts.txt, followed by the parts of the plot's title, such as the
+    environment and the seed. One hosts.txt may continue the other, because a node that joins late
+    adds lines.
     """
     return (
         bool(one and other)
@@ -249,9 +253,10 @@ def _is_same_cluster(one: tuple[str, ...], other: tuple[str, ...]) -> bool:
 
 
 def read_run(run: Path, whole_path: bool = False) -> RunCurves:
-    """Reads the curves of one run directory. ``read_runs`` chooses the label later.
+    """Reads the learning curves of all nodes in one run directory; ``read_runs`` adds the label.
 
-    With ``whole_path``, the run is named after its path instead of its directory's name.
+    With ``whole_path``, the run is named after its path instead of its directory's name. Raises
+    RunDirectoryError if no node has logged a step.
     """
     rows = {
         directory.name: _training_rows(directory / "metrics.jsonl")
@@ -269,15 +274,15 @@ def read_run(run: Path, whole_path: bool = False) -> RunCurves:
     name = str(run) if whole_path else run.resolve().name
     if not records:  # only the metrics were copied
         return RunCurves(name, name, curves)
-    facts = _facts(records[-1].settings)
+    facts = _title_parts(records[-1].settings)
     hosts = (run / "hosts.txt").read_text(encoding="utf-8") if (run / "hosts.txt").exists() else ""
-    settings = _experiment(records)
+    settings = _learning_settings(records)
     host_lines = [line for line in hosts.splitlines() if line.partition("#")[0].strip()]
     settings["nodes"] = len(host_lines) or len(curves)
     return RunCurves("", name, curves, facts, settings, (hosts, *facts) if hosts else ())
 
 
-def _experiment(records: Sequence[Record]) -> dict[str, Any]:
+def _learning_settings(records: Sequence[Record]) -> dict[str, Any]:
     """Returns the settings that affect learning in one run, except seed and target, as strings.
 
     ``records`` hold the settings of every node, also those before a resume. If a value differs
@@ -294,7 +299,7 @@ def _experiment(records: Sequence[Record]) -> dict[str, Any]:
 
 
 def _labels(runs: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Returns a label for every run, such as ``ppo, 4 nodes``.
+    """Returns a legend label for each run, such as ``ppo, 4 nodes``, from its settings by name.
 
     The labels have only the few settings that distinguish the runs from each other.
     """
@@ -302,7 +307,7 @@ def _labels(runs: Sequence[Mapping[str, Any]]) -> list[str]:
     preferred = ("environment.id", "algorithm.name", "nodes", "preset")
 
     def texts(names: Sequence[str]) -> list[str]:
-        """Returns the label that each run would get from the settings ``names``."""
+        """Returns each run's legend label if it showed only the settings ``names``."""
         return [", ".join(_setting(name, run.get(name)) for name in names) for run in runs]
 
     for name in dict.fromkeys((*preferred, *(name for run in runs for name in run))):
@@ -321,7 +326,10 @@ def _setting(name: str, value: object) -> str:
 
 
 def read_points(path: Path) -> list[RunCurves]:
-    """Reads the runs in a .csv file from ``zpala plot``. They lack ``settings`` and ``facts``."""
+    """Reads learning curves back from a .csv file that ``zpala plot`` wrote, one entry per run.
+
+    The file has no settings and no title, so ``settings`` and ``facts`` stay empty.
+    """
     runs: dict[tuple[str, str], dict[str, list[dict[str, Any]]]] = {}
     try:
         with io.StringIO(decode_text(path.read_bytes())) as file:
@@ -337,7 +345,7 @@ def read_points(path: Path) -> list[RunCurves]:
             for point in reader:
                 nodes = runs.setdefault((point.get("label", point["run"]), point["run"]), {})
                 nodes.setdefault(point["node"], []).append(
-                    _point_row(point, f"{path}, line {reader.line_num}")
+                    _row_from_csv(point, f"{path}, line {reader.line_num}")
                 )
     except (OSError, UnicodeDecodeError, csv.Error) as error:
         raise RunDirectoryError(
@@ -354,9 +362,10 @@ def read_points(path: Path) -> list[RunCurves]:
 
 
 def curve(node: str, rows: Sequence[Mapping[str, Any]]) -> Curve:
-    """Returns the curve of a node, from evenly spaced ``rows`` and those with evaluations.
+    """Builds the learning curve of the node named ``node`` from the rows of its metrics.jsonl.
 
-    There must be at least one row, and each must have ``time_s`` and ``env_steps``.
+    It keeps at most ``POINTS_MAX`` evenly spaced rows, plus all rows with an evaluation. There must
+    be at least one row, and each must have ``time_s`` and ``env_steps``.
     """
     evaluations = [index for index, row in enumerate(rows) if EVAL_RETURN in row]
     kept = [rows[index] for index in sorted({*_thinned(len(rows)), *evaluations})]
@@ -402,9 +411,9 @@ def crash_metrics(runs: Sequence[RunCurves]) -> list[str]:
 
 
 def metric_names(runs: Sequence[RunCurves], prefix: str = "") -> list[str]:
-    """Returns the names of the metrics in ``runs`` that begin with ``prefix``.
+    """Returns the names of the numeric metrics logged in ``runs`` that begin with ``prefix``.
 
-    The environment's metrics come first.
+    The environment's own metrics, ``env/...``, come first.
     """
     rows = (row for run in runs for node_curve in run.curves for row in node_curve.rows)
     names = dict.fromkeys(
@@ -500,10 +509,10 @@ def _interquartile_mean(values: Vector) -> Vector:
 
 
 def csv_text(runs: Sequence[RunCurves], metric: str | None = None) -> str:
-    """Returns all points as CSV, one per line. A missing value is an empty field.
+    """Returns the learning curves as CSV, with one line for each point of each node.
 
-    After ``COLUMNS`` come the metrics of the environments, those of evaluations, the share of
-    crashed episodes, and ``metric``.
+    The fixed ``COLUMNS`` are followed by the environment's metrics, those of evaluations, the share
+    of crashed episodes, and the extra ``metric``. A missing value is an empty field.
     """
     text = io.StringIO()
     writer = csv.writer(text, lineterminator="\n")
@@ -541,9 +550,10 @@ def csv_text(runs: Sequence[RunCurves], metric: str | None = None) -> str:
 
 
 def title(runs: Sequence[RunCurves]) -> str:
-    """Returns a plot's title: the runs' environment, algorithm and so on; differences in brackets.
+    """Returns a plot's title, such as "CartPole-v1, 16 steps per update (A2C / PPO)".
 
-    Seeds that differ and runs without facts are left out.
+    Settings that all runs share come first, and those that differ follow in brackets. Differing
+    seeds are left out, and so are runs from .csv files.
     """
     runs = [run for run in runs if run.facts]
     if not runs:
@@ -560,11 +570,11 @@ def title(runs: Sequence[RunCurves]) -> str:
 
 
 def _training_rows(path: Path) -> list[dict[str, Any]]:
-    """Returns the rows of a metrics.jsonl that count env_steps, from the first step on.
+    """Reads a node's metrics.jsonl, and returns its rows with ``time_s`` and ``env_steps`` above 0.
 
-    A node that was killed and resumed repeats the env_steps after its last checkpoint. Only the
-    repeated rows are kept. The last evaluations of a run have rows with equal env_steps and time,
-    and all of those are kept.
+    A node that was killed and resumed logs the steps after its last checkpoint a second time. The
+    later rows then replace the earlier ones. The last evaluations of a run have equal env_steps and
+    time, and all of their rows are kept. A missing file has no rows.
     """
     if not path.exists():
         return []
@@ -584,10 +594,11 @@ def _training_rows(path: Path) -> list[dict[str, Any]]:
     return [row for row in kept if row["env_steps"] > 0]
 
 
-def _point_row(point: Mapping[str, str | None], place: str) -> dict[str, Any]:
-    """Converts a line of a .csv file back to a row of metrics.jsonl.
+def _row_from_csv(point: Mapping[str, str | None], place: str) -> dict[str, Any]:
+    """Converts a line of a plot's .csv file, by column name, back to a row of metrics.jsonl.
 
-    A point without a speed lies after the end of training. ``place`` names the line in errors.
+    A line without a speed is marked as logged after the end of training. ``place`` names the file
+    and line in the RunDirectoryError for an invalid number.
     """
     try:
         texts = {
@@ -623,7 +634,7 @@ def _column(rows: Sequence[Mapping[str, Any]], key: str) -> Vector:
     )
 
 
-def _facts(settings: Mapping[str, Any]) -> tuple[str, ...]:
+def _title_parts(settings: Mapping[str, Any]) -> tuple[str, ...]:
     """Returns a plot title's parts: environment, algorithm, preset, steps per update and seed."""
     algorithm = str(settings.get("algorithm.name"))
     facts = [

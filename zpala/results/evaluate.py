@@ -73,8 +73,8 @@ class Score:
         minimum: Lowest return.
         maximum: Highest return.
         length: Mean length of an episode, in env_steps.
-        distance: Relative distance of the agent's parameters x from the mean of all nodes, ``||x -
-            mean|| / ||mean||``. It is 0 for the average itself.
+        distance: Relative distance of the agent's parameters x from the mean of all nodes,
+            ``||x - mean|| / ||mean||``. It is 0 for the average itself.
         metrics: Means of the environment's own metrics by name, such as ``env/is_success``.
         crashed_share: Share of the episodes that ended with a crash of the simulator. They count
             with their return up to the crash.
@@ -211,7 +211,7 @@ def evaluate_runs(
         seed: Seed of the environments and of sampled actions.
         device: The PyTorch device for the network.
         num_envs: Number of environments that run at once, see ``play``.
-        instances: Identities for the environments, see ``play``.
+        instances: A folder and a port index for each simulator. The default is temporary ones.
         overrides: Values that replace the run's settings, by dotted name.
         trust: Whether the code that the run names may be executed, even if this user has not
             trained it here.
@@ -248,7 +248,7 @@ def evaluate_runs(
         for index, (name, parameters, wrapper_states) in enumerate(agents):
 
             def report_progress(count: int, before: int = index * episodes) -> None:
-                """Shows the progress: ``count`` episodes of this agent, ``before`` of others."""
+                """Shows that this agent has played ``count`` episodes, and others ``before``."""
                 advance((before + count) / total)
 
             played = play(
@@ -278,10 +278,11 @@ def evaluate_runs(
 
 
 def _step_limit(settings: EnvironmentConfig, checkpoints: Sequence[Checkpoint]) -> float:
-    """Returns the number of env_steps after which an episode is cut off.
+    """Returns the number of env_steps after which an evaluation cuts off an episode.
 
-    It is infinite if the environment is known to have a time limit. Other environments need a
-    limit, because an episode that ends in training may be endless without exploration.
+    It is infinite if the environment is known to have a time limit. Otherwise it is a multiple of
+    the longest training episode in ``checkpoints``, and at least ``CUT_OFF_STEPS``, because an
+    episode that ends in training may be endless without exploration.
     """
     named = resolve(settings.id)
     registered = gymnasium.registry.get(named) if isinstance(named, str) else None
@@ -324,7 +325,7 @@ def play(
     num_envs: int | None = None,
     instances: Sequence[Instance] = (),
 ) -> list[Episode]:
-    """Plays exactly ``episodes`` episodes with one agent, a fixed share in each environment.
+    """Plays exactly ``episodes`` episodes with the agent of ``parameters``, and returns them.
 
     Args:
         config: The run's settings.
@@ -337,11 +338,11 @@ def play(
         seed: Seed of the environments and of sampled actions.
         device: The PyTorch device for the network.
         on_episode: Called after every episode, with the number of episodes that have ended.
-        spec: The environment's spec, if the caller has it already.
+        spec: The description of the environment's spaces, if the caller has it already.
         num_envs: Number of environments that run at once, up to ``EVALUATION_MAX``. The default is
             ``environment.num_envs``.
-        instances: ``EVALUATION_MAX`` identities for the environments. The default is those of a
-            command outside a run.
+        instances: A folder and a port index for each of ``EVALUATION_MAX`` simulators. The default
+            is temporary ones.
 
     Raises:
         EnvironmentFailed: Simulators crash too often to be replaced, or one hangs and there are no
@@ -388,9 +389,11 @@ def play(
 def _equal_shares(
     steps: Iterator[Turn], environments: Environments, episodes: int, limit: float
 ) -> Iterator[Episode]:
-    """Consumes ``steps``, and yields up to ``episodes`` episodes, equally many per environment.
+    """Plays by iterating ``steps``, and yields up to ``episodes`` finished episodes.
 
-    If an episode is cut off after ``limit`` env_steps, it is the last one of its environment.
+    Each environment contributes an equal share, so that short episodes don't count more often. An
+    episode that reaches ``limit`` env_steps is yielded unfinished, and its environment contributes
+    no more.
     """
     count = environments.num_envs
     remaining = [len(range(index, episodes, count)) for index in range(count)]
@@ -417,10 +420,11 @@ def _environments_and_sampler(
     seed: Sequence[int],
     alive: Callable[[], None],
 ) -> tuple[Environments, torch.Generator]:
-    """Creates the environments and the generator that samples actions, both from ``seed``.
+    """Creates an evaluation's environments and its random generator for actions, from ``seed``.
 
-    There is one environment for each identity in ``instances``. They call ``alive`` to show that
-    they don't hang. If several can't be created in this process, it tries a single one.
+    There is one environment for each of ``instances``, which give simulators their own folders and
+    ports. The environments call ``alive`` to show that they don't hang. If several can't be created
+    in this process, it tries a single one.
     """
     count = len(instances)
     seed_sequence = np.random.SeedSequence([_SEED_SALT, *seed])

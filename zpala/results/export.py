@@ -54,11 +54,12 @@ Decision = tuple[Any, Any, Any]
 
 
 class Graph(nn.Module):
-    """The computation that the ONNX file contains: from raw observations to actions.
+    """The trained policy as a module for ONNX export: from raw observations to greedy actions.
 
     Args:
         agent: The trained algorithm. Its network is modified, so don't use it elsewhere.
-        packing: The layout of the arrays in an observation.
+        packing: The description of an observation's arrays, and of their conversion for the
+            network.
         space: The environment's action space.
         masked: Whether the environment has action masks.
 
@@ -82,7 +83,7 @@ class Graph(nn.Module):
             self.outputs.append("next_state")
 
     def forward(self, *inputs: Tensor) -> tuple[Tensor, ...]:
-        """Computes the ``outputs`` for a batch of B observations.
+        """Returns the greedy actions and the network's outputs for a batch of B raw observations.
 
         Args:
             *inputs: The arrays [B, ...] of the observations, then the action masks i8[B, A] if
@@ -145,7 +146,8 @@ class Graph(nn.Module):
 def stored(leaf: Leaf, values: Tensor) -> Tensor:
     """Converts one array of raw observations [B, ...] to the network's input [B, *leaf.shape].
 
-    It does in PyTorch what ``leaf.write`` does in NumPy.
+    ``leaf`` describes the array and its conversion: one-hot encoding, or reordering of axes and
+    scaling. This repeats ``leaf.write`` in PyTorch, so that ONNX can export it.
     """
     if isinstance(leaf, Choices):
         columns = values.reshape(-1, math.prod(leaf.space_shape))[:, torch.from_numpy(leaf.number)]
@@ -160,7 +162,7 @@ def stored(leaf: Leaf, values: Tensor) -> Tensor:
 
 
 class Sample(NamedTuple):
-    """One step of ``zpala.load_policy`` in the environment.
+    """A test case for the exported ONNX file: one observation, and the PyTorch policy's action.
 
     Attributes:
         inputs: The inputs of the ONNX file by name, each with shape [1, ...].
@@ -176,10 +178,15 @@ class Sample(NamedTuple):
 @torch.no_grad()
 @torch_threads(1)  # one observation at a time gains nothing from a second thread
 def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool = False) -> str:
-    """Writes the averaged agent of ``run``, or that of one node or checkpoint, as ONNX to ``out``.
+    """Writes a trained policy to the ONNX file ``out``, after checking it against PyTorch.
 
-    ``checkpoint`` is "best" or the name of a checkpoint; the default is the newest. With ``trust``,
-    the code that the run names may be executed, even if this user has not trained it here.
+    Args:
+        run: A run directory, for the average of all nodes' parameters, or the folder of one node or
+            checkpoint.
+        out: The file to write.
+        checkpoint: "best" or the name of a checkpoint. The default is the newest.
+        trust: Whether the code that the run names may be executed, even if this user has not
+            trained it here.
 
     Returns:
         The text to print, which describes the file's inputs and outputs.
@@ -266,13 +273,11 @@ def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool =
 
 
 def _samples(env: Any, policy: Policy, packing: Packing) -> Iterator[Sample]:
-    """Plays ``policy`` in ``env`` for ``STEPPING_S`` seconds, and yields ONNX inputs and actions.
+    """Plays ``policy`` in ``env`` for ``STEPPING_S`` seconds; yields test cases for the ONNX file.
 
-    ``packing`` describes the arrays of an observation, each of which is one input.
-
-    The loops are those that a user writes around ``zpala.load_policy``. ``agent.turns`` can't
-    replace them: it sees only observations that zpala has converted, and the file must be checked
-    on the raw ones.
+    Each has the file's inputs for one step, and the policy's action. ``packing`` describes the
+    arrays of an observation, each of which is one input. It steps ``env`` directly, as a user
+    would, because the file must be checked on observations that zpala has not converted.
     """
     play: Callable[[Any, Policy, int], Iterator[Decision]] = _single_episode
     if isinstance(env, VectorEnv):
@@ -307,10 +312,10 @@ def _single_episode(env: Any, policy: Policy, seed: int) -> Iterator[Decision]:
 
 
 def _vector_episode(env: Any, policy: Policy, seed: int) -> Iterator[Decision]:
-    """Plays in a vector environment, and yields (observation, mask, action) of its first member.
+    """Plays in a vector environment; yields (observation, mask, action) of sub-environment 0.
 
-    It stops when an episode ends in any environment. The other environments take the same action,
-    or the next legal one.
+    It stops when an episode ends in any sub-environment. The others take the same action, or the
+    next legal one.
     """
     observations, info = env.reset(seed=seed)
     batched = batch_space(env.single_observation_space, env.num_envs)
@@ -379,8 +384,9 @@ def _write(graph: Graph, example: dict[str, NDArray[Any]], path: Path) -> None:
 def _compare(
     graph: Graph, initial_state: dict[str, NDArray[Any]], steps: Sequence[Sample], path: Path
 ) -> tuple[float, dict[str, NDArray[Any]]]:
-    """Runs the ONNX file on ``steps``, and compares its results with PyTorch's.
+    """Runs the ONNX file ``path`` and the PyTorch ``graph`` on ``steps``, and compares the results.
 
+    ``initial_state`` is the LSTM's input at the start of an episode, or empty without an LSTM.
     Rounding can change the choice between two equally good actions. So the file's action is
     compared with the best action of the file's own output "policy", and that output is compared
     with PyTorch's.

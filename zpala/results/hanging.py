@@ -18,10 +18,10 @@ T = TypeVar("T")
 
 
 def call_unless_it_hangs(function: Callable[[Callable[[], None]], T], timeout_s: float) -> T:
-    """Calls ``function(alive)`` in a new thread, and returns its result or raises its exception.
+    """Calls ``function(alive)`` in a new thread, and stops waiting for it if it hangs.
 
-    Training calls its environments in the same way. ``function`` must call ``alive`` regularly to
-    show that it makes progress.
+    ``function`` must call ``alive()`` regularly to show that it makes progress. Its result is
+    returned, and its exception is raised here.
 
     Raises:
         EnvironmentFailed: ``alive`` was not called for ``timeout_s`` seconds, plus ``PATIENCE``

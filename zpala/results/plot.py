@@ -67,14 +67,14 @@ def plot_runs(
     metric: str | None = None,
     sps: bool = False,
 ) -> str:
-    """Draws the learning curves of ``runs``, and returns the text to print.
+    """Draws the learning curves of ``runs`` to a file, and returns a table of results to print.
 
     Args:
         runs: Run directories, or .csv files with the points of earlier plots.
         out: The .png or .svg file to write. The points go to a .csv file of the same name. Existing
             files are replaced. With None, only the table is made.
         labels: Names for the lines in the legend, see ``curves.read_runs``.
-        over: The horizontal axis, a name in ``AXES``.
+        over: The horizontal axis: "env_steps", "env_steps_per_node" or "minutes".
         metric: The metric to draw instead of the return, such as ``env/is_success`` or
             ``charts/episodic_length``.
         sps: Whether to add a second panel with the speed of the nodes.
@@ -125,7 +125,8 @@ def draw(
 ) -> bytes:
     """Returns the learning curves as an image in the format ``suffix``, ".png" or ".svg".
 
-    ``plot_runs`` describes the other arguments.
+    ``over`` is the x axis, a name in ``AXES``. ``metric`` is drawn instead of the return, and
+    ``sps`` adds a panel with the nodes' env_steps per second.
 
     Several runs with one label are drawn as a thick line for their interquartile mean, a band for
     its 95 % interval, and a thin line per run. For a single run, the thick line is the mean return
@@ -163,12 +164,12 @@ def draw(
         name, x = AXES[over]
         # Evaluations get markers, because a line through a single point would be invisible.
         marker = "." if metric and metric.startswith(EVAL) else ""
-        _panel(
+        _draw_panel(
             axes[0],
             runs,
             _axis(over, metric),
             lambda curve: curve.metric(metric or "charts/episodic_return"),
-            _run_values(metric),
+            _run_y_values(metric),
             marker,
         )
         axes[0].set_ylabel(
@@ -177,7 +178,7 @@ def draw(
             else metric
         )
         if sps:
-            _panel(axes[1], runs, x, lambda curve: curve.sps, lambda curve: curve.sps)
+            _draw_panel(axes[1], runs, x, lambda curve: curve.sps, lambda curve: curve.sps)
             axes[1].set_ylabel("env_steps per second (SPS) of a node")
             axes[1].set_ylim(bottom=0)
         for panel in axes:
@@ -195,16 +196,17 @@ def draw(
 def summary(
     runs: Sequence[RunCurves], over: str = "env_steps", metric: str | None = None
 ) -> list[str]:
-    """Returns one line for each label with several runs, with their final return or ``metric``.
+    """Returns one line of text for each experiment that was repeated, with its final result.
 
-    The line has the interquartile mean and its 95 % interval, taken where the shortest of these
-    runs ends on the axis ``over``, a name in ``AXES``.
+    Runs with the same label are repetitions. The line has the interquartile mean of their return or
+    ``metric``, and its 95 % interval. Both are taken where the shortest run ends on the x axis
+    ``over``, such as "env_steps" or "minutes".
     """
     name, _ = AXES[over]
     x = _axis(over, metric)
     x_format = ",.1f" if over == "minutes" else ",.0f"
     y_format = ".1f" if metric is None else ".4g"
-    shared = _run_values(metric)
+    shared = _run_y_values(metric)
     lines = []
     for label, seeds in _runs_by_label(runs).items():
         reached, mean, low, high = iqm_curve([_run_curve(run, x, shared) for run in seeds])
@@ -308,6 +310,7 @@ def _fonts_for(text: str) -> list[str]:
 
 
 def _runs_by_label(runs: Sequence[RunCurves]) -> dict[str, list[RunCurves]]:
+    """Groups the runs by their label in the legend; each group repeats one experiment."""
     by_label: dict[str, list[RunCurves]] = {}
     for run in runs:
         by_label.setdefault(run.label, []).append(run)
@@ -315,24 +318,24 @@ def _runs_by_label(runs: Sequence[RunCurves]) -> dict[str, list[RunCurves]]:
 
 
 def _run_curve(run: RunCurves, x: Axis, shared: Axis) -> tuple[Vector, Vector]:
-    """Returns a run's line (x, y): the mean over its nodes of the values that ``shared`` selects.
+    """Returns the line (x, y) to draw for a run, which is the mean of its nodes' lines.
 
-    ``x`` selects the horizontal positions from a node's curve.
+    The functions ``x`` and ``shared`` take a node's curve, and return its x and y values.
     """
     return mean_curve([(x(curve), shared(curve)) for curve in run.curves])
 
 
-def _panel(
+def _draw_panel(
     axes: Axes, runs: Sequence[RunCurves], x: Axis, y: Axis, shared: Axis, marker: str = ""
 ) -> None:
-    """Draws the lines of all runs into ``axes``.
+    """Draws one thick line per label into ``axes``, with thin lines for its runs or nodes.
 
     Args:
         axes: The panel to draw into.
         runs: The runs to draw.
-        x: Selects the horizontal positions from a node's curve.
-        y: Selects the values for the thin line of a node.
-        shared: Selects the values that are averaged over the nodes for the line of a run.
+        x: A function that returns the x values of a node's curve.
+        y: A function that returns the y values for the thin line of a node.
+        shared: A function that returns the y values to average over the nodes for a run's line.
         marker: The matplotlib marker for the points.
     """
     thin_labels: dict[str, None] = {}  # legend entries for the thin lines, as an ordered set
@@ -370,9 +373,9 @@ def _panel(
 
 
 def _axis(over: str, metric: str | None) -> Axis:
-    """Returns a function that selects the horizontal positions for the values of ``metric``.
+    """Returns a function that takes a node's curve, and gives the x values for plotting ``metric``.
 
-    ``over`` is the horizontal axis, a name in ``AXES``.
+    ``over`` is their unit: "env_steps" of all nodes, "env_steps_per_node" or "minutes".
     """
     if over == "env_steps":
         return lambda curve: curve.cluster_env_steps_of(metric)
@@ -386,13 +389,16 @@ def _newest(values: Vector) -> float:
     return float(known[-1]) if len(known) else np.nan
 
 
-def _run_values(metric: str | None) -> Axis:
-    """Returns a function that selects ``metric`` from a curve, or else the cluster's return."""
+def _run_y_values(metric: str | None) -> Axis:
+    """Returns a function that takes a node's curve, and gives the y values for its run's line.
+
+    They are those of ``metric``, or with None the mean return of all nodes' recent episodes.
+    """
     return _cluster_returns if metric is None else lambda curve: curve.metric(metric)
 
 
 def _cluster_returns(curve: Curve) -> Vector:
-    """Returns the curve of the cluster's mean return, or the node's own if that wasn't logged."""
+    """Returns the mean return of all nodes at each point, or the node's own if none was logged."""
     return curve.returns if np.isnan(curve.cluster_returns).all() else curve.cluster_returns
 
 

@@ -28,8 +28,9 @@ class Policy:
     every episode. If the run had ``environment.wrappers``, observations and actions are those of
     the wrapped environment.
 
-    For Atari, an observation holds the last four grey frames of 84 x 84 pixels, as ``uint8[4, 84,
-    84]``. Gymnasium's ``AtariPreprocessing`` and ``FrameStackObservation`` return this format.
+    For Atari, an observation holds the last four grey frames of 84 x 84 pixels, as
+    ``uint8[4, 84, 84]``. Gymnasium's ``AtariPreprocessing`` and ``FrameStackObservation`` return
+    this format.
 
     If the environment has action masks that are not a part of the observation, pass the mask, too:
     ``policy(observation, info["action_mask"])``.
@@ -136,7 +137,7 @@ class Policy:
         return self._choose([0])[0]
 
     def _act_for_agents(self, observations: Any, masks: Any) -> dict[Hashable, Any]:
-        """Returns the actions by PettingZoo agent, for ``observations`` and ``masks`` by agent."""
+        """Returns each PettingZoo agent's action. Both arguments are dictionaries by agent."""
         masks = {} if masks is None else masks
         for argument in (observations, masks):
             if not isinstance(argument, Mapping) or not argument.keys() <= self._columns.keys():
@@ -157,10 +158,10 @@ class Policy:
         self._environments.pack_mask(self._observations[column], mask)
 
     def _choose(self, active_columns: list[int]) -> NDArray[Any]:
-        """Runs the network on the stored observations, and returns one action for each agent.
+        """Runs the network on the input batch, and returns each row's action for ``env.step``.
 
-        ``active_columns`` are the batch indexes of the agents that have a new observation. The
-        other agents begin an episode in the next call.
+        ``active_columns`` are the rows of the agents that have a new observation. The LSTM state of
+        all other agents is reset in the next call.
         """
         actions = self._agent.choose(
             torch.from_numpy(self._observations), self._episode_starts, self._sampler

@@ -137,6 +137,7 @@ def record_video(
 
 
 def _write_gif(path: Path, frames: Iterator[Frame], fps: float) -> None:
+    """Writes ``frames`` to ``path`` as a looping GIF, with ``fps`` limited to 50."""
     from PIL import Image
 
     images = map(Image.fromarray, frames)
@@ -146,6 +147,7 @@ def _write_gif(path: Path, frames: Iterator[Frame], fps: float) -> None:
 
 
 def _write_mp4(path: Path, frames: Iterator[Frame], fps: float) -> None:
+    """Writes ``frames`` to ``path`` as H.264 video; raises OSError if the file is unreadable."""
     from imageio_ffmpeg import read_frames, write_frames
 
     first = next(frames)
@@ -166,11 +168,16 @@ def _write_mp4(path: Path, frames: Iterator[Frame], fps: float) -> None:
 def _open(
     config: Config, spec: EnvironmentSpec, seed: int, instance: Instance
 ) -> tuple[Environments, Callable[[NDArray[Any]], Frame | None], float]:
-    """Creates one environment for recording.
+    """Creates the environment for a video, and a function that renders it.
+
+    ``instance`` gives the simulator its own folder and port index.
 
     Returns:
-        The environment, a render function, and the frames per second. Call the function before
+        The environment, the render function, and the frames per second. Call the function before
             every step, with the actions of that step.
+
+    Raises:
+        ConfigError: The environment doesn't support ``render_mode="rgb_array"``.
     """
     settings = config.environment
     named = resolve(settings.id)
@@ -202,7 +209,7 @@ def _open(
         )
     args = {**settings.args, "render_mode": "rgb_array"}
     try:
-        environments = _with_args(settings, spec, args, seed, instance)
+        environments = _environment_with_args(settings, spec, args, seed, instance)
     except Exception as error:  # The environment has worked without render_mode.
         raise ConfigError(
             f'{settings.label}: can\'t be filmed, render_mode="rgb_array" raised {describe(error)}.'
@@ -235,22 +242,24 @@ def _open(
 
 
 def _accepts_render_mode(factory: Factory) -> bool:
+    """Returns whether the user's environment factory takes ``render_mode`` or ``**kwargs``."""
     parameters = inspect.signature(factory.make).parameters
     return "render_mode" in parameters or any(
         parameter.kind == parameter.VAR_KEYWORD for parameter in parameters.values()
     )
 
 
-def _with_args(
+def _environment_with_args(
     settings: EnvironmentConfig,
     spec: EnvironmentSpec,
     args: Mapping[str, Any],
     seed: int,
     instance: Instance,
 ) -> Environments:
-    """Creates one environment in this process, with the keyword arguments ``args``.
+    """Creates the run's environment in this process, with ``args`` as its keyword arguments.
 
-    If the factory makes vector environments, the result is as small as the factory allows.
+    The result holds one environment, or as few as a factory of vector environments allows.
+    ``instance`` gives the simulator its own folder and port index.
     """
     if spec.fixed_num_envs or takes_num_envs(settings.id):
         options = settings.options() | {"args": args}
@@ -329,10 +338,9 @@ class RgbConverter:
 
 
 class ScoreOverlay:
-    """Draws the score below every frame.
+    """Scales video frames to one size, and adds a bar with the episode's score below each.
 
-    The first frame determines the size of all. Width and height are even, as the video codec
-    requires.
+    The first frame determines the size. Width and height are even, as the video codec requires.
     """
 
     def __init__(self) -> None:

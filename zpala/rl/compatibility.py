@@ -99,6 +99,9 @@ def refuse_combinations(
 
 
 def _algorithms_with(heads: str) -> str:
-    """Names the built-in algorithms whose network has the outputs ``heads``, as "a2c or ppo"."""
+    """Returns the built-in algorithms with one kind of network output, such as "a2c or ppo".
+
+    ``heads`` is a value of ``Algorithm.HEADS``, such as "actor_critic" or "action_values".
+    """
     *others, last = [name for name, algorithm in ALGORITHMS.items() if heads == algorithm.HEADS]
     return f"{', '.join(others)} or {last}"

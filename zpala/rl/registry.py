@@ -98,7 +98,10 @@ def build_algorithm(
     *,
     seed: int,
 ) -> Algorithm:
-    """Creates the algorithm that ``settings.name`` names. ``Algorithm`` describes the arguments.
+    """Creates the RL algorithm, built-in or the user's, that ``settings.name`` selects.
+
+    ``flat`` holds the parameters of ``network`` as one vector. On a GPU, this function also turns
+    off TF32 in cuDNN. For a user's algorithm, it makes ``optimizer`` clip the gradients.
 
     Raises:
         ConfigError: ``find_algorithm`` failed, or the constructor of the user's class raised an

@@ -19,12 +19,14 @@ from torch import Tensor
 from zpala.rl.environments.action_spaces import Box
 from zpala.rl.environments.stepping import EnvironmentSpec, StepRow
 
-NO_STEP = -(2**62)  # stands in ``Rollout.predecessors`` where a step has no predecessor
+NO_STEP = -(2**62)  # The value in ``Rollout.predecessors`` for a step without a predecessor.
 
 
 @dataclass(frozen=True, slots=True)
 class PerStep:
-    """Describes a tensor [T, N, *shape] that an algorithm adds to the rollout.
+    """Declares an extra tensor that an algorithm stores for every step, such as value estimates.
+
+    The rollout allocates it with the shape [T steps, N environments, *shape].
 
     Attributes:
         dtype: The type of the tensor's elements.
@@ -130,7 +132,10 @@ class Rollout:
         self.restarted()
 
     def head(self, num_steps: int) -> Rollout:
-        """Returns a rollout that is a view of the first ``num_steps`` steps, from 1 to T."""
+        """Returns a shorter rollout that shares the memory of the first ``num_steps`` steps.
+
+        ``num_steps`` is between 1 and this rollout's length.
+        """
         if num_steps == self.num_steps:
             return self
         head = copy(self)
@@ -146,7 +151,7 @@ class Rollout:
         return head
 
     def tensors(self) -> dict[str, Tensor]:
-        """Returns every tensor that the actors and the learner share, by name."""
+        """Returns the observations, actions, rewards and flags by name, without ``extra``."""
         names = (
             "observations",
             "actions",
@@ -159,7 +164,7 @@ class Rollout:
         return {name: getattr(self, name) for name in names}
 
     def arrays(self) -> dict[str, NDArray[Any]]:
-        """Returns NumPy arrays that share their memory with ``tensors()``, by name."""
+        """Returns NumPy views of the observations, actions, rewards and flags, by name."""
         return dict(self._arrays)
 
     def copies(self) -> dict[str, NDArray[Any]]:
@@ -187,7 +192,10 @@ class Rollout:
         self.actions[t, start:stop].copy_(actions)
 
     def row(self, t: int, start: int, stop: int) -> StepRow:
-        """Returns the views into which the environments [start, stop) write step ``t``."""
+        """Returns writable views for the results of step ``t`` of the environments [start, stop).
+
+        The results are the next observation, the reward, the flags and the final observation.
+        """
         arrays = self._arrays
         return StepRow(
             next_observation=arrays["observations"][t + 1, start:stop],
@@ -199,7 +207,7 @@ class Rollout:
         )
 
     def valid_steps(self) -> int:
-        """Returns the number of env_steps in the rollout, which is the number of valid cells."""
+        """Returns the number of steps to learn from, over all environments (``valid.sum()``)."""
         return int(np.count_nonzero(self._arrays["valid"]))
 
     def has_illegal_actions(self) -> bool:
@@ -208,17 +216,17 @@ class Rollout:
             return False
         valid = self._arrays["valid"]
         sizes = self.spec.actions.sizes
-        # An observation is a row of bytes here. These are the offsets of each sub-action's mask in
-        # it.
+        # The offset of each sub-action's mask within an observation, which is a row of bytes here.
         offsets = self.spec.masked.mask.offset + np.cumsum((0, *sizes[:-1]))
         positions = offsets + self._arrays["actions"][valid].reshape(-1, len(sizes))
         steps, columns = valid.nonzero()
         return not self._arrays["observations"][steps[:, None], columns[:, None], positions].all()
 
     def truncate_before_gaps(self) -> None:
-        """Truncates the episodes whose next step is invalid.
+        """Marks a step as truncated if its episode is unfinished but the next step is invalid.
 
-        That happens when a simulator has crashed or an agent has vanished.
+        That happens when a simulator has crashed or an agent has vanished. The step's next
+        observation becomes its final observation, so that the return can bootstrap from it.
         """
         arrays = self._arrays
         valid, truncated = arrays["valid"], arrays["truncated"]
@@ -229,14 +237,15 @@ class Rollout:
         arrays["final_observations"][:-1][before_gap] = arrays["observations"][1:-1][before_gap]
 
     def end_at(self, t: int) -> None:
-        """Marks step ``t`` and all later ones as invalid."""
+        """Marks step ``t`` and all later ones as invalid, and clears their rewards and flags."""
         for tensor in (self.valid, self.terminated, self.truncated, self.rewards):
             tensor[t:] = 0
 
     def restarted(self) -> None:
-        """Marks all earlier episodes as ended, because all environments have restarted.
+        """Marks the last step of every environment as terminated, after all have been restarted.
 
-        Their first observations belong in row 0.
+        The next rollout then begins with new episodes. The caller writes their first observations
+        into row 0.
         """
         self._arrays["terminated"][-1] = True
 

@@ -51,7 +51,10 @@ def next_seed(seed: int) -> int:
 
 
 def torch_seed(seed: int, node_index: int) -> int:
-    """Returns the 63-bit seed of the generator with which a node's learner samples actions."""
+    """Derives a node's 63-bit PyTorch seed for sampling actions from the run's ``seed``.
+
+    ``node_index`` is the node's rank, so that each node gets another seed.
+    """
     sequence = np.random.SeedSequence(seed, spawn_key=(_TORCH, node_index))
     (word,) = sequence.generate_state(1, dtype=np.uint64)
     return int(word) & 0x7FFFFFFFFFFFFFFF

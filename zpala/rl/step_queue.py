@@ -42,7 +42,10 @@ ROUND_SEGMENTS = 6
 
 
 class StepQueue:
-    """Keeps the finished steps of all environments until they fill a rollout.
+    """Collects the steps of environments with different speeds, and builds rollouts from them.
+
+    Fast environments contribute more steps to a rollout than slow ones, so none has to wait. An
+    environment's steps become ready for a rollout in segments of consecutive steps.
 
     Args:
         rollout: The rollout to fill. Each of its columns stands for one environment.
@@ -50,8 +53,8 @@ class StepQueue:
         device: The device of those further tensors.
 
     Attributes:
-        current: A rollout of one row with the current step of every column. The algorithm acts on
-            it, and the actors write into it.
+        current: A rollout of length 1 with every environment's step in progress. The algorithm
+            chooses actions from it, and the environments write their results into it.
     """
 
     def __init__(
@@ -67,21 +70,22 @@ class StepQueue:
         # The finished steps lie side by side, in the order of their arrival.
         capacity = self._cells + self._segment_steps * columns
         self._finished = Rollout(rollout.spec, 1, capacity, extra=extra, device=device)
-        self._origins = np.zeros(capacity, np.int64)  # the column that has made each finished step
+        self._origins = np.zeros(capacity, np.int64)  # The environment that made each step.
         self._size = 0
-        # These count each column's finished steps that wait, and those that are admitted to the
-        # next rollout.
+        # The number of each environment's queued steps that have no place in the next rollout yet
+        # (waiting), and of those that have one (admitted).
         self._waiting = np.zeros(columns, np.int64)
         self._admitted = np.zeros(columns, np.int64)
         # The cell of each column's last step, counted from the first cell of the next rollout.
         self._last_cells = np.full(columns, NO_STEP)
 
     def resize(self, rollout: Rollout, ends_early: bool) -> None:
-        """Changes the rollout that the queue fills.
+        """Makes the queue fill ``rollout`` from now on, and adapts to its length.
 
         Args:
             rollout: The new rollout, which is at most as long as the first one.
-            ends_early: Whether the learner may take the rollout before it is full.
+            ends_early: Whether training may use the rollout before it is full. Steps are then
+                assigned to it in shorter runs, so that fewer are left over for the next one.
         """
         segment_steps = rollout.num_steps
         if ends_early:
@@ -97,22 +101,18 @@ class StepQueue:
         self._admit(segment_steps)
 
     def filled_steps(self) -> float:
-        """Returns the mean number of steps per column that are ready for the next rollout."""
+        """Returns the mean number of steps per environment that are ready for the next rollout."""
         return float(self._admitted.mean())
 
     def is_full(self) -> bool:
-        """Returns whether enough steps are admitted to fill the next rollout.
-
-        An environment's steps are admitted in segments, which are runs of consecutive steps.
-        """
+        """Returns whether enough queued steps are ready to fill the whole next rollout."""
         return bool(self._admitted.sum() == self._cells)
 
     def add(self, columns: range) -> None:
-        """Queues the step that the environments ``columns`` have just written into ``current``.
+        """Queues the step that the environments with the indices ``columns`` have just finished.
 
-        Its next observation becomes their current one.
-
-        The queue must not be full.
+        The step is copied from ``current``, where its next observation then becomes the current
+        one. The queue must not be full.
         """
         source = slice(columns.start, columns.stop)
         target = slice(self._size, self._size + len(columns))
@@ -125,9 +125,10 @@ class StepQueue:
         self._admit(self._segment_steps)
 
     def fill_rollout(self) -> None:
-        """Moves the admitted steps from the queue into the rollout. Unfilled cells become invalid.
+        """Moves the steps that are ready from the queue into the rollout.
 
-        Steps of incomplete segments (runs of one environment's steps) stay for the next rollout.
+        Entries of the rollout that get no step are marked as invalid. Steps stay queued if they
+        don't fit, or if their environment has not yet finished enough consecutive steps.
         """
         origins = self._origins[: self._size]
         by_origin = np.argsort(origins, kind="stable")
@@ -145,9 +146,9 @@ class StepQueue:
         self._admit(self._segment_steps)
 
     def _admit(self, steps_min: int) -> None:
-        """Reserves room in the next rollout for queued steps, as far as there is room.
+        """Reserves places in the next rollout for queued steps, until that rollout is full.
 
-        Only environments with at least ``steps_min`` waiting steps get room. No data is copied yet.
+        Only environments with at least ``steps_min`` waiting steps get places. No data is copied.
         """
         for column in np.flatnonzero(self._waiting >= steps_min):
             count = min(self._waiting[column], self._cells - self._admitted.sum())
@@ -157,11 +158,14 @@ class StepQueue:
     def _cells_for(
         self, origins: NDArray[np.int64], step_numbers: NDArray[np.int64]
     ) -> NDArray[np.int64]:
-        """Returns the cell t * N + n of the rollout for each step.
+        """Returns the flat index t * N + n in the [T, N] rollout at which to store each step.
+
+        An environment's first T steps go into its own column. Its further steps fill the free ends
+        of slower environments' columns.
 
         Args:
-            origins: The column that has made each step, in ascending order.
-            step_numbers: The index of each step among those of its column.
+            origins: The index of the environment that has made each step, in ascending order.
+            step_numbers: The index of each step among those of its environment.
         """
         num_steps = self._rollout.num_steps
         num_envs = self._rollout.num_envs
@@ -172,9 +176,9 @@ class StepQueue:
         return cells
 
     def _copy_to_rollout(self, positions: NDArray[np.int64], cells: NDArray[np.int64]) -> None:
-        """Copies the queued steps at ``positions`` to the rollout's flat indices ``cells``.
+        """Copies the steps at the queue indices ``positions`` into the [T, N] rollout.
 
-        All other cells of the rollout become invalid.
+        ``cells`` has their flat indices t * N + n there. All other entries are marked as invalid.
         """
         rollout = self._rollout
         source = torch.from_numpy(positions)
@@ -192,9 +196,10 @@ class StepQueue:
         cells: NDArray[np.int64],
         step_numbers: NDArray[np.int64],
     ) -> None:
-        """Records the predecessor of every step in the rollout.
+        """Records in ``rollout.predecessors`` where each step's previous step is stored.
 
-        It also truncates an episode where the next row of its column doesn't hold its next step.
+        If an episode doesn't continue in the next row of the same column, its step is marked as
+        truncated, so that the return bootstraps there.
 
         Args:
             positions: The index of each step in the queue.
@@ -222,7 +227,7 @@ class StepQueue:
         rollout.final_observations.flatten(0, 1)[torch.from_numpy(cells[split])] = next_observations
 
     def _keep(self, positions: NDArray[np.int64]) -> None:
-        """Removes all finished steps from the queue, except those at ``positions``."""
+        """Removes all steps from the queue except those at the indices ``positions``."""
         self._size = len(positions)
         self._origins[: self._size] = self._origins[positions]
         for finished in _tensors(self._finished):

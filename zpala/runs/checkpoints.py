@@ -78,7 +78,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Content:
-    """The content of a checkpoint.
+    """The data that a checkpoint saves: model, optimiser state, counters and more for resuming.
 
     Attributes:
         model: The network's parameters by name, as float32.
@@ -116,10 +116,10 @@ class Checkpoint(Content):
 
 
 class CheckpointFolder:
-    """The folder ``checkpoints`` of one node. Only one thread may write at a time.
+    """Writes and removes the checkpoints of one node. Only one thread may write at a time.
 
     Args:
-        path: The folder, which need not exist yet.
+        path: The node's folder ``checkpoints``, which need not exist yet.
         node: The node's name, which is stored in each checkpoint.
         keep_every_s: Besides the newest and the best checkpoints, one is kept per this many seconds
             of training.
@@ -131,10 +131,7 @@ class CheckpointFolder:
         self._keep_every_s = keep_every_s
 
     def prepare(self) -> None:
-        """Removes the partial checkpoints of a killed process.
-
-        Call it before the first ``write``.
-        """
+        """Removes half-written checkpoints that a killed process left. Call it before ``write``."""
         for path in self._path.glob("*"):
             if path.match(".*.tmp") or _is_unfinished(path):
                 shutil.rmtree(path, ignore_errors=True)
@@ -148,12 +145,13 @@ class CheckpointFolder:
         """Writes one checkpoint, removes those that are no longer needed, and returns its folder.
 
         Args:
-            final: Whether this is the process's last checkpoint. If the disk is full, a final
-                checkpoint gets only the model, and an error is logged.
+            final: Whether this is the process's last checkpoint. Its folder is then called "final"
+                instead of a number. If the disk becomes full after the model, the other files are
+                left out and an error is logged.
 
         Raises:
-            OSError: Nothing was written. Earlier checkpoints remain, but an earlier ``final`` may
-                have become a numbered one.
+            OSError: Nothing was written. Earlier checkpoints remain, but the "final" folder of an
+                earlier process may have been renamed to a number.
         """
         # ``final`` must be the newest checkpoint, so that of an earlier process gets a number.
         if is_checkpoint(self._path / FINAL):
@@ -173,12 +171,13 @@ class CheckpointFolder:
         return target
 
     def write_model(self, content: Content) -> Path:
-        """Writes a checkpoint for evaluation into a hidden folder, and returns that folder.
+        """Writes a temporary checkpoint of a model that is to be evaluated, and returns its folder.
 
-        Pass the folder to ``keep_as_best``, or remove it.
+        The folder is hidden and has no replay buffer. After the evaluation, pass it to
+        ``keep_as_best`` or remove it.
 
         Raises:
-            OSError: The model can't be written.
+            OSError: The checkpoint can't be written.
         """
         path = self._path / f".{secrets.token_hex(4)}.tmp"
         with _creating(path):
@@ -186,7 +185,10 @@ class CheckpointFolder:
         return path
 
     def keep_as_best(self, path: Path) -> None:
-        """Moves the checkpoint ``path`` to ``best``, replacing the old one. May raise OSError."""
+        """Saves the checkpoint ``path`` as the best model, by moving it to the folder "best".
+
+        The previous best model is deleted. May raise OSError.
+        """
         next_best = self._path / _NEXT_BEST
         if is_checkpoint(next_best):  # the last replacement was interrupted
             _move(next_best, self._path / BEST)
@@ -194,12 +196,14 @@ class CheckpointFolder:
         _move(next_best, self._path / BEST)
 
     def adopt(self, copy: Path, name: str, edit_record: Callable[[bytes], bytes]) -> None:
-        """Verifies a checkpoint that was copied from another machine, and adds it to this folder.
+        """Verifies a checkpoint that was copied from another machine, and moves it to this folder.
 
         Args:
-            copy: A hidden folder with the checkpoint's files, without the replay buffer.
-            name: The name that the checkpoint gets.
-            edit_record: A function that changes the content of the copy's record.toml.
+            copy: The temporary folder with the copied files, without the replay buffer.
+            name: The checkpoint's new folder name, such as "000012" or "best". An existing
+                checkpoint of this name is replaced.
+            edit_record: A function that gets the copy's record.toml (the run's settings and code),
+                and returns the content to store instead.
 
         Raises:
             ValueError: The copy is incomplete or damaged.
@@ -216,7 +220,7 @@ class CheckpointFolder:
             _move(copy, self._path / name)
 
     def keep_only(self, names: Collection[str]) -> None:
-        """Removes all checkpoints but the best one and ``names``. May raise OSError."""
+        """Deletes all checkpoints but "best" and the folders in ``names``. May raise OSError."""
         for path in checkpoint_paths(self._path):
             if path.name not in names:
                 _remove(path)
@@ -234,10 +238,11 @@ class CheckpointFolder:
                 _remove_replay(path)
 
     def _remove_superseded(self) -> None:
-        """Deletes old checkpoints, once ``KEPT`` complete ones exist. Ignores failures.
+        """Deletes old checkpoints to free disk space. Ignores failures.
 
-        It keeps the newest ``KEPT`` complete ones, the very newest, the one with the replay buffer,
-        and the first of every ``keep_every_s`` seconds of training.
+        These stay: the newest ``KEPT`` checkpoints that have all their files, the newest one in any
+        case, the one with the replay buffer, and the first of every ``keep_every_s`` seconds of
+        training. Nothing is deleted while fewer than ``KEPT`` have all their files.
         """
         paths = checkpoint_paths(self._path)
         states = {path: _read_state(path) for path in paths}
@@ -261,9 +266,10 @@ class CheckpointFolder:
 
 
 def checkpoint_paths(folder: Path) -> list[Path]:
-    """Returns the checkpoints in ``folder``, oldest first. ``final`` is always the newest.
+    """Returns the folders of a node's checkpoints in ``folder``, oldest first.
 
-    Unfinished checkpoints are left out, but damaged ones are not.
+    These are the numbered folders and then "final", but not "best". Half-written checkpoints are
+    left out. The content is not verified.
     """
     numbered = sorted(
         (path for path in folder.glob("[0-9]*") if path.name.isdecimal()),
@@ -298,24 +304,27 @@ def verified_replay(path: Path) -> Path:
 
 
 def newest_state(node: Path) -> dict[str, Any] | None:
-    """Returns the content of state.json in a node's newest complete checkpoint, or None."""
+    """Returns the counters and statistics (state.json) of a node's newest checkpoint, or None.
+
+    ``node`` is the node's directory. Checkpoints with missing files are skipped.
+    """
     states = map(_read_state, reversed(checkpoint_paths(node / "checkpoints")))
     return next((state for state in states if state is not None), None)
 
 
 def best_checkpoint(nodes: Iterable[Path], measure: Measure | None = None) -> Path | None:
-    """Returns the checkpoint with the best evaluation during training.
+    """Returns the folder of the checkpoint that scored best in the evaluations during training.
 
     Only models with the same environment settings and code as the newest checkpoint count, because
     other evaluations can't be compared.
 
     Args:
-        nodes: The directories of the nodes.
-        measure: The measure to compare. The default is ``run.best_by`` of the checkpoint with the
-            most env_steps.
+        nodes: The directories of the nodes to search.
+        measure: The metric to rank by, and whether lower is better. The default is the setting
+            ``run.best_by`` of the checkpoint with the most environment steps.
 
     Returns:
-        The checkpoint's folder, or None if no evaluation has the measure.
+        The folder, or None if no evaluation has this metric.
     """
     folders = [node / "checkpoints" for node in nodes]
     paths = [path for folder in folders for path in (_best_in(folder), *checkpoint_paths(folder))]
@@ -335,22 +344,27 @@ def best_checkpoint(nodes: Iterable[Path], measure: Measure | None = None) -> Pa
 
 
 def task_of(path: Path) -> str | None:
-    """Returns the checksum of the environment that checkpoint ``path`` was trained on, or None.
+    """Returns a checksum of the environment that checkpoint ``path`` was trained on.
 
-    It covers the environment's arguments, wrappers and code, see ``Record.task``.
+    It covers the environment's arguments, wrappers and code, so returns are comparable if the
+    checksums are equal. The result is None if the checkpoint is incomplete or has no checksum.
     """
     return (_read_state(path) or {}).get("task")
 
 
 def _best_in(folder: Path) -> Path:
-    """Returns the path ``folder/best``, or that of its successor while it is being replaced."""
+    """Returns the path of the best model in a node's checkpoints ``folder``. It may not exist.
+
+    It is ``folder/best``, or ``folder/next_best`` while a new best model replaces the old one.
+    """
     return folder / (_NEXT_BEST if is_checkpoint(folder / _NEXT_BEST) else BEST)
 
 
 def evaluated_score(path: Path) -> dict[str, Any] | None:
-    """Returns the result of the checkpoint's evaluation during training, or None without one.
+    """Reads the result of evaluating checkpoint ``path``, or returns None if there is none.
 
-    The result is a ``Score`` as parsed JSON, from the checkpoint's evaluation.json.
+    The result comes from the checkpoint's evaluation.json. It has the fields of ``Score``, such as
+    "mean" (the mean return) and "outcomes" (the return and metrics of each episode).
     """
     try:
         score = dict(json.loads((path / EVALUATION).read_text(encoding="utf-8"))["scores"][0])
@@ -360,23 +374,25 @@ def evaluated_score(path: Path) -> dict[str, Any] | None:
 
 
 def is_checkpoint(path: Path) -> bool:
-    """Returns whether ``path`` is the folder of one checkpoint."""
+    """Returns whether ``path`` is the folder of a checkpoint, that is, has a manifest.json."""
     return (path / _MANIFEST).exists()
 
 
 def portable_files(path: Path) -> list[Path]:
-    """Returns the files of the checkpoint ``path`` without its replay buffer, the manifest last.
+    """Returns the files of checkpoint ``path`` that are copied to other machines.
 
-    The list is empty if ``path`` is not a checkpoint.
+    The replay buffer is left out. manifest.json comes last, because it marks a checkpoint as
+    complete. The list is empty if ``path`` is not a checkpoint.
     """
     files = [path / name for name in (*_VERIFIED, EVALUATION, _MANIFEST)]
     return [file for file in files if file.exists()] if is_checkpoint(path) else []
 
 
 def fingerprint(path: Path) -> str:
-    """Returns a digest of a checkpoint's state.json and evaluation.json, to recognise its copies.
+    """Returns a string that is equal for copies of checkpoint ``path``, and differs for others.
 
-    It is empty if ``path`` is not a checkpoint.
+    It consists of the checksums of state.json and evaluation.json. It is empty if ``path`` is not a
+    checkpoint.
     """
     return " ".join(
         _digest_of(file) for file in portable_files(path) if file.name in (_STATE, EVALUATION)
@@ -384,7 +400,10 @@ def fingerprint(path: Path) -> str:
 
 
 def newest_env_steps(folder: Path) -> int | None:
-    """Returns the node's env_steps in the newest readable checkpoint of ``folder``, or None."""
+    """Returns how many environment steps a node had taken at its newest readable checkpoint.
+
+    ``folder`` is the node's folder of checkpoints. The result is None if none is readable.
+    """
     for path in reversed(checkpoint_paths(folder)):
         with suppress(OSError, ValueError, KeyError, TypeError, OverflowError):
             return int(json.loads((path / _STATE).read_bytes())["env_steps"])
@@ -392,14 +411,18 @@ def newest_env_steps(folder: Path) -> int | None:
 
 
 def refers_to_best(path: Path) -> bool:
-    """Returns whether ``path`` is RUN/best, which doesn't exist but stands for the best model."""
+    """Returns whether ``path`` is ``<run directory>/best``, a shorthand for the run's best model.
+
+    Users may give this path although no such folder exists. If it does exist, the result is False.
+    """
     return path.name == BEST and not path.exists() and path.parent.is_dir()
 
 
 def named_folder(path: Path) -> Path:
-    """Returns the folder of the run, node or checkpoint that the user means by ``path``.
+    """Normalises a path that the user gave to the folder of a run, node or checkpoint.
 
-    ``path`` may be that folder, a file in it, or its subfolder ``nodes`` or ``checkpoints``.
+    A file becomes its folder, and a folder called "nodes" or "checkpoints" becomes its parent.
+    Other paths stay unchanged.
     """
     folder = path.parent if path.is_file() else path
     if folder.name in ("nodes", "checkpoints") and folder.is_dir():
@@ -408,11 +431,14 @@ def named_folder(path: Path) -> Path:
 
 
 def result_path(run: Path, name: str) -> Path:
-    """Returns the default path for the output file ``name``, such as a video, made from ``run``.
+    """Returns the default path for an output file, such as a video of the model at ``run``.
 
-    ``run`` is the path of a run, node or checkpoint, and the file goes into that folder. But a
-    checkpoint may be removed later, so its file goes into the directory of its node, with the
-    checkpoint's name as a prefix. For RUN/best, it is ``RUN/best-<name>``.
+    The path depends on what ``run`` is:
+
+    * The directory of a run or node: ``run/<name>``.
+    * A checkpoint: ``<its node's directory>/<checkpoint>-<name>``, because the checkpoint may be
+      removed later.
+    * The shorthand ``<run directory>/best``: ``<run directory>/best-<name>``.
     """
     if refers_to_best(run):
         return named_folder(run.parent) / f"{BEST}-{name}"
@@ -428,8 +454,8 @@ def load_checkpoint(directory: Path, *, complete: bool = False) -> Checkpoint:
     """Reads the newest intact checkpoint of a node, or a given checkpoint.
 
     Args:
-        directory: ``RUN/nodes/NAME``, or the folder of one checkpoint below it.
-        complete: Whether to also read the files that only resuming needs.
+        directory: A node's directory, or the folder of one checkpoint.
+        complete: Whether to also read the optimiser's and the algorithm's state, for resuming.
 
     Raises:
         RunDirectoryError: There is no checkpoint, or none can be read.
@@ -495,9 +521,10 @@ def _read(path: Path, complete: bool) -> Checkpoint:
 
 
 def _verified_manifest(path: Path) -> dict[str, Any]:
-    """Verifies a checkpoint from another machine, and returns its manifest.
+    """Verifies the checksums of a copied checkpoint, and returns its parsed manifest.json.
 
-    It reads only the usual files of a checkpoint, whatever paths the manifest may name.
+    The manifest maps file names to checksums under the key "files". It comes from another machine,
+    so it is rejected if it names any file that checkpoints don't have.
 
     Raises:
         ValueError: The checkpoint is incomplete or damaged.
@@ -521,9 +548,11 @@ def _verified_manifest(path: Path) -> dict[str, Any]:
 
 @contextmanager
 def _creating(path: Path) -> Iterator[None]:
-    """Creates the checkpoint ``path``, in place of an earlier one.
+    """Gives the ``with`` block an empty folder ``path``, and then marks it as a valid checkpoint.
 
-    The ``with`` block must write the files, and the manifest under the name ``_UNFINISHED``.
+    An earlier checkpoint at ``path`` is deleted first. The block must write the files, and their
+    checksums into manifest.unfinished, which is then renamed to manifest.json. If the block raises,
+    the folder is removed.
     """
     _remove(path)
     try:
@@ -541,7 +570,10 @@ def _creating(path: Path) -> Iterator[None]:
 
 
 def _move(source: Path, target: Path) -> None:
-    """Moves a checkpoint file by file. At any moment, one of the two folders is complete."""
+    """Moves the checkpoint folder ``source`` to ``target``, replacing any checkpoint there.
+
+    ``source`` is removed only when ``target`` is complete, so a crash can't lose it.
+    """
     with _creating(target):
         for file in _files_in(source):
             if file.name == _MANIFEST:
@@ -555,7 +587,7 @@ def _move(source: Path, target: Path) -> None:
 
 
 def _link_or_copy(file: Path, copy: Path) -> None:
-    """Makes a hard link, which takes no time or space, or a copy if the file system has none."""
+    """Creates ``copy`` as a hard link to ``file``, or as a real copy if linking fails."""
     try:
         os.link(file, copy)
     except OSError:
@@ -563,7 +595,10 @@ def _link_or_copy(file: Path, copy: Path) -> None:
 
 
 def _remove(path: Path) -> None:
-    """Removes the checkpoint ``path`` if it exists. It counts as unfinished until it is gone."""
+    """Deletes the checkpoint folder ``path`` if it exists.
+
+    It is first marked as unfinished, so that a half-deleted checkpoint is never loaded.
+    """
     if is_checkpoint(path):
         os.replace(path / _MANIFEST, path / _UNFINISHED)
     for file in _files_in(path):
@@ -573,7 +608,7 @@ def _remove(path: Path) -> None:
 
 
 def _is_unfinished(path: Path) -> bool:
-    """Returns whether writing or removing the checkpoint ``path`` has begun, but not ended."""
+    """Returns whether the checkpoint folder ``path`` is half-written, half-deleted or empty."""
     names = [file.name for file in _files_in(path)]
     return not names or _UNFINISHED in names
 
@@ -600,9 +635,10 @@ def _load(file: Path) -> Any:
 
 
 def _write_files(folder: Path, content: Content, node: str, *, allow_partial: bool) -> None:
-    """Writes the files of a checkpoint, the most useful first in case the disk becomes full.
+    """Writes ``content`` into a checkpoint's ``folder``, except for the replay buffer.
 
-    The manifest gets its temporary name, and the replay buffer is not written.
+    The model comes before the state for resuming, in case the disk becomes full. The checksums go
+    into manifest.unfinished, which the caller renames to make the checkpoint valid.
 
     Args:
         node: The name of the node, which is stored in state.json.
@@ -681,6 +717,7 @@ def _remove_replay(path: Path) -> None:
 
 
 def _to_safetensors(arrays: Tensors) -> bytes:
+    """Returns the content of a .safetensors file that holds ``arrays``."""
     return save({name: np.asarray(array, order="C") for name, array in arrays.items()})
 
 
@@ -694,7 +731,10 @@ def _digest_of(file: Path) -> str:
 
 
 def _read_state(path: Path) -> dict[str, Any] | None:
-    """Returns the state.json of checkpoint ``path``, or None if the checkpoint lacks any file."""
+    """Returns the counters and statistics (state.json) of checkpoint ``path``.
+
+    The result is None if they can't be read, or if any file of the checkpoint is missing.
+    """
     try:
         names = json.loads((path / _MANIFEST).read_text(encoding="utf-8"))["files"]
         state = json.loads((path / _STATE).read_text(encoding="utf-8"))

@@ -50,9 +50,9 @@ _PACKAGES = ("torch", "numpy", "pyzmq", "msgpack", "gymnasium", "ale-py")
 
 
 class Resume(StrEnum):
-    """Whether a node continues in an existing directory."""
+    """The values of ``--resume``: whether to continue an earlier run or to start a new one."""
 
-    UNFINISHED = "unfinished"  # ``zpala.node.resume`` decides
+    UNFINISHED = "unfinished"  # continue the last run with these settings, unless it has finished
     NEVER = "never"
     AUTO = "auto"  # resume from the newest checkpoint in the run directory, if there is one
     MUST = "must"  # like AUTO, but a missing checkpoint is an error
@@ -60,7 +60,13 @@ class Resume(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class NodeDirectory:
-    """The directory of one node of one run, created by ``create_node_directory``."""
+    """The paths of one node's files in a run. It also records the node's end in run.json.
+
+    Attributes:
+        run: The run's directory.
+        path: The node's directory, ``run/nodes/<name>``.
+        node: The node's name.
+    """
 
     run: Path
     path: Path
@@ -77,7 +83,7 @@ class NodeDirectory:
 
     @property
     def instances_path(self) -> Path:
-        """The folder that holds a private folder for each simulator of this node."""
+        """The parent of the private folders that this node's environment instances get."""
         return self.path / "instances"
 
     @property
@@ -85,9 +91,10 @@ class NodeDirectory:
         return self.path / "checkpoints"
 
     def record_training(self, reason: EndReason, checkpoint: Path | None) -> None:
-        """Records in run.json why training has ended, and the newest checkpoint. Never raises.
+        """Writes into run.json why training has ended, and the path of the newest checkpoint.
 
-        It is separate from ``finish``, because closing an environment may end the process.
+        Call it before closing the environments, which may end the process before ``finish`` runs.
+        Never raises.
         """
         with suppress(OSError, ValueError):  # ``finish`` will meet the same error, and log it
             self._record(reason=reason, checkpoint=None if checkpoint is None else str(checkpoint))
@@ -108,7 +115,7 @@ class NodeDirectory:
 
 
 def reserve_run(run: Path, hosts_text: str) -> None:
-    """Creates the directory ``run`` with its hosts.txt.
+    """Creates the directory ``run``, and writes its list of nodes (hosts.txt) unless it exists.
 
     If several commands do this at once, even on different machines, only one writes the file.
 
@@ -123,7 +130,7 @@ def reserve_run(run: Path, hosts_text: str) -> None:
 
 
 def unwritable(path: Path, error: OSError) -> RunDirectoryError:
-    """Returns the error for a run directory that can't be written at ``path``."""
+    """Converts ``error`` from writing ``path`` into a RunDirectoryError with advice for users."""
     return RunDirectoryError(
         f"{error.filename or path}: can't write the run directory ({error.strerror}). "
         "Solve this, or start anew with another --run-dir."
@@ -139,7 +146,10 @@ def create_node_directory(
     command: list[str] | None = None,
     resume: bool = False,
 ) -> NodeDirectory:
-    """Creates and locks ``run/nodes/<node>``, and writes the run's shared files unless they exist.
+    """Creates the directory ``run/nodes/<node>``, and locks it until this process ends.
+
+    It writes the node's config.toml and run.json. It also writes config.toml, hosts.txt and
+    run.json into ``run`` unless they exist, and updates an outdated hosts.txt.
 
     Args:
         config_toml: The content of config.toml, the resolved settings.
@@ -149,7 +159,7 @@ def create_node_directory(
             lists the earlier processes.
 
     Raises:
-        RunDirectoryError: The node's directory exists already and ``resume`` is False, or it can't
+        RunDirectoryError: The node's directory exists and ``resume`` is False, is in use, or can't
             be created.
     """
     # Resolve the path now: an environment may change the working directory, and a new run changes
@@ -201,9 +211,10 @@ def _log_checkpoints_of_other_nodes(run: Path, node: str) -> None:
 
 
 def refuse_links(node: Path) -> None:
-    """Raises RunDirectoryError if the node directory ``node`` has symbolic links where it writes.
+    """Raises RunDirectoryError if there are symbolic links where a node writes its files.
 
-    In a run that somebody else has sent, a link may lead anywhere.
+    ``node`` is the node's directory. In a run that somebody else has sent, a link could make the
+    node overwrite any file.
     """
     paths = [
         node.parent,
@@ -261,9 +272,10 @@ def is_locked(path: Path) -> bool:
 
 
 def _try_lock(descriptor: int, operation: int) -> bool:
-    """Tries ``flock`` without waiting. Returns False only if another holder prevents it.
+    """Tries to lock a file without waiting. Returns False if somebody else holds the lock.
 
-    ``operation`` is ``fcntl.LOCK_EX`` or ``fcntl.LOCK_SH``.
+    ``operation`` is ``fcntl.LOCK_EX`` or ``fcntl.LOCK_SH``. On a file system without locks, the
+    result is True.
     """
     try:
         fcntl.flock(descriptor, operation | fcntl.LOCK_NB)
@@ -275,7 +287,11 @@ def _try_lock(descriptor: int, operation: int) -> bool:
 
 
 def _earlier_processes(file: Path) -> list[dict[str, object]]:
-    """Returns start, end and exit status of the processes in a node's run.json, oldest first."""
+    """Returns the history of a node's processes from its run.json ``file``, oldest first.
+
+    Each start or resume has one entry, with start and end time, exit status, host and commit. The
+    list is empty if the file can't be read.
+    """
     try:
         last = json.loads(file.read_text(encoding="utf-8"))
         summary = {
@@ -294,11 +310,15 @@ def write_run_files(
     command: list[str] | None = None,
     resume: bool = False,
 ) -> None:
-    """Writes config.toml, hosts.txt and run.json into ``run``, unless they exist.
+    """Creates the directory ``run``, and writes the files that all nodes share unless they exist.
 
-    With ``resume``, config.toml and hosts.txt are replaced. ``command`` is the command line for
-    run.json, by default that of this process. For a run in ``runs/``, it also updates the link
-    ``runs/latest``.
+    If ``run`` is in a folder "runs", it also points the link ``runs/latest`` at it.
+
+    Args:
+        config_toml: The content of config.toml, the resolved settings.
+        hosts_text: The content of hosts.txt, the list of nodes.
+        command: The command line for run.json. The default is that of this process.
+        resume: Whether to replace an existing config.toml and hosts.txt.
     """
     run.mkdir(parents=True, exist_ok=True)
     if resume:
@@ -327,7 +347,7 @@ def node_directories(run: Path) -> list[Path]:
 
 
 def write_atomically(path: Path, content: str | bytes) -> None:
-    """Writes ``content`` to ``path``, which never has partial content."""
+    """Writes ``content`` to a temporary file and renames it, so ``path`` is never half-written."""
     partial = path.with_name(f".{path.name}-{secrets.token_hex(4)}.tmp")
     try:
         partial.write_bytes(content if isinstance(content, bytes) else content.encode())
@@ -339,7 +359,7 @@ def write_atomically(path: Path, content: str | bytes) -> None:
 
 
 def directory_name(name: str) -> str:
-    """Converts the name of a node or an environment into one portable path component."""
+    """Converts ``name`` into a safe folder name, by replacing special characters with "_"."""
     return re.sub(r"[^A-Za-z0-9._-]+", "_", name).strip("._") or "_"
 
 
@@ -370,9 +390,9 @@ def _point_latest(run: Path) -> None:
 
 
 def create_folder_of(out: Path) -> None:
-    """Creates the folder for the output file ``out``.
+    """Creates the parent folder of the output file ``out``.
 
-    If the system has no folder for temporary files, this folder also takes that role.
+    If the system has no writable temporary folder, ``tempfile`` uses this folder from now on.
     """
     out.parent.mkdir(parents=True, exist_ok=True)
     try:

@@ -13,13 +13,14 @@ from zpala.system.line_buffer import Lines
 
 
 class NodeFollower:
-    """Reads the metrics and log lines that a node appends in ``directory`` from now on.
+    """Reads the new lines of a node's metrics.jsonl and log.txt, as ``tail -f`` does.
 
-    Create it before the node's process starts.
+    Lines that were written before this object was created are skipped.
 
     Args:
-        started: Whether the process has started already, so that run.json describes it and not an
-            earlier process.
+        directory: The node's directory.
+        started: Whether the node's process has started already. If False, an existing run.json
+            belongs to an earlier process, and ``facts`` ignores it.
     """
 
     def __init__(self, directory: Path, *, started: bool = False) -> None:
@@ -43,9 +44,9 @@ class NodeFollower:
         return lines
 
     def facts(self) -> ProcessFacts | None:
-        """Returns host, times and exit status from the followed process's run.json.
+        """Returns the host, start and end time, and exit status of the node's process.
 
-        Returns None while the file is missing, or still describes an earlier process.
+        Returns None until the process has written its run.json.
         """
         facts = read_process_facts(self._directory)
         return None if facts == self._earlier_facts else facts

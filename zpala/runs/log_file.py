@@ -27,7 +27,7 @@ class LogLine(NamedTuple):
 def parse_log_line(line: str, level: int) -> LogLine:
     """Splits a line of log.txt into its level and its message, dropping time and thread.
 
-    Any other line, such as one of a traceback, stays as it is and gets ``level``.
+    A line without such a prefix, as in a traceback, stays unchanged and gets the given ``level``.
     """
     match = _FIRST_LINE.fullmatch(line)
     if match is None:
@@ -56,6 +56,7 @@ class LogFile(logging.FileHandler):
         return text
 
     def emit(self, record: logging.LogRecord) -> None:
+        """Writes ``record`` to the file. An OSError goes to ``handleError`` and is not raised."""
         try:
             super().emit(record)
         except OSError:  # ``FileHandler`` doesn't catch the errors of opening the file

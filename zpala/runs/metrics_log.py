@@ -74,7 +74,7 @@ class MetricsLog:
                 self._warn_once("TensorBoard", error)
 
     def close(self) -> None:
-        """Flushes and closes everything; a second call does nothing."""
+        """Flushes and closes metrics.jsonl and the TensorBoard writer. It may be called twice."""
         if self._file is not None:
             os.close(self._file)
             self._file = None
@@ -93,7 +93,7 @@ class MetricsLog:
         self.close()
 
     def _append(self, row: Row) -> None:
-        """Appends ``row`` to metrics.jsonl as one line. Raises OSError if it doesn't fit."""
+        """Appends ``row`` to metrics.jsonl as one line. Raises OSError if writing fails."""
         line = json.dumps(jsonable(row), allow_nan=False).encode() + b"\n"
         if self._file is None:
             self._file = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
@@ -134,7 +134,11 @@ class MetricsLog:
 
 
 def scalars(row: Row) -> dict[str, float]:
-    """Returns the numbers of a row by their tags in TensorBoard and Weights & Biases."""
+    """Returns the metrics of ``row`` that are plotted in TensorBoard and Weights & Biases, by name.
+
+    These are the numbers with a "/" in their name, and the step counters, which get the prefix
+    "charts/".
+    """
     tagged = {tag: value for tag, value in row.items() if "/" in tag}
     tagged |= {
         f"charts/{name}": row[name]
@@ -145,13 +149,13 @@ def scalars(row: Row) -> dict[str, float]:
 
 
 def read_rows(path: Path) -> Iterator[dict[str, Any]]:
-    """Yields the rows of a metrics.jsonl, in order."""
+    """Yields each line of the JSONL file ``path`` as a dict of metrics. Skips broken lines."""
     with path.open(encoding="utf-8", errors="replace") as file:
         yield from parse_rows(file)
 
 
 def parse_rows(lines: Iterable[str]) -> Iterator[dict[str, Any]]:
-    """Yields the rows in ``lines``. Skips incomplete rows, which a crash or a full disk leaves."""
+    """Parses each JSON line into a dict of metrics. Skips broken lines, such as a crash leaves."""
     for line in lines:
         try:
             row = json.loads(line)
@@ -170,7 +174,10 @@ def jsonable(row: Row) -> dict[str, Value | None]:
 
 
 def format_line(row: Row) -> str:
-    """Formats a row as one line for the console. Missing values are shown as "-"."""
+    """Formats a row of metrics as the console's progress line: steps, speed, return and peers.
+
+    Missing values are shown as "-".
+    """
     env_steps = format_number(row, "env_steps")
     cluster_env_steps = format_number(row, "cluster_env_steps")
     mean_return = format_return(row.get("charts/episodic_return"), row.get("charts/crashed_share"))
@@ -188,10 +195,10 @@ def format_line(row: Row) -> str:
 
 
 def averaged_with(row: Row) -> str:
-    """Returns a text such as ``averaged with 2/3 peers``.
+    """Formats the peer counts in a row of metrics, such as ``averaged with 2/3 peers``.
 
-    The first number counts the peers that the node has averaged with in the last 30 s. The second
-    counts the live peers that it can average with.
+    The first number counts the peers that the node has averaged its parameters with in the last 30
+    s. The second counts the live peers that it can average with.
     """
     averaged = format_number(row, "gossip/averaged")
     live = format_number(row, "gossip/live")
@@ -220,9 +227,10 @@ def format_return(value: object, crashed_share: object = None) -> str:
 
 
 def format_evaluation(row: Row, measure: str) -> str:
-    """Formats the evaluation in ``row``, such as ``return -20.5``.
+    """Formats the evaluation result in a row of metrics, such as ``return -20.5``.
 
-    If ``measure`` is another metric, it is added: ``return -20.5 and env/waiting_time 8.1``.
+    ``measure`` is the name of the metric that ranks models. Unless it is "return", its value is
+    added: ``return -20.5 and env/waiting_time 8.1``.
     """
     text = f"return {format_return(row.get(EVAL_RETURN), row.get(EVAL_CRASHED))}"
     if EVAL + measure == EVAL_RETURN:

@@ -16,9 +16,9 @@ from zpala.runs.directory import is_locked
 
 
 class State(StrEnum):
-    """The state of a node that is not training normally.
+    """The status shown for a node that is starting, has ended, or has trouble with its peers.
 
-    Between ``STARTING`` and ``ENDING``, a healthy node is described by a ``Phase`` instead.
+    A node that trains normally has none of these values. Its ``Phase`` is shown instead.
     """
 
     NOT_STARTED = "not started"
@@ -44,7 +44,7 @@ class State(StrEnum):
 
     @staticmethod
     def after_exit(exit_code: int) -> State:
-        """Returns the state of a node whose process has ended with ``exit_code``."""
+        """Returns FINISHED, INTERRUPTED or FAILED for the exit status of a node's process."""
         if exit_code in (ExitCode.FINISHED, ExitCode.TARGET_MISSED):
             return State.FINISHED
         if exit_code in (ExitCode.STOPPED, ExitCode.HANGUP, ExitCode.INTERRUPTED):
@@ -53,7 +53,7 @@ class State(StrEnum):
 
 
 class ProcessFacts(BaseModel, frozen=True):
-    """The newest process of a node, as its run.json and the lock of its directory describe it.
+    """Where and when a node's latest process ran, and how it ended, according to its run.json.
 
     Attributes:
         host: The name of the machine that the process was started on.
@@ -62,8 +62,8 @@ class ProcessFacts(BaseModel, frozen=True):
         checkpoint: The node's newest checkpoint at the end of training.
         finished: The time of its end, or None if it still runs or was killed.
         exit_code: Its exit status, or None if it still runs or was killed.
-        alive: Whether the process holds the lock. The lock of a process on another machine may be
-            invisible.
+        alive: Whether the process still runs, judged by its lock on the node's directory. The lock
+            of a process on another machine may be invisible.
     """
 
     host: str = ""
@@ -76,7 +76,10 @@ class ProcessFacts(BaseModel, frozen=True):
 
 
 def read_process_facts(directory: Path) -> ProcessFacts | None:
-    """Reads the run.json in a node's directory. Returns None if it is missing or damaged."""
+    """Reads the host, times and exit status of a node's latest process, and whether it runs.
+
+    Returns None if the run.json in the node's ``directory`` is missing or damaged.
+    """
     # Check the lock first. Otherwise a node that ends between the two steps would seem killed.
     alive = is_locked(directory)
     try:

@@ -26,11 +26,15 @@ def is_measured(outcomes: Sequence[Outcome], measure: Measure) -> bool:
 
 
 def best_of(evaluations: Mapping[Path, Sequence[Outcome]], measure: Measure) -> Path | None:
-    """Returns the path of the model with the best mean of ``measure``, or None if none has it.
+    """Returns the path of the model with the best mean of a metric, or None if none has the metric.
 
-    ``evaluations`` maps each model's path to the results of its episodes. A crashed episode counts
-    as the worst of all episodes. Above a crashed share of ``CRASHED_MAX``, fewer crashes always
-    win. The first of equally good models wins.
+    A crashed episode gets the worst value of all models' episodes. A model whose fraction of
+    crashed episodes exceeds ``CRASHED_MAX`` loses to any with a smaller fraction. The first of
+    equally good models wins.
+
+    Args:
+        evaluations: For each model's path, the return and metrics of its evaluation episodes.
+        measure: The metric to rank by, and whether lower is better.
     """
     measured = {
         path: outcomes for path, outcomes in evaluations.items() if is_measured(outcomes, measure)
@@ -50,10 +54,16 @@ def best_of(evaluations: Mapping[Path, Sequence[Outcome]], measure: Measure) -> 
 def _sort_key(
     outcomes: Sequence[Outcome], measure: Measure, worst: float
 ) -> tuple[float, float, float]:
-    """Returns a sort key for one model's evaluation episodes that is higher for better models.
+    """Returns a key for ranking a model by its evaluation episodes. A higher key is better.
 
-    It compares the share of crashes above ``CRASHED_MAX``, then the mean of ``measure``, then the
-    share of crashes. ``worst`` is the value for a crashed episode, signed so that higher is better.
+    Args:
+        outcomes: The return and metrics of each episode.
+        measure: The metric to rank by, and whether lower is better.
+        worst: The value that a crashed episode counts as, negated if lower is better.
+
+    Returns:
+        Three criteria, the most important first: few crashes, where all fractions up to
+            ``CRASHED_MAX`` are equal; a good mean of the metric; few crashes, to break ties.
     """
     crashes = [worst for outcome in outcomes if outcome["crashed"]]
     merits = [

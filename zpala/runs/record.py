@@ -52,7 +52,7 @@ _log = logging.getLogger(__name__)
 
 
 class SourceFile(BaseModel, frozen=True):
-    """One of the user's Python files, with its path on the machine that trained."""
+    """A copy of one of the user's Python files: its path during training, checksum and text."""
 
     path: str
     checksum: str
@@ -62,7 +62,8 @@ class SourceFile(BaseModel, frozen=True):
 class Record(BaseModel, frozen=True):
     """The settings, spaces, user code and package versions that a node trains with.
 
-    A node writes a new revision whenever it resumes with a change.
+    A node saves it in its directory and in every checkpoint. It saves a new revision whenever it
+    resumes with a change.
 
     Attributes:
         revision: The revision's number in the node's directory, from 1, or 0 before it is written.
@@ -73,8 +74,8 @@ class Record(BaseModel, frozen=True):
         spaces: The observation and action spaces as text, see ``EnvironmentSpec.spaces``.
         versions: The versions of Python and of packages.
         sources: The user's files that the run imports, by a name that is equal on all machines.
-        objects: The pickles of the functions and objects that no file holds, in Base64, by their
-            names in the settings.
+        objects: The user's functions and objects that can't be imported, such as lambdas, as Base64
+            pickles. The keys are their names in the settings.
     """
 
     revision: int = 0
@@ -87,9 +88,10 @@ class Record(BaseModel, frozen=True):
     objects: dict[str, str]
 
     def learning(self) -> dict[str, object]:
-        """Returns all that affects learning, by name: settings, spaces and checksums of files.
+        """Returns the settings, spaces and source file checksums that affect learning, by name.
 
-        Paths lose their folders, so that the result is equal on all machines.
+        Use it to compare runs. Local settings, such as those of logging, are left out. File paths
+        lose their folders, so that the result is equal on all machines.
         """
         settings = {
             name: _comparable(value)
@@ -115,7 +117,7 @@ class Record(BaseModel, frozen=True):
         ]
 
     def to_toml(self) -> str:
-        """Returns the TOML document that ``parse_record`` reads."""
+        """Serialises this record as a TOML document. ``parse_record`` is the inverse."""
         return toml_document(self.model_dump(), multiline_strings=True)
 
 
@@ -154,24 +156,28 @@ def parse_record(text: str, place: Path) -> Record:
 
 
 def read_revisions(node: Path) -> list[Record]:
-    """Returns each ``Record`` (settings, code, versions) in a node's directory, oldest first.
+    """Returns the history of a node's settings, code and package versions, oldest first.
 
-    May raise RunDirectoryError.
+    ``node`` is the node's directory. It has one ``Record`` for the first start, and one for each
+    resume with a change. May raise RunDirectoryError.
     """
     return [_read(file) for file in _revision_files(node)]
 
 
 def newest_record(node: Path) -> Record | None:
-    """Returns the newest ``Record`` (settings, code, versions) in a node's directory, or None.
+    """Returns the settings, code and package versions that a node last trained with, or None.
 
-    May raise RunDirectoryError.
+    ``node`` is the node's directory. May raise RunDirectoryError.
     """
     files = _revision_files(node)
     return _read(files[-1]) if files else None
 
 
 def add_revision(node: Path, record: Record) -> Record:
-    """Saves ``record`` as the next numbered file in ``node/records``, unless it is unchanged.
+    """Appends ``record`` (settings, code, versions) to the history in the node directory ``node``.
+
+    It becomes the next numbered file in ``node/records``. Nothing is written if it equals the
+    newest one.
 
     Returns:
         The record with its revision number.
@@ -198,10 +204,14 @@ def add_revision(node: Path, record: Record) -> Record:
 
 
 def check_observation_parts(trained: Record, now: Record, model: str) -> None:
-    """Raises ConfigError if the observation's named parts (Dict keys) differ from training's.
+    """Raises ConfigError if the keys of a Dict observation differ from those in training.
 
-    The model would mistake one part for another. ``trained`` and ``now`` describe the run then and
-    now. ``model`` names the model in the message.
+    The model would mistake one part of the observation for another.
+
+    Args:
+        trained: The settings and spaces that the model was trained with.
+        now: The current settings and spaces.
+        model: The model's name, for the message.
     """
     if trained.spaces.keys() != now.spaces.keys():
         changes = describe_differences(_differences(trained.spaces, now.spaces))
@@ -212,9 +222,12 @@ def check_observation_parts(trained: Record, now: Record, model: str) -> None:
 
 
 def warn_of_changes(trained: Record, now: Record, model: str) -> None:
-    """Warns of spaces, source files and package versions that differ from those in training.
+    """Logs warnings for spaces, source files and package versions that changed since training.
 
-    ``trained`` and ``now`` describe the run then and now. ``model`` names the model in warnings.
+    Args:
+        trained: The spaces, code and versions that the model was trained with.
+        now: The current spaces, code and versions.
+        model: The model's name, for the warnings.
     """
     if changed := _differences(trained.spaces, now.spaces):
         _log.warning(
@@ -240,7 +253,7 @@ def describe_differences(differences: Differences) -> str:
 
 
 def digest(value: object) -> str:
-    """Returns the SHA-256 of settings or other plain values."""
+    """Returns the SHA-256 of ``value`` as JSON, in hex digits. The order of keys doesn't matter."""
     return hashlib.sha256(json.dumps(value, sort_keys=True, default=repr).encode()).hexdigest()
 
 
@@ -269,8 +282,8 @@ def _source_file(path: Path) -> SourceFile:
 def _comparable(value: object) -> object:
     """Removes from a setting's value what may differ between machines for the same code.
 
-    ``/path/to/file.py:Class(1)`` becomes ``file.py:Class(1)``, and the name of a stored object
-    becomes its ``comparable_name``. Lists are converted entry by entry.
+    ``/path/to/file.py:Class(1)`` becomes ``file.py:Class(1)``. The name of a pickled object
+    (``object:...``) loses the hash of its pickle. Lists are converted entry by entry.
     """
     if isinstance(value, list):
         return [_comparable(entry) for entry in value]

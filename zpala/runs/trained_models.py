@@ -39,14 +39,18 @@ _log = logging.getLogger(__name__)
 def find_agents(
     runs: Sequence[Path], node: str | None = None, checkpoint: str | None = None
 ) -> list[Path]:
-    """Returns the folders of the selected nodes or checkpoints, for ``load_checkpoints``.
+    """Finds the folders from which to load the trained models that the user has selected.
 
     Args:
-        runs: Run directories, one per machine if the run had several. The folder of one node or
-            checkpoint, or RUN/best, is also possible.
+        runs: The directories of one run, one per machine if it had several. An entry may also be
+            the folder of a node or checkpoint, or the shorthand ``<run directory>/best``.
         node: The only node to select, named as in hosts.txt or as its directory.
-        checkpoint: The checkpoint to select instead of the newest: the name of its folder, or
-            "best" for the ``best_checkpoint`` of all nodes.
+        checkpoint: The folder name of the checkpoint to select in each node, or "best" for the one
+            checkpoint with the best evaluation.
+
+    Returns:
+        The folders of the checkpoints if any was named. Otherwise the directories of the nodes,
+            which stand for their newest checkpoints.
 
     Raises:
         ConfigError: There is no such node or checkpoint.
@@ -63,7 +67,7 @@ def find_agents(
     # The keys are resolved paths, because runs/latest is a second name of a run.
     by_path: dict[Path, tuple[str, Path]] = {}
     for run in runs:
-        for name, directory in _agents_in(named_folder(run)):
+        for name, directory in _model_folders(named_folder(run)):
             by_path[directory.resolve()] = (name, directory)
     names = [name for name, _ in by_path.values()]
     if len(set(names)) < len(names):
@@ -139,10 +143,11 @@ def _best_model(run: Path, directories: Sequence[Path]) -> Path:
     return best
 
 
-def _agents_in(folder: Path) -> list[tuple[str, Path]]:
-    """Returns (node name, folder) for each node of a run, or for one node or checkpoint.
+def _model_folders(folder: Path) -> list[tuple[str, Path]]:
+    """Returns (node name, folder to load its model from) for each model in ``folder``.
 
-    ``folder`` is the directory of that run, node or checkpoint.
+    A run's directory gives one pair per node. The folder of a node or checkpoint gives one pair,
+    with ``folder`` itself. Raises ConfigError or RunDirectoryError if it is none of these.
     """
     resolved = folder.resolve()
     if is_checkpoint(folder):
@@ -162,13 +167,13 @@ def _agents_in(folder: Path) -> list[tuple[str, Path]]:
 
 
 class Trained(NamedTuple):
-    """A trained agent.
+    """A loaded model, with everything that is needed to run it in its environment.
 
     Attributes:
         config: The settings of its environment, network and algorithm.
         parameters: The network's parameters by name.
         wrapper_states: The state of the wrappers in each environment of the training.
-        record: The record of its run.
+        record: The settings, code and package versions that it was trained with.
     """
 
     config: Config
@@ -185,21 +190,22 @@ def load_trained(
     *,
     trust: bool = False,
 ) -> Trained:
-    """Loads the agent whose parameters are the mean over the nodes of ``run``.
+    """Loads a run's trained model and its settings. The parameters are the mean over the nodes.
 
     Nodes without a usable checkpoint are left out with a warning.
 
     Args:
-        run: The directory of a run, a node or a checkpoint, see ``find_agents``.
+        run: The directory of a run, a node or a checkpoint.
         node: The only node to use. The default is all nodes.
         checkpoint: "best" or the name of a checkpoint. The default is the newest.
         overrides: Values that replace the run's settings, by dotted name.
-        trust: Whether the code that the run names may be executed, even if this user has not
-            trained it here.
+        trust: Whether the run's settings may execute code, even if this user has not trained with
+            them on this machine.
 
     Raises:
         ConfigError: ``run`` has no such node or checkpoint.
-        RunDirectoryError: ``run`` has no checkpoint, or needs trust.
+        RunDirectoryError: ``run`` has no checkpoint, or would execute unknown code without
+            ``trust``.
     """
     checkpoints = load_with_warnings(run, node, checkpoint)
     record = record_of(*checkpoints)
@@ -210,22 +216,27 @@ def load_trained(
 def load_agents(
     runs: Sequence[Path], node: str | None = None, checkpoint: str | None = None
 ) -> tuple[list[Checkpoint], list[str]]:
-    """Loads one checkpoint for each node of the run directories ``runs``.
+    """Loads one checkpoint for each node of a run, and reports the nodes that are left out.
 
-    ``node`` selects a single node. ``checkpoint`` is "best" or a checkpoint's name; the default is
-    the newest.
-
-    It raises the errors of ``find_agents`` and ``load_checkpoints``.
+    Args:
+        runs: The directories of the run, one per machine if it had several.
+        node: The only node to load. The default is all nodes.
+        checkpoint: "best" or the name of a checkpoint. The default is the newest.
 
     Returns:
-        The checkpoints, and messages that explain why nodes of the run are missing among them.
+        The checkpoints, and messages for the user about nodes whose checkpoints are missing or out
+            of date.
+
+    Raises:
+        ConfigError: There is no such node or checkpoint.
+        RunDirectoryError: The directories are not one run, or have no readable checkpoint.
     """
     directories = find_agents(runs, node, checkpoint)
     checkpoints, missing = load_checkpoints(directories)
     whole_runs = [run for run in map(named_folder, runs) if (run / "nodes").is_dir()]
     if node is not None or checkpoint == BEST or not whole_runs:
         return checkpoints, missing
-    available = {name for directory in directories for name, _ in _agents_in(directory)}
+    available = {name for directory in directories for name, _ in _model_folders(directory)}
     listed = dict.fromkeys(
         name for run in whole_runs for name in _node_names(node_directories(run)[0])
     )
@@ -254,10 +265,11 @@ def load_with_warnings(
 
 
 def load_checkpoints(directories: Sequence[Path]) -> tuple[list[Checkpoint], list[str]]:
-    """Loads the newest checkpoint of every node, and leaves out those that are out of date.
+    """Loads a checkpoint from each of ``directories``, and leaves out those that are out of date.
 
-    A node is left out if it was killed before its first checkpoint or long before the others ended,
-    or if the run was resumed without it.
+    Each directory is that of a checkpoint, or that of a node, whose newest checkpoint is loaded. A
+    node is left out if it has no readable checkpoint, belongs to another run, was killed before the
+    run finished or long before the others ended, or if the run was resumed without it.
 
     Returns:
         The checkpoints, and a message for each node that is left out.
@@ -268,7 +280,7 @@ def load_checkpoints(directories: Sequence[Path]) -> tuple[list[Checkpoint], lis
     checkpoints = []
     missing = []
     for directory in directories:
-        if len(directories) > 1 and _left_out(directory):
+        if len(directories) > 1 and _was_removed_from_run(directory):
             missing.append(
                 f"{directory}: the run's hosts.txt no longer has this node. "
                 f"--node {directory.name} evaluates it."
@@ -317,9 +329,9 @@ def load_checkpoints(directories: Sequence[Path]) -> tuple[list[Checkpoint], lis
 
 
 def _cluster_env_steps(checkpoint: Checkpoint) -> int:
-    """Returns the env_steps of all nodes together at the time of ``checkpoint``.
+    """Returns the environment steps of all nodes together at the time of ``checkpoint``.
 
-    They order checkpoints. Times won't do, because the machines' clocks differ.
+    Use it to order checkpoints. Timestamps won't do, because the machines' clocks differ.
     """
     return int(checkpoint.state.get("cluster_env_steps", 0))
 
@@ -332,13 +344,17 @@ def _run_id(checkpoint: Checkpoint) -> str:
 def _finished(checkpoint: Checkpoint) -> bool:
     """Returns whether the run had finished at ``checkpoint``, and was not just interrupted.
 
-    A run finishes by its budget, its target, its patience or a request to stop.
+    A run finishes when its budget is used up, it reaches its target, it stops early for lack of
+    improvement, or the user asks it to stop.
     """
     return checkpoint.state.get("finish_reason") in FINISH_REASONS
 
 
-def _left_out(directory: Path) -> bool:
-    """Returns whether the hosts.txt of the run no longer has the node of ``directory``."""
+def _was_removed_from_run(directory: Path) -> bool:
+    """Returns whether the node in ``directory`` was removed from the run's list of nodes.
+
+    The result is False if that list, hosts.txt, can't be read.
+    """
     names = _node_names(directory)
     return bool(names) and directory.name not in names
 
@@ -388,5 +404,8 @@ def mean_parameters(checkpoints: Sequence[Checkpoint]) -> dict[str, NDArray[np.f
 
 
 def wrapper_states_of(checkpoints: Sequence[Checkpoint]) -> list[WrapperState]:
-    """Returns the states of the wrappers in the environments of all nodes."""
+    """Returns the saved wrapper states of all ``checkpoints`` in one list, one per environment.
+
+    A wrapper's state is, for example, the running statistics of NormalizeReward.
+    """
     return [state for checkpoint in checkpoints for state in checkpoint.wrapper_states]

@@ -45,10 +45,10 @@ _log = logging.getLogger(__name__)
 
 
 def note_as_trusted(record: Record) -> None:
-    """Saves checksums of a run's settings and code, so that loading it needs no ``--trust``.
+    """Remembers that this user trains with the settings and code in ``record``.
 
-    Call it when this user trains with ``record``. The checksums go into the user's state folder,
-    outside the run. Never raises.
+    Loading the run later may then execute its code without ``--trust``. Checksums of the settings
+    and code are saved outside the run, in ``$XDG_STATE_HOME/zpala/trusted``. Never raises.
     """
     if not _needing_trust(record.settings):
         return
@@ -60,7 +60,7 @@ def note_as_trusted(record: Record) -> None:
     checksums.update(_folder_checksum(Path(file.path)) for file in record.sources.values())
     _noted.update(checksums)
     try:
-        folder = _notes_folder()
+        folder = _trusted_folder()
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         for checksum in checksums:
             (folder / checksum).touch()
@@ -75,18 +75,20 @@ def note_as_trusted(record: Record) -> None:
 def settings_for_playing(
     record: Record, place: Path, overrides: Mapping[str, object], *, trust: bool
 ) -> Config:
-    """Returns the recorded settings that a trained agent needs: environment, network, algorithm.
+    """Returns the saved settings for running a trained model: environment, network, algorithm.
 
-    With ``workers = "auto"``, each environment gets a worker if training had workers.
+    It also makes the run's pickled objects and missing source files loadable. If
+    ``environment.workers`` is "auto", worker processes are used only if training used them.
 
     Args:
-        record: The record of the run.
-        place: The path that the record comes from, for messages.
-        overrides: Values that replace the recorded settings, by dotted name.
-        trust: Whether the user has given ``--trust``.
+        record: The settings and code that the model was trained with.
+        place: The path that ``record`` comes from, for messages.
+        overrides: Values that replace the saved settings, by dotted name.
+        trust: Whether the settings may execute code, even if this user has not trained with them on
+            this machine (``--trust``).
 
     Raises:
-        RunDirectoryError: The settings need trust.
+        RunDirectoryError: The settings would execute such unknown code, and ``trust`` is False.
         ConfigError: The settings are invalid.
     """
     trusted = trust or _was_trained_here(record.settings, record)
@@ -108,17 +110,19 @@ def settings_for_playing(
 def settings_for_resuming(
     run: Path, overrides: Mapping[str, object], environ: Mapping[str, str], *, trust: bool
 ) -> Config:
-    """Returns the settings in the config.toml of ``run``, with the command's options and variables.
+    """Returns the settings for resuming ``run``: its config.toml with the user's current changes.
 
-    Pickled objects and copies of missing source files come from the run's record.
+    It also makes the run's pickled objects and missing source files loadable, from the copies that
+    the run has saved.
 
     Args:
         overrides: Values from the command line that replace the run's settings, by dotted name.
         environ: The environment variables, whose ``ZPALA_*`` also replace settings.
-        trust: Whether the run's code may be executed, even if this user hasn't trained it here.
+        trust: Whether the settings may execute code, even if this user has not trained with them on
+            this machine (``--trust``).
 
     Raises:
-        RunDirectoryError: The settings need trust.
+        RunDirectoryError: The settings would execute such unknown code, and ``trust`` is False.
         ConfigError: The settings are invalid.
     """
     source = file_source(run / "config.toml")
@@ -140,14 +144,19 @@ def settings_for_resuming(
 def _without_code(
     settings: Mapping[str, Any], given: Mapping[str, object], place: Path
 ) -> dict[str, Any]:
-    """Returns an untrusted run's ``settings`` without those that could run code.
+    """Drops the settings of a stranger's run that could execute code or use the network.
 
     Args:
-        given: The settings that the user has passed to the current command.
+        settings: The settings that the run has saved.
+        given: The user's own settings for the current command. They must have a replacement for
+            every dropped setting.
         place: The run's path, for the message.
 
+    Returns:
+        The remaining, harmless settings.
+
     Raises:
-        RunDirectoryError: ``given`` doesn't replace one of the removed settings.
+        RunDirectoryError: ``given`` lacks a replacement.
     """
     replaced = _flattened(given)
     untrusted = _needing_trust(settings)
@@ -165,11 +174,14 @@ def _refuse_unknown_files(
 ) -> None:
     """Raises RunDirectoryError if ``settings`` import a file that this user hasn't trained with.
 
-    Settings in ``given``, which the user has passed to the command, are not checked. ``place`` is
-    the run's path, for the message.
+    A setting such as ``env:make`` may equal one that the user has trained with, and still import a
+    stranger's env.py from the working directory. So each file must have known content, or lie in a
+    folder that the user has trained from.
 
-    A name such as ``env:make`` is easy to guess, and means another file in the folder that a
-    stranger has sent. Edited and new files are accepted in a folder that the user has trained from.
+    Args:
+        settings: The settings that the run has saved.
+        given: The user's own settings for the current command, which are not checked.
+        place: The run's path, for the message.
     """
     names: list[str] = []
     for setting, value in _needing_trust(settings).items():
@@ -177,9 +189,9 @@ def _refuse_unknown_files(
             names += value if isinstance(value, list) else [str(value)]
     calls = [absolute_file(name.partition("(")[0]) for name in names]
     for name, path in source_files(calls).items():
-        if _is_noted(_folder_checksum(path)):
+        if _is_trusted(_folder_checksum(path)):
             continue
-        if not _is_noted(_source_checksum(name, decode_source(path.read_bytes()))):
+        if not _is_trusted(_source_checksum(name, decode_source(path.read_bytes()))):
             raise RunDirectoryError(
                 f"{place}: this run would import {path}, "
                 f"which you have not trained with on this machine. {_ADVICE}"
@@ -194,7 +206,10 @@ def _needing_trust(settings: Mapping[str, Any]) -> dict[str, object]:
 
 
 def _flattened(settings: Mapping[str, object]) -> dict[str, object]:
-    """Returns ``settings`` with tables flattened into names such as ``environment.args.size``."""
+    """Returns ``settings`` with each dict-valued setting split into one setting per key.
+
+    For example, ``{"environment.args": {"size": 3}}`` becomes ``{"environment.args.size": 3}``.
+    """
     entries: dict[str, object] = {}
     for name, value in settings.items():
         if name in TABLES and isinstance(value, Mapping):
@@ -242,21 +257,31 @@ def _has_only_numbers(value: object) -> bool:
 
 
 def _was_trained_here(settings: Mapping[str, Any], record: Record | None) -> bool:
-    """Returns whether this user has trained here with ``settings`` and the record's pickles."""
+    """Returns whether this user has trained on this machine with ``settings``, so they are safe.
+
+    Only settings that could run code or use the network are compared, and the pickled objects in
+    ``record``.
+    """
     pickles = [] if record is None else _object_checksums(record)
-    return all(map(_is_noted, [_settings_checksum(settings), *pickles]))
+    return all(map(_is_trusted, [_settings_checksum(settings), *pickles]))
 
 
-def _is_noted(checksum: str) -> bool:
-    """Returns whether this user's training on this machine has saved ``checksum`` as trusted."""
+def _is_trusted(checksum: str) -> bool:
+    """Returns whether ``checksum`` is of settings or code that this user has trained with here.
+
+    ``note_as_trusted`` saves these checksums when training starts.
+    """
     try:
-        return checksum in _noted or (_notes_folder() / checksum).exists()
+        return checksum in _noted or (_trusted_folder() / checksum).exists()
     except OSError:
         return False
 
 
-def _notes_folder() -> Path:
-    """Returns the folder of the trusted checksums. Raises OSError without a home directory."""
+def _trusted_folder() -> Path:
+    """Returns the folder with one empty file per checksum of trusted settings or code.
+
+    Raises OSError without a home directory.
+    """
     return state_folder() / "trusted"
 
 
@@ -281,25 +306,34 @@ def _source_checksum(name: str, text: str) -> str:
 
 
 def _folder_checksum(file: Path) -> str:
-    """Returns a checksum of the path of the folder that holds ``file`` or its outermost package."""
+    """Returns a checksum that identifies the project folder of the Python ``file``.
+
+    This is the folder that holds the file or its outermost package. Only the folder's path is
+    hashed, not its content.
+    """
     return digest(["folder", str(import_root(file))])
 
 
 def _with_recorded_code(
     settings: Mapping[str, Any], record: Record, place: Path, *, trust: bool
 ) -> dict[str, Any]:
-    """Makes a trusted run's pickled objects loadable, and writes copies of its missing files.
+    """Makes the user's code that a run has saved loadable, and returns settings that refer to it.
 
-    Without ``trust`` (``--trust``), it raises RunDirectoryError if files are missing and this user
-    hasn't trained with the copies in ``record``. ``place`` is the run's path, for messages.
+    It registers the pickled objects. If source files are missing on this machine, it writes the
+    saved copies to a temporary folder, and puts their paths into the returned settings.
 
-    Returns:
-        ``settings`` with the paths of missing files replaced by those of their copies.
+    Args:
+        record: The run's saved source files and pickles.
+        place: The run's path, for messages.
+        trust: Whether to accept copies that this user has not trained with (``--trust``).
+
+    Raises:
+        RunDirectoryError: The copies are needed, but are not accepted or can't be written.
     """
     add_pickles({name: b64decode(pickle) for name, pickle in record.objects.items()})
     if all(os.path.exists(file.path) for file in record.sources.values()):
         return dict(settings)
-    if not trust and not all(map(_is_noted, _source_checksums(record))):
+    if not trust and not all(map(_is_trusted, _source_checksums(record))):
         raise RunDirectoryError(
             f"{place}: files of this run are missing, "
             f"and you have not trained with their recorded copies on this machine. {_ADVICE}"
@@ -309,7 +343,7 @@ def _with_recorded_code(
 
 
 def _write_copies(record: Record, place: Path) -> dict[str, Path]:
-    """Writes the source files in ``record`` into a temporary folder at the end of ``sys.path``.
+    """Writes a run's saved source files to a temporary folder, and appends it to ``sys.path``.
 
     Warns that the originals are missing. ``place`` is the run's path, for messages.
 

@@ -47,7 +47,7 @@ class WandbUpload:
             self._thread.start()
 
     def close(self) -> None:
-        """Uploads the last rows. Waits at most ``NETWORK_TIMEOUT_S``."""
+        """Uploads the remaining metrics and ends the W&B run, within ``NETWORK_TIMEOUT_S``."""
         self._closing.set()
         if self._thread.is_alive():
             self._thread.join(NETWORK_TIMEOUT_S)
@@ -110,7 +110,7 @@ class WandbUpload:
             _set_up_wandb()
 
     def _run_id(self) -> str:
-        """Returns the id of the node's W&B run. A file keeps it for a resumed node."""
+        """Returns the id of the node's W&B run, which is created once and saved for resuming."""
         path = self._directory / "wandb" / "id"
         if not path.exists():
             path.parent.mkdir(exist_ok=True)
@@ -137,10 +137,11 @@ class WandbUpload:
 
 
 def with_growing_steps(rows: Iterable[Row]) -> Iterator[tuple[int, dict[str, float]]]:
-    """Yields (W&B step, numeric metrics) for each row with more env_steps than all before.
+    """Yields (step, numeric metrics) for rows of metrics, with strictly increasing steps.
 
-    W&B ignores steps that don't grow. A node repeats env_steps after a crash, and in the rows of
-    its last evaluations. Such an evaluation gets the next free step.
+    W&B ignores steps that don't increase. The step is the row's count of environment steps. A row
+    that doesn't exceed the previous step, as after resuming from a crash, is dropped. But if it has
+    evaluation results, these are yielded at the previous step plus 1.
     """
     step = -1
     for row in rows:

@@ -31,7 +31,11 @@ def available_cores(root: Path = Path("/")) -> int:
 
 
 def cpu_quota(root: Path = Path("/")) -> float | None:
-    """Returns how many cores the control groups allow this process, or None without a limit."""
+    """Returns this process's CPU limit in cores, such as 1.5 for ``docker run --cpus=1.5``.
+
+    The limit comes from Linux control groups, and is None if there is none. ``root`` is the root of
+    the file system, which only tests change.
+    """
     quotas = []
     for folder in group_folders("cpu", root):
         for names in (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us")):
@@ -44,10 +48,13 @@ def cpu_quota(root: Path = Path("/")) -> float | None:
 
 
 def group_folders(controller: str, root: Path = Path("/")) -> Iterator[Path]:
-    """Returns the folders that may hold this process's limits of ``controller``.
+    """Returns the folders in /sys/fs/cgroup that may hold this process's CPU or memory limits.
 
-    They belong to the control groups of the process and to all their ancestors. ``controller`` is
-    "cpu" or "memory".
+    They belong to the control groups of the process and to all their ancestors, and may not exist.
+
+    Args:
+        controller: "cpu" or "memory".
+        root: The root of the file system, which only tests change.
     """
     mounts = {"", "unified", controller}
     groups = {"/"}

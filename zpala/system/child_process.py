@@ -70,7 +70,8 @@ class ChildProcess:
     Args:
         function: A module-level function, which is pickled with ``arguments``. Its first argument
             is the other end of ``connection``.
-        start_method: "spawn" or "forkserver", see the top of this file.
+        start_method: "spawn" starts a new interpreter. "forkserver" is faster, and forks the server
+            of ``start_fork_server``.
         stdout: A file descriptor, ``subprocess.PIPE`` or ``subprocess.DEVNULL``, as for
             ``subprocess.Popen``.
         stderr: The target of the child's stderr, with the same choices as ``stdout``.
@@ -78,7 +79,7 @@ class ChildProcess:
             its arguments have all settings.
         cwd: The child's working directory. The default is the current one.
         grace_s: If this process is killed, the child gets SIGTERM and this many seconds to end.
-            Then its whole group is killed.
+            Then it is killed with all processes that it has started.
 
     Attributes:
         pid: The child's process id.
@@ -107,8 +108,10 @@ class ChildProcess:
         self._parent_ends = ExitStack()  # closes our ends of the pipes to child and watchdog
         self._process: Any = None
         self._mark = secrets.token_hex(8)
-        with _lock, _program_hidden():
-            self._watchdog = _in_new_thread(functools.partial(_start_watchdog, grace_s, self._mark))
+        with _lock, _main_script_hidden():
+            self._watchdog = _with_signals_blocked(
+                functools.partial(_start_watchdog, grace_s, self._mark)
+            )
         _children.add(self)
         try:
             lifeline = self._parent_ends.enter_context(self._watchdog.stdin)
@@ -206,10 +209,11 @@ class ChildProcess:
         return reader, child_ends.enter_context(Connection(writing))
 
     def _send_function(self, function: Callable[..., object], arguments: Sequence[object]) -> None:
-        """Waits until the child is ready, and sends it the function to run and the user's pickles.
+        """Waits until the child is ready, and sends it the function to run and its arguments.
 
-        So the slow import of the function's module happens only once the child is in its process
-        group and handles signals.
+        The user's pickled objects, which settings may name, are sent too. Sending the function this
+        late delays the slow import of its module until the child is in its process group and
+        handles signals.
         """
         if not self.connection.poll(START_LIMIT_S):
             raise TimeoutError(f"a child process did not start within {START_LIMIT_S:g} s")
@@ -219,9 +223,10 @@ class ChildProcess:
 
 
 def end_programs_with_this_process() -> None:
-    """Makes all programs that this process starts from now on end with it, even after ``kill -9``.
+    """Ensures that subprocesses started from now on are killed when this process ends.
 
-    A ``ChildProcess`` doesn't need to call this.
+    A watchdog process does this, so it works even after ``kill -9``. In a ``ChildProcess``, which
+    has a watchdog already, the call does nothing.
     """
     if MARK not in os.environ:
         mark = secrets.token_hex(8)
@@ -232,7 +237,10 @@ def end_programs_with_this_process() -> None:
 
 
 def run_command(connection: Connection, arguments: Sequence[str]) -> None:
-    """Runs the command ``zpala`` with ``arguments``. Pass this function to ``ChildProcess``."""
+    """Runs ``zpala <arguments>`` in this process. It is a target function for ``ChildProcess``.
+
+    ``connection``, the pipe to the parent, is not needed and is closed.
+    """
     connection.close()
     sys.argv = ["zpala", *arguments]
     sys.orig_argv = [sys.executable, "-m", "zpala", *arguments]  # run.json records it
@@ -240,9 +248,10 @@ def run_command(connection: Connection, arguments: Sequence[str]) -> None:
 
 
 def start_fork_server(*modules: str) -> StartMethod:
-    """Starts Python's fork server, unless it runs already.
+    """Starts the fork server of ``multiprocessing``, from which child processes start quickly.
 
-    The server imports ``modules`` in the background, and ends with this process.
+    The server imports ``modules`` once in the background, so that its children don't have to. It
+    ends with this process. A server that runs already is kept.
 
     Returns:
         The start method to use: ``"forkserver"``, or ``"spawn"`` if there can't be a server, for
@@ -250,12 +259,12 @@ def start_fork_server(*modules: str) -> StartMethod:
     """
     if not CAN_FORK:
         return "spawn"
-    with _lock, _program_hidden():
+    with _lock, _main_script_hidden():
         multiprocessing.set_forkserver_preload(["zpala.system.fork_server_setup", *modules])
         temporary_folder = tempfile.tempdir
         try:
             tempfile.tempdir = _short_path(tempfile.gettempdir())
-            _in_new_thread(forkserver.ensure_running)
+            _with_signals_blocked(forkserver.ensure_running)
         except OSError:
             return "spawn"
         finally:
@@ -264,10 +273,11 @@ def start_fork_server(*modules: str) -> StartMethod:
 
 
 def stop_fork_server() -> None:
-    """Ends the fork server and the resource tracker of this process, unless a child needs them.
+    """Kills the fork server and resource tracker of ``multiprocessing``, unless a child still runs.
 
-    This frees the server's copy of PyTorch. Both start again on demand. ``multiprocessing`` has no
-    public way to end them, and its private way waits without a timeout.
+    This frees the memory of the server's copy of PyTorch. Both helper processes start again on
+    demand. ``multiprocessing`` has no public way to end them, and its private way waits without a
+    timeout.
     """
     server: Any = vars(forkserver)["_forkserver"]
     tracker: Any = vars(resource_tracker)["_resource_tracker"]
@@ -281,7 +291,10 @@ def stop_fork_server() -> None:
 
 
 def has_children() -> bool:
-    """Returns whether this process has started other processes and not waited for their end."""
+    """Returns whether this process has any child process, running or ended but not yet waited for.
+
+    It is always False on other systems than Linux.
+    """
     if sys.platform != "linux":  # macOS has no waitid before Python 3.13
         return False
     try:
@@ -296,9 +309,13 @@ def has_children() -> bool:
 
 @dataclass(frozen=True, slots=True)
 class _Setup:
-    """The state that a child gives its process before it runs its function.
+    """The settings that a new child process applies to itself before it runs its function.
 
-    ``streams`` maps the descriptors of stdout and stderr to their new targets.
+    Attributes:
+        process_group: The id of the process group to join.
+        streams: The new targets of stdout and stderr, by file descriptor (1 or 2).
+        environment: The environment variables, which replace all inherited ones.
+        cwd: The working directory.
     """
 
     process_group: int
@@ -308,11 +325,12 @@ class _Setup:
 
 
 def _environment(variables: Mapping[str, str]) -> dict[str, str]:
-    """Returns a child's environment variables: PyTorch defaults, inherited ones, ``variables``.
+    """Returns all environment variables for a child process.
 
-    Later ones win. ``ZPALA_*`` is not inherited.
+    ``variables`` override this process's variables, which override zpala's defaults for PyTorch.
+    ``ZPALA_*`` is not inherited.
     """
-    with _lock:  # another thread may be within ``_program_hidden``
+    with _lock:  # another thread may be within ``_main_script_hidden``
         inherited = {
             name: value for name, value in os.environ.items() if not name.startswith("ZPALA_")
         }
@@ -320,11 +338,14 @@ def _environment(variables: Mapping[str, str]) -> dict[str, str]:
 
 
 def _start_watchdog(grace_s: float, mark: str) -> subprocess.Popen[bytes]:
-    """Starts, in a new process group, the program that kills a child when this process ends.
+    """Starts a helper process that kills a child and its subprocesses when this process ends.
+
+    The helper leads a new process group. Write the child's process id to its stdin.
 
     Args:
         grace_s: The seconds that the child gets to end after SIGTERM.
-        mark: Processes with this value in the environment variable ``MARK`` are killed, too.
+        mark: A random id. Processes that have it in the environment variable STARTED_BY_ZPALA are
+            killed even if they have left the group.
     """
     command = [sys.executable, "-I", "-S", str(_WATCHDOG), str(grace_s), mark]
     null = subprocess.DEVNULL
@@ -342,22 +363,20 @@ def _start(
         target=_run, args=(setup, connection), daemon=False
     )
     parent = multiprocessing.current_process()
-    with _lock, _program_hidden(), ExitStack() as stack:
+    with _lock, _main_script_hidden(), ExitStack() as stack:
         stack.callback(setattr, parent, "daemon", parent.daemon)
         # A daemon may not have children, but a worker of a ``multiprocessing.Pool`` may train, too.
         # The watchdog ends its children.
         parent.daemon = False
-        _in_new_thread(process.start)
+        _with_signals_blocked(process.start)
     return process
 
 
-def _in_new_thread(start: Callable[[], Any]) -> Any:
-    """Calls ``start``, which starts a process, in a thread that blocks Ctrl-C and SIGTERM.
+def _with_signals_blocked(start: Callable[[], Any]) -> Any:
+    """Calls ``start`` in a thread that blocks Ctrl-C and SIGTERM, waits, and returns its result.
 
-    It waits for the call, and returns its result.
-
-    The process inherits the thread's blocked signals, so Ctrl-C doesn't end it before it has
-    installed its handlers.
+    ``start`` starts a process. The process inherits the blocked signals, so Ctrl-C doesn't end it
+    before it has installed its handlers.
     """
     result: Future[Any] = Future()
 
@@ -377,17 +396,16 @@ def _in_new_thread(start: Callable[[], Any]) -> Any:
 
 
 @contextmanager
-def _program_hidden() -> Iterator[None]:
-    """Hides the calling program from interpreters that ``multiprocessing`` starts in the block.
+def _main_script_hidden() -> Iterator[None]:
+    """Keeps processes that start in the ``with`` block independent of the user's main script.
 
-    Otherwise they would:
+    It temporarily changes ``__main__``, the start method and environment variables. Otherwise the
+    interpreters that ``multiprocessing`` starts would:
 
-    * run the program's script again, which may train;
-    * look for the program's start method, which joblib may have replaced;
+    * run the script again, which may train;
+    * look for the script's start method, which joblib may have replaced;
     * import from the working directory first, which may have a random.py;
-    * inherit this process's ``MARK``, although their lifetimes are managed separately.
-
-    Everything is restored after the block.
+    * inherit the variable STARTED_BY_ZPALA, by which this process's watchdog would kill them.
     """
     script = sys.modules["__main__"]
     without_file = ModuleType("__main__")
@@ -410,9 +428,10 @@ def _program_hidden() -> Iterator[None]:
 
 @functools.cache
 def _short_path(folder: str) -> str:
-    """Returns a path to ``folder`` that is short enough to have a Unix socket below it.
+    """Returns ``folder``, or a short alias in /proc if it is too long to hold a Unix socket.
 
-    Batch systems give every job a temporary folder with a long path.
+    Socket paths have at most 107 characters, and batch systems give every job a temporary folder
+    with a long path.
     """
     if len(folder) <= _TEMPORARY_FOLDER_MAX:
         return folder
@@ -422,7 +441,7 @@ def _short_path(folder: str) -> str:
 
 @atexit.register
 def _close_children() -> None:
-    """Closes all children at exit, before ``multiprocessing`` waits for them without a timeout."""
+    """Kills all child processes at exit, or ``multiprocessing`` would wait for them forever."""
     for child in list(_children):
         child.close()
 
@@ -431,9 +450,10 @@ def _close_children() -> None:
 
 
 def _close_parent_ends() -> None:
-    """Closes the pipes to children and watchdogs in every fork of this process.
+    """Closes, in a newly forked process, the inherited pipes to the parent's other children.
 
-    While a fork keeps these pipes open, no child or watchdog notices that its parent has ended.
+    A child and its watchdog process notice the parent's end when these pipes close. They would
+    never notice it while a fork keeps the pipes open.
     """
     while _children:
         _children.pop()._parent_ends.close()  # noqa: SLF001  # the class belongs to this module

@@ -24,7 +24,7 @@ def _exit_at_once() -> None:
 
 
 def _before_fork() -> None:
-    """Freezes the garbage collector's objects in the fork server, so children share its memory."""
+    """Calls ``gc.freeze`` in the fork server, so that its children don't copy its memory pages."""
     if os.getpid() == _SERVER:
         # Otherwise a child's first garbage collection would copy most of the memory pages that it
         # shares with the server.
@@ -32,7 +32,7 @@ def _before_fork() -> None:
 
 
 def _after_fork_in_child() -> None:
-    """Unblocks signals and restores the normal exit in a direct child of the fork server."""
+    """Undoes the fork server's blocked signals and immediate exit in a child that it has forked."""
     if os.getppid() == _SERVER:  # these hooks also run when a child forks
         atexit.unregister(_exit_at_once)
         signal.pthread_sigmask(signal.SIG_SETMASK, ())

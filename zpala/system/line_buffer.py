@@ -13,7 +13,7 @@ INTERVAL_S = 10.0
 
 
 class Lines:
-    """Splits a stream of bytes into lines.
+    """Splits a stream of bytes that arrives in chunks into lines of text.
 
     Args:
         longest: An unfinished line is returned once it has more than this many bytes.
@@ -37,7 +37,11 @@ class Lines:
 
 
 class ProcessOutput:
-    """Limits the displayed output of a process to ``SHOWN_LINES`` lines per ``INTERVAL_S``."""
+    """Splits a child process's output into lines, and limits how many of them are shown.
+
+    At most ``SHOWN_LINES`` lines pass every ``INTERVAL_S`` seconds. The last suppressed lines are
+    kept for error messages.
+    """
 
     def __init__(self) -> None:
         self._lines = Lines(LINE_MAX)
@@ -46,7 +50,7 @@ class ProcessOutput:
         self._hidden: deque[str] = deque(maxlen=KEPT_LINES)
 
     def take(self, data: bytes, now: float) -> list[str]:
-        """Adds ``data`` to the output, and returns the lines to show.
+        """Adds ``data`` to the output, and returns the completed lines that the rate limit allows.
 
         Args:
             data: The next bytes of the stream. Empty bytes mean that the stream has ended.
@@ -77,5 +81,5 @@ class ProcessOutput:
 
 
 def _text(line: bytes) -> str:
-    """Returns the text after the last carriage return, as a terminal shows a progress bar."""
+    """Decodes ``line``, and drops text that a carriage return overwrites, as in progress bars."""
     return line.decode("utf-8", errors="replace").rstrip().rpartition("\r")[2]

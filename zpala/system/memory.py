@@ -33,24 +33,27 @@ _log = logging.getLogger(__name__)
 
 
 def available_bytes(root: Path = Path("/")) -> int:
-    """Returns the machine's memory in bytes, or the smallest limit of this process's cgroups."""
+    """Returns the total RAM in bytes, used or not: the machine's, or a container's lower limit.
+
+    ``root`` is the root of the file system, which only tests change.
+    """
     physical = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    limits = [limit for limit, _ in _control_groups(root)]
+    limits = [limit for limit, _ in _cgroup_limits(root)]
     return min([physical, *limits])
 
 
 def free_bytes(root: Path = Path("/")) -> int:
     """Returns how many more bytes of RAM this process can get, within its cgroup limits."""
-    free = [limit - used for limit, used in _control_groups(root)]
+    free = [limit - used for limit, used in _cgroup_limits(root)]
     with suppress(OSError, ValueError, KeyError):
         free.append(1024 * int(_numbers(root / "proc/meminfo")["MemAvailable:"]))
     return max(0, min(free, default=available_bytes(root)))
 
 
-def _control_groups(root: Path) -> Iterator[tuple[int, int]]:
-    """Yields the limit and the usage in bytes of each of this process's cgroups that has a limit.
+def _cgroup_limits(root: Path) -> Iterator[tuple[int, int]]:
+    """Yields (limit, usage) in bytes for each cgroup that limits this process's memory.
 
-    The page cache doesn't count as used.
+    The page cache doesn't count as used. ``root`` is the root of the file system.
     """
     for folder in group_folders("memory", root):
         for limit_file, usage_file, cache_entries in GROUP_FILES:
@@ -66,7 +69,7 @@ def _control_groups(root: Path) -> Iterator[tuple[int, int]]:
 
 
 def _numbers(file: Path) -> dict[str, str]:
-    """Reads a file with a name and a number on each line, and returns the numbers by name."""
+    """Parses a file of ``name value`` lines, such as /proc/meminfo, into a dict of strings."""
     return {
         words[0]: words[1]
         for words in map(str.split, file.read_text().splitlines())
@@ -93,10 +96,9 @@ class MemoryLimit:
 
     Args:
         limit_mb: The most memory that this process may use, in megabytes of 10^6 bytes, or "auto".
-            With "auto", memory is low when less than 10 % of ``available`` is free, no matter which
-            processes use the rest. The largest nodes stop first: a small node continues as long as
-            it could double its size.
-        available: The result of ``available_bytes``.
+            With "auto", the node stops when the free memory falls below 10 % of ``available``,
+            below 2 GB, and also below the node's own size. So the largest nodes stop first.
+        available: The total RAM of the machine or container, in bytes.
     """
 
     def __init__(self, limit_mb: int | str, available: int) -> None:
@@ -120,7 +122,10 @@ class MemoryLimit:
         return self._exceeded
 
     def _measure(self) -> None:
-        """Measures memory, and notes if it is too low. Warns then, and once shortly before."""
+        """Measures memory, and sets ``_exceeded`` if the node must stop.
+
+        It logs a warning in that case, and also the first time that the limit is near.
+        """
         used = used_bytes()
         text = f"this node's memory is {used / 1e6:.0f} MB; "
         if self._limit is not None:

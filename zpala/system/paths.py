@@ -16,7 +16,7 @@ from zpala.errors import ConfigError
 def user_path(text: str | os.PathLike[str]) -> Path:
     """Returns ``text`` as a path, with a leading ``~`` replaced by the home directory.
 
-    The shell doesn't do this in ``--run-dir=~/x`` or in files.
+    The shell doesn't expand ``~`` in ``--run-dir=~/x`` or in files.
 
     Raises:
         ConfigError: There is no home directory.

@@ -14,12 +14,15 @@ from pathlib import Path
 
 
 class Programs:
-    """Tracks which of ``count`` simulators has started which child processes, to kill them.
+    """Tracks the subprocesses that each environment instance starts, to kill them after its crash.
 
-    Only the thread that calls the simulators may use this object.
+    Only the thread that calls the instances ("simulators") may use this object.
+
+    Args:
+        count: The number of instances.
 
     Attributes:
-        any_started: Whether any simulator has ever started a program.
+        any_started: Whether any instance has ever started a subprocess.
     """
 
     def __init__(self, count: int) -> None:
@@ -28,9 +31,9 @@ class Programs:
 
     @contextmanager
     def started_by(self, simulator: int) -> Iterator[None]:
-        """Records the processes that this thread starts in the block as those of ``simulator``.
+        """Assigns the subprocesses that start in the ``with`` block to one environment instance.
 
-        ``simulator`` is the simulator's index.
+        ``simulator`` is the instance's index. Only subprocesses of the calling thread are seen.
         """
         before = _children_of_this_thread()
         try:
@@ -44,10 +47,11 @@ class Programs:
 
     @contextmanager
     def killed_after(self, simulator: int) -> Iterator[None]:
-        """Kills the child processes of ``simulator`` and their descendants when the block ends.
+        """Kills an environment instance's subprocesses and their descendants after the block.
 
-        If it has started more programs than any other simulator, one of them may serve all
-        simulators, such as a display server. Then none is killed.
+        ``simulator`` is the instance's index. If it has more subprocesses than each of the other
+        instances, one of them may serve all instances, such as a display server. Then none is
+        killed.
         """
         programs = self._started[simulator] & _children_of_this_thread()
         other_counts = [
@@ -66,7 +70,7 @@ class Programs:
 
 def _children_of_this_thread() -> set[int]:
     """Returns the ids of the child processes that the calling thread has started (Linux only)."""
-    return _listed_in(Path("/proc/thread-self/children"))
+    return _read_pids(Path("/proc/thread-self/children"))
 
 
 def _with_descendants(pids: Iterable[int]) -> list[int]:
@@ -75,12 +79,12 @@ def _with_descendants(pids: Iterable[int]) -> list[int]:
     for pid in family:  # the list grows during the loop
         with suppress(OSError):
             for thread in Path(f"/proc/{pid}/task").iterdir():
-                family.extend(_listed_in(thread / "children"))
+                family.extend(_read_pids(thread / "children"))
     return family
 
 
-def _listed_in(file: Path) -> set[int]:
-    """Returns the process ids in a ``children`` file of /proc, or none if it can't be read."""
+def _read_pids(file: Path) -> set[int]:
+    """Returns the process ids in a ``children`` file of /proc, or an empty set if unreadable."""
     try:
         return {int(word) for word in file.read_bytes().split()}
     except OSError:

@@ -13,7 +13,10 @@ SAME_SIGNAL_S = 0.5
 
 
 def ending_signals() -> tuple[signal.Signals, ...]:
-    """Returns the signals that stop a process cleanly. SIGHUP is left out under ``nohup``."""
+    """Returns the signals that ask zpala to stop: SIGINT, SIGTERM, SIGUSR1 and SIGHUP.
+
+    SIGHUP is left out if it is ignored, as under ``nohup``.
+    """
     signals = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1)
     if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
         return signals
@@ -34,10 +37,12 @@ def exit_status_after(number: int) -> int:
 
 
 def end_on_signals(numbers: Sequence[int] = ()) -> None:
-    """Makes signals end the process at once with their exit status, until other handlers are set.
+    """Installs signal handlers that exit the process at once, without any cleanup.
+
+    The exit status is 75 after SIGTERM and SIGUSR1, and otherwise 128 + the signal's number.
 
     Args:
-        numbers: The signals. The default is all ``ending_signals``.
+        numbers: The signals. The default is SIGINT, SIGTERM, SIGUSR1, and SIGHUP unless ignored.
     """
     for number in numbers or ending_signals():
         signal.signal(number, lambda number, frame: os._exit(exit_status_after(number)))

@@ -36,11 +36,12 @@ _lock = ForkSafeLock()  # reentrant, because a signal handler may print while it
 
 
 def separate_output() -> None:
-    """Reserves this process's stdout for ``own_stdout``, and sends all other output to stderr.
+    """Redirects everything that other code prints to stderr, so stdout has only zpala's results.
 
-    Call it before any code of an environment runs. It also makes crashes in compiled code print a
-    traceback on stderr. It does nothing the second time, or if the caller has replaced
-    ``sys.stdout``, as tests and notebooks do.
+    Afterwards, only ``own_stdout`` reaches the real stdout. Call it before any code of an
+    environment runs. It also makes crashes in compiled code print a traceback on stderr. It does
+    nothing the second time, or if the caller has replaced ``sys.stdout``, as tests and notebooks
+    do.
     """
     global _own
     if _own is not None or sys.stdout is not sys.__stdout__:
@@ -60,12 +61,16 @@ def separate_output() -> None:
 
 
 def own_stdout() -> IO[str]:
-    """Returns zpala's stream for results: the real stdout, even after ``separate_output``."""
+    """Returns the real stdout for zpala's results, even if ``print`` is redirected to stderr."""
     return sys.stdout if _own is None else _own.stdout
 
 
 def own_stderr() -> IO[str]:
-    """Returns zpala's stream for errors and log lines: its copy of stderr, or ``sys.stderr``."""
+    """Returns the real stderr for zpala's errors and log lines.
+
+    After ``separate_output``, it is a copy that works even if an environment closes or replaces
+    ``sys.stderr``.
+    """
     return sys.stderr if _own is None else _own.stderr
 
 
@@ -88,7 +93,7 @@ def print_error(text: str) -> None:
 
 
 def discard_output(stream: IO[str]) -> None:
-    """Drops the buffered and all later output of ``stream``.
+    """Redirects ``stream`` to /dev/null, for example after its pipe has broken.
 
     Otherwise a write error at the interpreter's exit would change the exit status to 120.
     """
@@ -101,7 +106,7 @@ def discard_output(stream: IO[str]) -> None:
 
 
 def end_process(status: int) -> NoReturn:
-    """Runs the exit functions, flushes all output and ends the process.
+    """Runs the ``atexit`` functions, flushes all output and exits at once with ``status``.
 
     Skips the interpreter's shutdown, which takes 0.6 s with PyTorch and would wait forever for
     threads that an environment has left running.
@@ -112,7 +117,7 @@ def end_process(status: int) -> NoReturn:
 
 
 def flush_all() -> None:
-    """Writes the buffered output of zpala, of Python and of compiled code."""
+    """Flushes stdout and stderr: zpala's streams, Python's, and the C library's."""
     for stream in (own_stdout(), sys.stdout, sys.stderr):
         with suppress(OSError, ValueError, AttributeError):
             stream.flush()
@@ -120,16 +125,20 @@ def flush_all() -> None:
 
 
 def reopen_standard_streams() -> None:
-    """Gives a child process new objects for ``sys.stdout`` and ``sys.stderr``.
+    """Replaces ``sys.stdout`` and ``sys.stderr`` by new, line-buffered streams on the same files.
 
-    The inherited objects were set up for other files.
+    Call it in a child process after redirecting file descriptors 1 and 2, because the inherited
+    objects were set up for the parent's files.
     """
     sys.stdout = sys.__stdout__ = _open(STDOUT, sys.stdout)  # type: ignore[misc, assignment]
     sys.stderr = sys.__stderr__ = _open(STDERR, sys.stderr)  # type: ignore[misc, assignment]
 
 
 def _print(stream: IO[str], text: str) -> bool:
-    """Writes and flushes one line. After a broken pipe, mutes the stream and returns False."""
+    """Writes and flushes one line, and returns True unless the pipe is broken.
+
+    After a broken pipe, all later output of ``stream`` is discarded.
+    """
     with _lock:
         try:
             stream.write(text + "\n")
@@ -155,9 +164,9 @@ def _open_if_closed(descriptor: int) -> None:
 
 
 def _open(descriptor: int, like: IO[str] | None) -> IO[str]:
-    """Returns a stream to ``descriptor`` with the encoding of the stream ``like``.
+    """Opens a line-buffered text stream to ``descriptor``, with the encoding of stream ``like``.
 
-    It can encode any text, and stays open until the process ends.
+    Characters that can't be encoded are escaped. The descriptor stays open until the process ends.
     """
     _open_if_closed(descriptor)
     encoding = getattr(like, "encoding", "utf-8")

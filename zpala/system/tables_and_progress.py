@@ -27,9 +27,9 @@ def in_notebook() -> bool:
 
 
 def console_for(stream: IO[str], **options: Any) -> Console:
-    """Returns a console that writes to ``stream`` and interprets no markup in strings.
+    """Returns a Rich console that writes to ``stream`` and interprets no markup in strings.
 
-    In a notebook, it has no colours and no live views.
+    ``options`` are passed to ``Console``. In a notebook, it has no colours and no live views.
     """
     force_terminal = False if in_notebook() else None
     return Console(

@@ -19,7 +19,10 @@ T = TypeVar("T")
 
 
 class Supervisor:
-    """Collects the failures of a node's threads. Any thread may use it."""
+    """Collects the errors that end background threads, so that another thread can raise them.
+
+    Any thread may use it.
+    """
 
     def __init__(self) -> None:
         self.failures: list[Error] = []
@@ -29,13 +32,13 @@ class Supervisor:
         self.failures.append(failure)
 
     def raise_if_failed(self) -> None:
-        """Raises the first failure, if there is one."""
+        """Raises the first error that a background thread has reported, if there is one."""
         if self.failures:
             raise self.failures[0]
 
 
 class Worker:
-    """A thread that runs ``body(worker)``.
+    """A background thread that runs ``body(worker)``, stops on request and reports its errors.
 
     It is a daemon, so a thread that hangs doesn't keep the process alive.
 
@@ -44,8 +47,7 @@ class Worker:
         body: A function that calls ``worker.ready()`` once, and returns soon after
             ``worker.stopping`` is set.
         supervisor: The object that receives the error if the body fails after it was ready.
-        failure: The class of the error for a timeout or for an exception of the body, which becomes
-            the error's ``__cause__``.
+        failure: The error class in which timeouts and the exceptions of ``body`` are reported.
     """
 
     def __init__(
@@ -65,7 +67,7 @@ class Worker:
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
 
     def launch(self) -> None:
-        """Starts the thread, unless it has been started, and returns at once."""
+        """Starts the thread unless it has been started. Unlike ``start``, it doesn't wait."""
         if self._thread.ident is None:
             self._thread.start()
 
@@ -74,12 +76,12 @@ class Worker:
 
         Args:
             limit_s: The timeout in seconds.
-            progress: A function that is polled while waiting. If it returns True, the timeout
-                starts again. Its exceptions are passed on.
+            progress: A function that tells whether the thread has made progress. It is polled, and
+                True restarts the timeout. Its exceptions are passed on.
 
         Raises:
             Error: The body failed before it was ready, or the timeout has passed. The error has the
-                class ``failure``.
+                class that the constructor got as ``failure``.
         """
         self.launch()
         deadline = time.monotonic() + limit_s
@@ -93,7 +95,10 @@ class Worker:
             raise self._start_error
 
     def ready(self) -> None:
-        """Tells the waiting ``start`` that the setup is complete. The thread itself calls this."""
+        """Signals that the thread has finished its setup, so ``start`` returns in the caller.
+
+        The thread's own function calls this.
+        """
         self._started.set()
 
     def join(self, limit_s: float = 10.0) -> None:
@@ -105,9 +110,10 @@ class Worker:
             raise self._failure(f"{self.name}: did not stop within {limit_s:g} s")
 
     def _run(self) -> None:
-        """Runs the thread's function, and passes its failure to ``start`` or to the supervisor.
+        """Runs the thread's function, and reports it if the function raises or ends too early.
 
-        ``start`` gets a failure before ``ready()``. Returning unasked is a failure, too.
+        Too early means before the thread was asked to stop. An error before ``ready()`` is raised
+        by ``start``. A later one is logged and goes to the supervisor.
         """
         torch.set_flush_denormal(True)  # arithmetic on denormal numbers is tens of times slower
         try:
@@ -123,7 +129,7 @@ class Worker:
                 self._started.set()
 
     def _failure_from(self, error: BaseException) -> Error:
-        """Wraps ``error`` in a zpala error that names the thread. An exit code is kept."""
+        """Wraps ``error`` in a zpala error that names the thread and has the same exit code."""
         exit_code = error.exit_code if isinstance(error, Error) else None
         failure = self._failure(f"{self.name}: {type(error).__name__}: {error}", exit_code)
         failure.__cause__ = error
@@ -133,13 +139,14 @@ class Worker:
 def call_in_thread(
     function: Callable[[], T], limit_s: float, progress: Callable[[], bool] = lambda: False
 ) -> T:
-    """Calls ``function``, which uses an environment, in a new thread, as a training run does.
+    """Calls ``function`` in a new thread with a timeout. Returns its result or raises its error.
 
-    Returns the function's result, or raises its exception.
+    It is meant for calls to an environment, which also run outside the main thread in training.
 
     Args:
-        progress: A function that is polled while waiting. If it returns True, the timeout starts
-            again.
+        limit_s: The timeout in seconds.
+        progress: A function that tells whether ``function`` has made progress. It is polled, and
+            True restarts the timeout.
 
     Raises:
         TimeoutError: ``limit_s`` seconds have passed without progress. The thread keeps running.

@@ -9,7 +9,9 @@ from zpala.system.cgroups import available_cores, cpu_quota
 
 
 def torch_variables() -> dict[str, str]:
-    """Returns zpala's defaults for the variables that PyTorch, OpenMP and BLAS read on import.
+    """Returns zpala's defaults for the environment variables of PyTorch, OpenMP and BLAS.
+
+    These libraries read them on import. The effects are:
 
     * Waiting OpenMP threads sleep instead of spinning. Otherwise nodes on one machine block each
       other's cores (two nodes with two threads each on two cores learned 20 to 140 times slower).

@@ -28,7 +28,10 @@ _TUNED_BY_USER = (
 
 
 def prepare_process(threads: int, *, deterministic: bool = False) -> None:
-    """Tunes this process for training. Call it before the first parallel operation.
+    """Tunes this process for training. Call it before PyTorch's first parallel operation.
+
+    It makes Python switch threads more often, raises the limit of open files, keeps freed memory
+    for reuse, and flushes denormal numbers to zero.
 
     Args:
         threads: The number of threads that PyTorch uses.
@@ -51,14 +54,15 @@ def prepare_process(threads: int, *, deterministic: bool = False) -> None:
 
 
 def keep_freed_memory(mallopt: Callable[[int, int], int] | None = None) -> None:
-    """Makes glibc keep freed blocks of up to 1 GiB (32 MiB before glibc 2.35) for the next update.
+    """Makes ``malloc`` keep freed memory for reuse instead of returning it to the system.
 
-    Otherwise the system zeroes them page by page, which takes a tenth of the time of a minibatch of
-    256 images. The price is that the process never returns memory to the system.
+    This applies to blocks of up to 1 GiB (32 MiB before glibc 2.35), and only with glibc. Otherwise
+    the system zeroes the blocks again for every training update, which takes a tenth of the time of
+    a minibatch of 256 images. The price is that the process never shrinks.
 
     Args:
-        mallopt: A replacement for glibc's function of this name, which returns 0 if it refuses a
-            value.
+        mallopt: A replacement for glibc's function of this name, for tests. It returns 0 if it
+            refuses a value.
     """
     with suppress(OSError, AttributeError):  # another C library
         mallopt = mallopt or ctypes.CDLL(None).mallopt

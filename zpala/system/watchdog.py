@@ -22,7 +22,10 @@ _SEARCHES_MAX = 20  # a program may start another between the search and its own
 
 
 def kill_marked(mark: str) -> None:
-    """Kills all processes that were started with ``mark`` in the environment variable ``MARK``."""
+    """Kills all processes whose environment variable STARTED_BY_ZPALA equals ``mark`` (Linux).
+
+    Subprocesses inherit the variable, so this finds descendants that have left their process group.
+    """
     entry = f"{MARK}={mark}".encode()
     for _ in range(_SEARCHES_MAX):
         names = os.listdir("/proc") if os.path.isdir("/proc") else []
@@ -44,13 +47,15 @@ def _variables_of(pid: str) -> list[bytes]:
 
 
 def watch(grace_s: float, mark: str) -> None:
-    """Waits until the parent has ended, then kills the child, its programs and this watchdog.
+    """Waits until the parent process has ended, then kills the processes that it left behind.
 
+    These are the watched child, the child's subprocesses, and this watchdog's whole process group.
     The parent writes the child's process id to stdin, and stdin closes when the parent ends.
 
     Args:
         grace_s: The seconds that the child gets to end after SIGTERM.
-        mark: The value of the environment variable ``MARK`` in the child's programs.
+        mark: The value of the environment variable STARTED_BY_ZPALA that identifies the child's
+            subprocesses.
     """
     try:
         with suppress(OSError, ValueError):  # the child has ended, or there is none

@@ -28,10 +28,10 @@ from zpala.system.user_code.objects import add_pickles
 
 
 def check(folder: Path, name: str) -> None:
-    """Checks that this machine can run the node ``name``, whose shipped files are in ``folder``.
+    """Checks that this machine can run the node ``name``, whose uploaded files are in ``folder``.
 
-    It creates the environment and the network, finds the callbacks, and compares the imported code
-    with the shipped code. It raises the errors that the node would raise.
+    It creates the environment and the neural network, imports the callbacks, and compares the
+    imported code with the uploaded code. It raises the errors that the node would raise.
     """
     file = folder / messages.RECORD
     shipped = parse_record(file.read_text(encoding="utf-8"), file)
@@ -55,9 +55,10 @@ def check(folder: Path, name: str) -> None:
 
 
 def _refuse_other_code(shipped: Record, here: Record) -> None:
-    """Raises ConfigError if a source file imported ``here`` differs from the ``shipped`` one.
+    """Raises ConfigError if a source file imported on this machine differs from the uploaded one.
 
-    Code can import from an absolute path, where this machine may have an older copy.
+    ``shipped`` has the uploaded sources, and ``here`` the imported ones. They can differ if the
+    code imports from an absolute path, where this machine has an older copy.
     """
     for name, file in here.sources.items():
         if name in shipped.sources and file.text != shipped.sources[name].text:
@@ -68,9 +69,11 @@ def _refuse_other_code(shipped: Record, here: Record) -> None:
 
 
 def main(arguments: list[str]) -> None:
-    """Checks this machine, waits for a line on stdin, and then runs ``zpala`` with ``arguments``.
+    """Checks that this machine can run a node, waits for the signal to begin, and runs the node.
 
-    ``arguments`` are those of ``zpala node``. If stdin closes first, the process kills itself.
+    ``arguments`` is the command line ``["node", "--peers", ...]``. A line on stdout reports that
+    the checks have passed, and a line on stdin lets the node begin. If stdin closes instead, the
+    process kills itself.
     """
     end_on_signals()
     end_programs_with_this_process()

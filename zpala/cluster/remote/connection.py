@@ -29,12 +29,12 @@ from zpala.gossip.hosts import Host, HostList
 from zpala.network.binding import Machine
 from zpala.version import __version__
 
-LOGIN_S = 15.0  # until the machine runs the command
-IMPORT_S = 120.0  # from then until the helper's greeting; Python may be on a network drive
-ANSWER_S = 60.0  # until the next bytes of an answer; ssh notices a dead connection sooner
+LOGIN_S = 15.0  # timeout of the ssh login
+IMPORT_S = 120.0  # timeout of the helper's start after the login; a network drive is slow
+ANSWER_S = 60.0  # timeout for the next bytes of an answer; ssh notices a dead link sooner
 CLOSE_S = 5.0
-EXIT_S = 1.0  # for an ssh that has closed its output without a greeting
-SHOWN_CHARACTERS = 2_000  # of a text from another machine
+EXIT_S = 1.0  # time that ssh has to exit after the helper has failed to start
+SHOWN_CHARACTERS = 2_000  # Only this many characters of another machine's text are shown.
 
 _HELPER = ("-P", "-m", "zpala.cluster.remote.helper")
 _SSH_OPTIONS = (
@@ -62,12 +62,12 @@ class Unreachable(NetworkError):
 
 
 class Connection:
-    """A connection to the helper, the process that serves the launcher on a node's machine.
+    """An ssh connection for remote calls to ``Helper``, a process on the machine of one node.
 
-    Any thread may close it.
+    If ``host`` is this machine, the process is started without ssh. Any thread may call ``close``.
 
     Args:
-        python: The Python on the other machine. None tries the path of this one, then python3.
+        python: The interpreter on the other machine. None tries the path of this one, then python3.
     """
 
     def __init__(self, host: Host, python: str | None) -> None:
@@ -80,7 +80,9 @@ class Connection:
         self._process: subprocess.Popen[bytes] | None = None
 
     def open(self) -> None:
-        """Starts the helper process on the machine, checks its version, and begins to ping it.
+        """Logs in to the machine, starts zpala's helper process there, and checks its version.
+
+        A background thread then keeps the connection alive with pings.
 
         Raises:
             Unreachable: The machine doesn't answer.
@@ -115,7 +117,7 @@ class Connection:
         raise ConfigError(printable(reply.error))
 
     def close(self) -> None:
-        """Ends the helper process on the machine, and waits until it has tidied up."""
+        """Closes the connection, and waits briefly for the remote helper process to exit."""
         self._closed.set()
         if self._socket is not None and self._process is not None:
             _end(self._socket, self._process, CLOSE_S)
@@ -129,23 +131,23 @@ class Connection:
         return command if self._is_local else shlex.join(["ssh", self._host.address, command])
 
     def _log_in(self) -> tuple[socket.socket, str]:
-        """Starts the remote helper process, and returns a socket to it and its zpala version.
+        """Starts zpala's helper process over ssh, and returns a socket to it and its zpala version.
 
-        It tries again while sshd is too busy to accept the login.
+        It retries while sshd is too busy to accept the login. Other failures raise an ``Error``.
         """
         deadline = time.monotonic() + (IMPORT_S if self._is_local else LOGIN_S)
         while True:
             with tempfile.TemporaryFile() as errors:
                 stream, process = self._start(errors.fileno())
                 try:
-                    return stream, _greeting(stream, deadline)
+                    return stream, _read_version(stream, deadline)
                 except (OSError, EOFError) as error:
                     timed_out = isinstance(error, TimeoutError)
                 _end(stream, process, EXIT_S)
                 errors.seek(0)
                 output = printable(errors.read(messages.CHUNK_BYTES).decode(errors="replace"))
             if _BUSY not in output or time.monotonic() > deadline - CLOSE_S:
-                raise self._failure(None if timed_out else process.returncode, output)
+                raise self._start_error(None if timed_out else process.returncode, output)
             if self._closed.wait(random.uniform(0.5, 2.0)):
                 raise Unreachable("the connection was closed.")
 
@@ -158,10 +160,10 @@ class Connection:
         return ["ssh", "-T", "-x", *options, "--", self._host.address, remote]
 
     def _start(self, errors: int) -> tuple[socket.socket, subprocess.Popen[bytes]]:
-        """Starts ssh or the local helper, and returns a socket to its stdio, and the process.
+        """Spawns ssh (or a local helper), and returns a socket to its stdio, and the process.
 
-        ``errors`` is the file descriptor for its stderr. Unlike a pipe, a socket has timeouts, and
-        another thread can end a wait for it.
+        ``errors`` is the file descriptor for its stderr. A socket is used because, unlike a pipe,
+        it has timeouts, and another thread can interrupt a wait for it.
         """
         stream, other_end = socket.socketpair()
         self._socket = stream
@@ -181,13 +183,16 @@ class Connection:
         return stream, self._process
 
     def _ping(self, stream: socket.socket) -> None:
-        """Sends a ping every ``PING_S`` seconds until ``close``, so the helper doesn't exit."""
+        """Sends a keep-alive every ``PING_S`` seconds until ``close``.
+
+        Without it, the helper process on the other machine would exit when idle.
+        """
         with suppress(OSError):
             while not self._closed.wait(messages.PING_S):
                 with self._sending:
                     stream.sendall(messages.PING)
 
-    def _failure(self, status: int | None, output: str) -> Error:
+    def _start_error(self, status: int | None, output: str) -> Error:
         """Returns the error that explains why the helper process has not started on the machine.
 
         ``status`` is the exit status of ssh, or None after a timeout. ``output`` is its stderr.
@@ -212,7 +217,7 @@ class Connection:
         )
 
     def _zpala_advice(self, python: str) -> str:
-        """Returns a sentence that tells how to install this zpala for the machine's ``python``."""
+        """Returns advice on installing this zpala version for the remote ``python``."""
         command = self.install_command(python, "./zpala")
         return (
             f"Name another Python with --python, or clone version {__version__} of zpala into the "
@@ -221,7 +226,10 @@ class Connection:
 
 
 def printable(text: str) -> str:
-    """Returns the end of another machine's ``text``, without characters that control a terminal."""
+    """Makes ``text`` from another machine safe to print, by removing terminal control characters.
+
+    Only its last ``SHOWN_CHARACTERS`` characters are kept.
+    """
     end = text.strip()[-SHOWN_CHARACTERS:]
     return "".join(character for character in end if character.isprintable() or character == "\n")
 
@@ -246,11 +254,10 @@ def _ssh_failure(address: str, output: str) -> Error:
 
 
 def _pythons(python: str | None) -> list[str]:
-    """Returns the paths of the Python interpreters to try, quoted for a shell.
+    """Returns the shell-quoted paths of the Python interpreters to try on another machine.
 
-    One of them may begin with ~, because the home folder may have another path on that machine.
-
-    ``python`` is the option --python; None stands for this interpreter's path, then python3.
+    ``python`` is the option --python. None stands for this interpreter's path, then python3. A path
+    in the home folder is also tried with ~, because that folder may differ on the other machine.
     """
     pythons = [python or sys.executable]
     home = os.path.expanduser("~")
@@ -268,11 +275,11 @@ def _quoted(path: str) -> str:
     return shlex.quote(path)
 
 
-def _greeting(stream: socket.socket, deadline: float) -> str:
-    """Waits for the first line of the remote helper process, and returns the zpala version in it.
+def _read_version(stream: socket.socket, deadline: float) -> str:
+    """Waits for the remote helper process to announce itself, and returns its zpala version.
 
-    It skips what a login script prints first. ``deadline`` is a monotonic time, and is extended
-    once the login has succeeded. It raises TimeoutError or EOFError without such a line.
+    Output of login scripts is skipped. ``deadline`` is a monotonic time, and is extended once the
+    login has succeeded. It raises TimeoutError after that, and EOFError if the stream ends.
     """
     pattern = re.compile(b"\n" + messages.GREETING + rb"([!-~]{1,40})\n")
     received = b""
@@ -292,9 +299,9 @@ def _greeting(stream: socket.socket, deadline: float) -> str:
 
 
 def _end(stream: socket.socket, process: subprocess.Popen[bytes], limit_s: float) -> None:
-    """Ends ``process`` (ssh or a local helper) by closing ``stream``.
+    """Closes ``stream``, the stdin of ``process``, and waits for the process to exit.
 
-    It kills the process after ``limit_s`` seconds.
+    The process is ssh or a local helper. It is killed after ``limit_s`` seconds.
     """
     with suppress(OSError):
         stream.shutdown(socket.SHUT_WR)

@@ -26,23 +26,27 @@ Sighting = tuple[Answer, ProcessFacts | None]  # the facts are None if the node 
 
 
 class Control:
-    """Queries and stops the nodes of one run on other machines, and keeps the connections open."""
+    """Queries and stops the nodes of a run on other machines, over reused ssh connections."""
 
     def __init__(self) -> None:
         self._nodes: list[RemoteNode] = []
 
     def ask(self, run: Path, answer_s: float) -> list[Sighting]:
-        """Returns, for every node of ``run``, its status reply and the state of its process.
+        """Returns a pair (status reply, process state) for each node of the run directory ``run``.
 
-        A node has ``answer_s`` seconds to reply. Raises RunDirectoryError.
+        A node has ``answer_s`` seconds to reply. Raises RunDirectoryError if this user has not
+        launched the run from this machine.
         """
         return at_once(self._nodes_of(run), lambda node: _ask(node, answer_s))
 
     def stop(self, run: Path, limit_s: float) -> list[tuple[Sighting, Sighting]]:
-        """Ends all nodes, each with a checkpoint, and returns their states before and afterwards.
+        """Sends SIGTERM to all nodes of ``run``, so that they save a checkpoint and exit.
 
-        It waits up to ``limit_s`` seconds. It fetches their last files, too, unless a launcher
-        watches the run and does so.
+        It waits up to ``limit_s`` seconds for that. Then it downloads their last files, unless a
+        running ``zpala launch`` does so.
+
+        Returns:
+            For each node, its state before the signal and its state after the wait.
         """
         nodes = self._nodes_of(run)
         try:
@@ -59,7 +63,10 @@ class Control:
         close_all(self._nodes)
 
     def _nodes_of(self, run: Path) -> list[RemoteNode]:
-        """Returns the nodes of ``run``, with the same connections while its plan is unchanged."""
+        """Returns a handle for each remote node of the run directory ``run``.
+
+        Handles and their connections are reused until the run's saved launch plan changes.
+        """
         plan = load_plan(run)
         if not self._nodes or self._nodes[0].plan != plan:
             self.close()
@@ -68,9 +75,12 @@ class Control:
 
 
 def _ask(node: RemoteNode, answer_s: float) -> Sighting:
-    """Returns a remote node's status reply, awaited for ``answer_s``, and its process's state."""
+    """Queries a remote node over ssh, and returns the pair (status reply, process state).
+
+    The node has ``answer_s`` seconds to reply. After an error, the reply says "unreachable".
+    """
     try:
-        facts = _facts(node)
+        facts = _process_state(node)
         if facts is None or not facts.alive:
             return Answer(node.host), facts
         answer = node.call(NodeAnswer, "ask", answer_s=answer_s)
@@ -82,19 +92,20 @@ def _ask(node: RemoteNode, answer_s: float) -> Sighting:
 
 
 def _stop(node: RemoteNode, limit_s: float, *, fetch: bool) -> tuple[Sighting, Sighting]:
-    """Sends SIGTERM to a remote node, and returns its states before and afterwards.
+    """Sends SIGTERM to a remote node, waits for its exit, and returns its states before and after.
 
-    It waits up to ``limit_s`` seconds for the end. With ``fetch``, it then copies the node's files.
+    It waits up to ``limit_s`` seconds. With ``fetch``, it then downloads the node's files. After an
+    error, both states say "unreachable".
     """
     deadline = time.monotonic() + limit_s
     try:
-        before = _facts(node)
+        before = _process_state(node)
         facts = before
         signalled = False
         while facts is not None and facts.alive and time.monotonic() < deadline:
             signalled = signalled or node.call(bool, "signal", number=signal.SIGTERM)
             time.sleep(VIEW_S)
-            facts = _facts(node)
+            facts = _process_state(node)
         if fetch:
             node.fetch_all()
     except (Error, OSError) as error:
@@ -103,8 +114,8 @@ def _stop(node: RemoteNode, limit_s: float, *, fetch: bool) -> tuple[Sighting, S
     return (Answer(node.host), before), (Answer(node.host), facts)
 
 
-def _facts(node: RemoteNode) -> ProcessFacts | None:
-    """Returns whether a remote node's process lives, and its exit status.
+def _process_state(node: RemoteNode) -> ProcessFacts | None:
+    """Returns whether a remote node's process is alive, and its exit status.
 
     The result is None if the node was not started.
     """
@@ -126,6 +137,9 @@ def _decoded(data: bytes) -> Status:
 
 
 def _unreachable(node: RemoteNode, error: Exception) -> Sighting:
-    """Disconnects from ``node``, and returns the state "unreachable" with ``error`` as advice."""
+    """Disconnects from ``node``, and returns a status reply "unreachable" that quotes ``error``.
+
+    The second value of the pair, the state of the node's process, is None.
+    """
     node.disconnect()
     return Answer(node.host, problem=NoAnswer.UNREACHABLE, advice=printable(str(error))), None

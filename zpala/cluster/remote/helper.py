@@ -54,15 +54,15 @@ from zpala.system.stdio import STDERR, STDOUT
 from zpala.system.watchdog import MARK
 from zpala.version import __version__
 
-IDLE_S = 30  # without a message or a ping; sshd may take hours to notice a dead connection
+IDLE_S = 30  # The helper exits after this much silence; sshd may need hours to notice a dead link.
 REACH_S = 4.0
 KILL_S = 10.0
-OUTPUT_BYTES = 1 << 14  # of a node's stderr in one answer
+OUTPUT_BYTES = 1 << 14  # maximum size of a node's stderr in one answer
 
 _OUTPUT = "output.txt"
 _PID = "pid"
 _SHIPPED = "shipped.json"
-_STATUS = "exit-status-"  # and the generation; the file is empty from the release to the exit
+_STATUS = "exit-status-"  # The generation is appended. The file is empty while the node trains.
 _SCRIPT = """\
 # Written by zpala launch. The inner shell becomes the node, so its process id is the node's.
 sh -c 'echo $$ > "$0"; exec "$@"' {pid} {command}
@@ -71,9 +71,10 @@ echo $? > {status}
 
 
 class Helper:
-    """Serves the launcher on the machine of one node: stores files, starts and inspects the node.
+    """Executes the remote calls of ``zpala launch --peers`` on the machine of one node.
 
-    The public methods are the launcher's requests. ``open`` is the first of them.
+    It stores uploaded files, starts and signals the node, and reads its results. Each public method
+    is one remote call, and ``open`` must be the first.
     """
 
     def __init__(self) -> None:
@@ -82,13 +83,12 @@ class Helper:
         self._is_new = False  # this helper has created the folder, and has released no node
         self._listener: socket.socket | None = None
         self._held: subprocess.Popen[bytes] | None = None  # a node that waits for ``release``
-        self._status_file = Path()  # of that node
+        self._status_file = Path()  # the file for that node's exit status
 
     def open(self, run: str, name: str) -> Place:
-        """Chooses the folder ~/zpala-runs/``run``/``name`` for the node, without creating it.
+        """Sets the node that later calls refer to, and returns the paths of its folder and Python.
 
-        Returns:
-            The paths of that folder and of this Python.
+        The folder is ~/zpala-runs/``run``/``name``. It is not created yet.
         """
         self._folder = Path.home().resolve() / messages.RUNS / run / directory_name(name)
         self._name = name
@@ -98,8 +98,9 @@ class Helper:
         """Returns a snapshot of the node's process, new stderr, files and checkpoints.
 
         Args:
-            generation: Number of the run's start (see ``Plan``) whose exit status is wanted.
-            output_size: Number of bytes of the node's stderr that the launcher has already.
+            generation: Counts how often the whole run was started. Exit statuses of earlier starts
+                are ignored.
+            output_size: Number of bytes of the node's stderr that the caller has already.
         """
         running = is_locked(self._folder)  # first, so that the files of an ended node are complete
         status_file = self._folder / f"{_STATUS}{generation}"
@@ -121,7 +122,10 @@ class Helper:
         )
 
     def checkpoints(self) -> dict[str, ListedCheckpoint]:
-        """Lists the node's complete checkpoints: the best one, then the others, oldest first."""
+        """Returns the checksum and file sizes of each complete checkpoint, by its folder's name.
+
+        The best checkpoint comes first, then the others from oldest to newest.
+        """
         folder = self._directory / "checkpoints"
         listed = {}
         for path in (folder / BEST, *checkpoint_paths(folder)):
@@ -132,7 +136,10 @@ class Helper:
         return listed
 
     def read(self, name: str, offset: int, size: int) -> bytes:
-        """Returns a part of a file in the node's directory, or nothing if it has been removed."""
+        """Reads up to ``size`` bytes of the node's file ``name``, from ``offset`` on.
+
+        The result is empty if the file has been deleted.
+        """
         try:
             with (self._directory / name).open("rb") as file:
                 file.seek(offset)
@@ -141,11 +148,14 @@ class Helper:
             return b""
 
     def missing(self, files: Sequence[tuple[str, int, int]]) -> list[str]:
-        """Returns the names of the ``files`` (name, size, mtime_ns) that are absent or differ."""
+        """Returns the names of the ``files`` that need uploading, as they are absent or differ.
+
+        Each file is (path in the node's folder, size in bytes, modification time in ns).
+        """
         return [name for name, *facts in files if _size_and_time(self._folder / name) != facts]
 
     def keep_shipped(self, names: Sequence[str]) -> None:
-        """Removes the files that were shipped earlier, but aren't among ``names`` any more."""
+        """Deletes earlier uploads that are not in ``names``, and saves the list for next time."""
         listing = self._folder / _SHIPPED
         with suppress(FileNotFoundError, ValueError):
             for name in set(json.loads(listing.read_text())) - set(names):
@@ -153,7 +163,10 @@ class Helper:
         listing.write_text(json.dumps(names))
 
     def set_aside(self) -> None:
-        """Moves the node's outdated run directory into outdated-*, unless the node runs."""
+        """Moves the node's logs and checkpoints to a new folder outdated-*, unless the node runs.
+
+        This makes room for newer ones that the caller is about to upload.
+        """
         if not is_locked(self._folder):
             folder = tempfile.mkdtemp(prefix="outdated-", dir=self._folder)
             (self._folder / messages.RUN).rename(Path(folder, messages.RUN))
@@ -183,10 +196,10 @@ class Helper:
                 os.utime(path, ns=(modified_ns, modified_ns))
 
     def listen(self, hosts_text: str, address: str | None) -> bool:
-        """Listens on the node's port until ``release``, so other machines can test the connection.
+        """Opens the node's port before the node does, so that other machines can test reaching it.
 
-        ``hosts_text`` is the content of hosts.txt, and ``address`` the setting ``node.listen``.
-        Returns False if the port is in use.
+        ``hosts_text`` is the content of hosts.txt, and ``address`` the address to bind (the setting
+        ``node.listen``). Returns False if the port is in use. ``release`` closes the port again.
         """
         hosts = parse_hosts(hosts_text, messages.HOSTS)
         try:
@@ -196,7 +209,7 @@ class Helper:
         self._listener = claim.listener
         self._listener.setblocking(True)
         arguments = (self._listener, self._token(self._name))
-        threading.Thread(target=_answer_callers, args=arguments, daemon=True).start()
+        threading.Thread(target=_serve_token, args=arguments, daemon=True).start()
         return True
 
     def reach(self, hosts_text: str, names: Sequence[str]) -> dict[str, str]:
@@ -207,7 +220,9 @@ class Helper:
         """
         hosts = [host for host in parse_hosts(hosts_text, messages.HOSTS) if host.name in names]
         with ThreadPoolExecutor(2 * THREADS) as pool:
-            reasons = pool.map(lambda host: _obstacle(host, self._token(host.name)), hosts)
+            reasons = pool.map(
+                lambda host: _connection_problem(host, self._token(host.name)), hosts
+            )
         return {host.name: reason for host, reason in zip(hosts, reasons, strict=True) if reason}
 
     def start(
@@ -217,11 +232,12 @@ class Helper:
         cwd: str,
         variables: Mapping[str, str],
     ) -> None:
-        """Starts the node's process, which checks this machine and then waits for ``release``.
+        """Starts the node's process, which checks this machine but trains only after ``release``.
 
         Args:
-            generation: Number of the run's start (see ``Plan``). It names the exit status file.
-            arguments: The arguments of the command ``zpala``.
+            generation: Counts how often the whole run was started. Each start has its own file for
+                the exit status.
+            arguments: The node's command line, without the word ``zpala``.
             cwd: The node's working directory, which is created if necessary.
             variables: Additional environment variables.
         """
@@ -260,7 +276,10 @@ class Helper:
             os.close(descriptor)
 
     def release(self) -> None:
-        """Lets the node of ``start`` train after its checks. It now outlives the helper."""
+        """Tells the node, which has been waiting since ``start``, to begin training.
+
+        From now on, the node keeps running when this process or the ssh connection ends.
+        """
         node: Any = self._held
         self._stop_listening()
         self._status_file.touch()
@@ -271,7 +290,7 @@ class Helper:
         threading.Thread(target=node.communicate, daemon=True).start()  # leaves no zombie
 
     def signal(self, number: int) -> bool:
-        """Sends a signal to the node. Returns False if it has no process, or none yet."""
+        """Sends the signal ``number`` to the node's process. Returns False if there is none."""
         try:
             if not is_locked(self._folder):
                 return False
@@ -283,7 +302,7 @@ class Helper:
     def ask(self, answer_s: float) -> NodeAnswer:
         """Queries the node on this machine for its status, and waits up to ``answer_s`` seconds.
 
-        The launcher may be unable to reach the node's port itself.
+        The query is made from here because the user's machine may not reach the node's port.
         """
         hosts = parse_hosts((self._folder / messages.HOSTS).read_text(), messages.HOSTS)
         only_this_node = HostList(tuple(host for host in hosts if host.name == self._name))
@@ -296,7 +315,11 @@ class Helper:
         )
 
     def close(self) -> None:
-        """Frees the port, kills a node that awaits ``release``, and removes its new folder."""
+        """Undoes an unfinished start when the connection ends. A node that trains is left alone.
+
+        It frees the node's port, kills a node that still waits for permission to train, and deletes
+        the node's folder if this connection created it and it has no results.
+        """
         self._stop_listening()
         if self._held is not None and self._held.poll() is None:
             os.killpg(self._held.pid, signal.SIGKILL)
@@ -317,11 +340,14 @@ class Helper:
         return node_path(self._folder / messages.RUN, self._name)
 
     def _token(self, name: str) -> bytes:
-        """Returns the line sent on the port of the node ``name`` in the test of the connections."""
+        """Returns the bytes that identify the node ``name`` of this run in the connectivity test.
+
+        Its machine sends them to every caller, as proof that no other program has the port.
+        """
         return f"{self._folder.parent.name} {name}\n".encode()
 
     def _stop_listening(self) -> None:
-        """Closes the socket of ``listen``, so that the node can take the port."""
+        """Closes the socket of the connectivity test, so that the node can bind its port."""
         if self._listener is not None:
             with suppress(OSError):
                 self._listener.shutdown(socket.SHUT_RDWR)  # ends the ``accept`` of the other thread
@@ -329,7 +355,7 @@ class Helper:
             self._listener = None
 
     def _is_checked(self) -> bool:
-        """Returns whether the waiting node has written the line that ends its checks."""
+        """Returns whether the started node has passed its checks, and now waits to train."""
         node: Any = self._held
         if node is None or node.poll() is not None:
             return False
@@ -348,7 +374,7 @@ def _environment(variables: Mapping[str, str]) -> dict[str, str]:
     """Returns the environment variables for the node's process: inherited ones plus ``variables``.
 
     zpala's own variables are not inherited: the node's arguments have all settings, and the node
-    must not end with the launcher.
+    must not end with ``zpala launch``. The folder of this Python is put first in PATH.
     """
     ignored = ("ZPALA_", MARK)
     inherited = {name: text for name, text in os.environ.items() if not name.startswith(ignored)}
@@ -374,7 +400,10 @@ def _size_and_time(path: Path) -> list[int]:
 
 
 def _tail(path: Path, offset: int) -> tuple[bytes, int]:
-    """Returns at most the last ``OUTPUT_BYTES`` after ``offset``, and the position of their end."""
+    """Returns the bytes of a file after ``offset``, and the offset for the next call.
+
+    If there are more than ``OUTPUT_BYTES``, only the last ones are returned.
+    """
     if not path.exists():
         return b"", 0
     with path.open("rb") as file:
@@ -382,7 +411,7 @@ def _tail(path: Path, offset: int) -> tuple[bytes, int]:
         return file.read(OUTPUT_BYTES), file.tell()
 
 
-def _answer_callers(listener: socket.socket, token: bytes) -> None:
+def _serve_token(listener: socket.socket, token: bytes) -> None:
     """Sends ``token`` on every connection that ``listener`` accepts, until it is closed."""
     with suppress(OSError):  # the listener is closed
         while True:
@@ -391,8 +420,11 @@ def _answer_callers(listener: socket.socket, token: bytes) -> None:
                 caller.sendall(token)
 
 
-def _obstacle(host: Host, token: bytes) -> str:
-    """Returns why connecting to the port of ``host`` fails or doesn't yield ``token``, else ""."""
+def _connection_problem(host: Host, token: bytes) -> str:
+    """Connects to the port of ``host`` as a test, and returns the reason for a failure, or "".
+
+    The port must answer with the bytes ``token``. Otherwise another program has it.
+    """
     try:
         with socket.create_connection((host.address, host.port), REACH_S) as connection:
             answer = connection.recv(len(token))
@@ -402,21 +434,21 @@ def _obstacle(host: Host, token: bytes) -> str:
 
 
 def _read(size: int) -> bytes:
-    """Reads up to ``size`` bytes from stdin, and restarts the idle timeout."""
+    """Reads up to ``size`` bytes from stdin, and resets this process's idle timeout."""
     data = os.read(0, min(size, PIPE_BYTES))
     signal.alarm(IDLE_S)
     return data
 
 
 def _write(descriptor: int, data: bytes) -> None:
-    """Writes all of ``data`` to ``descriptor``, and restarts the idle timeout after every part."""
+    """Writes all of ``data`` to ``descriptor``, and keeps resetting this process's idle timeout."""
     rest = memoryview(data)
     while rest:
         rest = rest[os.write(descriptor, rest[:PIPE_BYTES]) :]
         signal.alarm(IDLE_S)
 
 
-def _leave(number: int, frame: FrameType | None) -> None:
+def _raise_eof(number: int, frame: FrameType | None) -> None:
     """Handles a signal by raising EOFError, which ends this process as a closed connection does."""
     raise EOFError
 
@@ -434,11 +466,14 @@ def _serve(helper: Helper, method: str, arguments: Mapping[str, Any]) -> Reply:
 
 
 def main() -> None:
-    """Serves the launcher's requests on stdin and stdout, until the connection ends or is idle."""
+    """Reads calls of ``Helper`` methods from stdin, executes them, and writes replies to stdout.
+
+    It returns when the ssh connection closes, or is silent for ``IDLE_S`` seconds.
+    """
     answers = os.dup(STDOUT)
     os.dup2(STDERR, STDOUT)  # output of a library must not get between the messages
     for number in (signal.SIGALRM, signal.SIGHUP, signal.SIGTERM):
-        signal.signal(number, _leave)
+        signal.signal(number, _raise_eof)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     with closing(Helper()) as helper, suppress(EOFError, ConnectionError):
         try:

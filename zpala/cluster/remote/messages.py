@@ -18,7 +18,7 @@ from zpala.network.status_client import NoAnswer
 GREETING: Final = b"zpala-helper "  # the helper's first line, which goes on with its version
 PING: Final = bytes(4)  # a message of length 0, which has no answer
 PING_S: Final = 5.0
-CHUNK_BYTES: Final = 1 << 20  # of files in one message
+CHUNK_BYTES: Final = 1 << 20  # amount of file content in one message
 MESSAGE_MAX: Final = 16 * CHUNK_BYTES
 
 # Each node has a folder ~/zpala-runs/RUN/NODE on its machine, with these entries.
@@ -42,16 +42,17 @@ _CheckpointFile = Annotated[str, Field(pattern=r"^[a-z]{1,20}\.(json|toml|safete
 
 
 class Place(BaseModel, frozen=True):
-    """The absolute paths of the node's folder and of Python on a machine."""
+    """The absolute paths, on a node's machine, of the node's folder and of Python."""
 
     folder: str = Field(pattern=r"^/.")
     python: str
 
 
 class ListedFile(BaseModel, frozen=True):
-    """The size and version of a remote file that is rewritten as a whole, such as run.json.
+    """The size and version of a remote node's file that is rewritten as a whole, such as run.json.
 
-    ``version`` changes with the file's content. ``REPLACED`` matches the names of these files.
+    ``version`` changes whenever the file is rewritten, which tells that it must be downloaded
+    again.
     """
 
     size: NonNegativeInt
@@ -59,24 +60,25 @@ class ListedFile(BaseModel, frozen=True):
 
 
 class ListedCheckpoint(BaseModel, frozen=True):
-    """A complete remote checkpoint: a ``fingerprint`` of its content, and file sizes."""
+    """Describes a checkpoint on a remote node: its checksum, and the size of each of its files."""
 
     fingerprint: str
     sizes: dict[_CheckpointFile, NonNegativeInt] = Field(max_length=16)
 
 
 class NodeView(BaseModel, frozen=True):
-    """The process and the files of a node at one moment.
+    """A snapshot of a remote node's process and files, which its machine sends on request.
 
     Attributes:
-        running: Whether a process of the node lives.
-        checked: Whether the process has passed its checks, and waits for ``Helper.release``.
-        started: Whether the node was started in this generation of the run, see ``Plan``.
+        running: Whether the node's process is alive.
+        checked: Whether the process has passed its checks, and waits for permission to train.
+        started: Whether the node was started since the run was last launched or resumed as a whole.
         exit_code: Its exit status. It is None while the node runs, and if its machine went down.
-        output: The end of its stderr, as far as the launcher doesn't have it.
+        output: Its new stderr output since the previous snapshot, or the end of that if it is long.
         output_size: The length of its stderr so far, in bytes.
-        growing: The sizes of the files ``GROWING``, by their paths in the node's directory.
-        replaced: The files ``REPLACED``.
+        growing: The sizes of its append-only files (metrics, logs), by their relative paths.
+        replaced: Its files that are rewritten as a whole, such as run.json, by their relative
+            paths.
         checkpoints: The checkpoints by the names of their folders; the newest is the last.
         env_steps: The node's env_steps in its newest checkpoint, or None without one.
     """
@@ -94,9 +96,9 @@ class NodeView(BaseModel, frozen=True):
 
 
 class NodeAnswer(BaseModel, frozen=True):
-    """The result of a status query to a remote node, in the form that is sent to the launcher.
+    """The result of a status query to a remote node, as its machine relays it over ssh.
 
-    The fields are those of ``Answer``, but ``status`` is encoded.
+    ``status`` is the node's encoded ``Status``. If it is None, ``problem`` and ``advice`` say why.
     """
 
     status: bytes | None
@@ -106,7 +108,7 @@ class NodeAnswer(BaseModel, frozen=True):
 
 
 class Reply(BaseModel, frozen=True):
-    """The result of a request, or the message of its error."""
+    """The reply to a remote call to a node's machine: the return value, or an error message."""
 
     result: Any = None
     error: str | None = None
@@ -119,11 +121,13 @@ def encode(message: object) -> bytes:
 
 
 def receive(read: Callable[[int], bytes]) -> Any:
-    """Returns the next message. ``read(n)`` returns at most n bytes, and none at the end.
+    """Reads and decodes the next length-prefixed MessagePack message, and skips keep-alive pings.
+
+    ``read(n)`` must return at most n bytes, and b"" at the end of the stream.
 
     Raises:
         EOFError: The stream has ended.
-        ValueError: The message is too large, or is no MessagePack.
+        ValueError: The message is too large, or is not MessagePack.
     """
     length = 0
     while not length:
@@ -134,6 +138,7 @@ def receive(read: Callable[[int], bytes]) -> Any:
 
 
 def _read_exactly(read: Callable[[int], bytes], length: int) -> bytes:
+    """Calls ``read`` until it has ``length`` bytes. Raises EOFError if the stream ends before."""
     data = bytearray()
     while len(data) < length:
         part = read(length - len(data))

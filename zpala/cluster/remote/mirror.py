@@ -27,29 +27,31 @@ from zpala.runs.checkpoints import (
 )
 from zpala.runs.directory import refuse_links, write_atomically
 
-DOCUMENT_MAX = 256_000_000  # bytes of a file that is read into memory; a record may hold pickles
+DOCUMENT_MAX = 256_000_000  # maximum bytes of a file read into memory; records may hold pickles
 
 
 class Mirror:
-    """The launcher's copy, in ``directory``, of a remote node's logs, metrics and checkpoints.
+    """Keeps a local copy, in ``directory``, of a remote node's logs, metrics and checkpoints.
 
-    Only the process that has locked the run may use it.
+    Only the process that has locked the run directory may use it.
     """
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._checkpoints = directory / "checkpoints"
         self._folder = CheckpointFolder(self._checkpoints, directory.name, keep_every_s=math.inf)
-        self._versions: dict[str, str] = {}  # of the replaced files
+        self._versions: dict[str, str] = {}  # downloaded version of each rewritten file
         self._damaged: set[str] = set()  # fingerprints of checkpoints that are not fetched again
 
     def fetch(self, connection: Connection, folder: str, view: NodeView) -> bool:
-        """Copies the new files in ``view`` here, but at most one checkpoint per call.
+        """Downloads a remote node's new files, and returns whether the local copy is up to date.
 
-        It returns True if nothing is left to fetch.
+        A call downloads at most one checkpoint. It also deletes local checkpoints that the node has
+        deleted.
 
         Args:
             folder: The node's folder on its machine.
+            view: The listing of the node's files.
 
         Raises:
             Unreachable: The connection has ended.
@@ -72,16 +74,17 @@ class Mirror:
         return True
 
     def is_ahead_of(self, view: NodeView) -> bool:
-        """Returns whether this copy has a newer checkpoint than the idle node that ``view`` shows.
+        """Returns whether the local copy has a newer checkpoint than the node's machine has.
 
-        This happens after a node has moved to another machine and back.
+        ``view`` lists that machine's files. This happens after a node has moved to another machine
+        and back. The result is False while the node runs, and if the machine has no checkpoint.
         """
         if view.running or view.env_steps is None:
             return False
         return (newest_env_steps(self._checkpoints) or 0) > view.env_steps
 
     def lost_files(self, view: NodeView) -> list[Parcel]:
-        """Returns the logs, records and checkpoints of this copy that the node's machine lacks.
+        """Returns the uploads that restore the logs, settings and checkpoints that a machine lacks.
 
         ``view`` lists the machine's files. It lacks some after a power cut or when the node has
         moved. Without them, the node would begin its logs anew, and might lose the run's model.
@@ -106,7 +109,10 @@ class Mirror:
         return Parcel(f"{messages.RUN}/{path.relative_to(run)}", path, offset)
 
     def _append(self, connection: Connection, name: str, path: Path, size: int) -> None:
-        """Extends the local ``path`` to ``size`` bytes with data of the remote file ``name``."""
+        """Downloads the missing end of the remote file ``name``, until ``path`` has ``size`` bytes.
+
+        Raises RunDirectoryError if the local disk has no room.
+        """
         offset = path.stat().st_size if path.exists() else 0
         if path.exists() and size <= offset:
             return
@@ -121,7 +127,7 @@ class Mirror:
     def _replace(self, connection: Connection, folder: str, name: str, file: ListedFile) -> None:
         """Downloads the whole file ``name``, and replaces its local copy atomically.
 
-        In a TOML file, paths below the node's remote ``folder`` become the launcher's paths.
+        In a TOML file, paths of uploads in the remote ``folder`` are changed back to local paths.
         """
         _refuse_large_document(name, file.size)
         content = b"".join(_chunks(connection, name, 0, file.size))
@@ -143,10 +149,10 @@ class Mirror:
         name: str,
         listed: ListedCheckpoint,
     ) -> None:
-        """Downloads the checkpoint ``name``, verifies it against ``listed``, and stores it here.
+        """Downloads the checkpoint ``name``, and stores it if it has the checksum in ``listed``.
 
-        Paths below the node's remote ``folder`` become the launcher's paths. A damaged checkpoint
-        raises RunDirectoryError, and is not fetched again.
+        In its settings, paths of uploads in the remote ``folder`` are changed back to local paths.
+        A damaged checkpoint raises RunDirectoryError, and is not downloaded again.
         """
         self._folder.prepare()
         copy = self._checkpoints / ".fetched.tmp"
@@ -168,14 +174,20 @@ class Mirror:
             shutil.rmtree(copy, ignore_errors=True)
 
     def _remove_superseded(self, view: NodeView) -> None:
-        """Removes the checkpoints that the node has removed, if their successors are here."""
+        """Deletes the local checkpoints that the remote listing ``view`` no longer has.
+
+        It keeps them if a listed checkpoint is damaged, or if only the best one is listed.
+        """
         intact = self._damaged.isdisjoint(new.fingerprint for new in view.checkpoints.values())
         if intact and view.checkpoints.keys() - {BEST}:
             self._folder.keep_only(view.checkpoints)
 
 
 def _chunks(connection: Connection, name: str, offset: int, size: int) -> Iterator[bytes]:
-    """Yields the bytes of the machine's file from ``offset`` to ``size``, or to its earlier end."""
+    """Downloads the remote file ``name`` in chunks, from byte ``offset`` up to byte ``size``.
+
+    It stops early if the file is shorter.
+    """
     while offset < size:
         wanted = min(size - offset, messages.CHUNK_BYTES)
         data = connection.call(bytes, "read", name=name, offset=offset, size=wanted)
@@ -188,6 +200,6 @@ def _chunks(connection: Connection, name: str, offset: int, size: int) -> Iterat
 
 
 def _refuse_large_document(name: str, size: int) -> None:
-    """Raises RunDirectoryError if the file ``name`` of ``size`` bytes exceeds ``DOCUMENT_MAX``."""
+    """Raises RunDirectoryError if a remote file of ``size`` bytes is too large for memory."""
     if size > DOCUMENT_MAX:
         raise RunDirectoryError(f"its {name} has {size:,} bytes, which is too large to be fetched.")

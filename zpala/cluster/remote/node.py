@@ -22,21 +22,22 @@ from zpala.gossip.hosts import Host
 from zpala.node.console import FOLLOWED_VARIABLE
 from zpala.runs.directory import node_path
 
-VIEW_S = 0.5  # between two views of a node
-RETRY_S = 3.0  # between two attempts to connect
-REFUSED_RETRY_S = 180.0  # after a failed login; many machines ban a client that repeats those
+VIEW_S = 0.5  # pause between two polls of a node
+RETRY_S = 3.0  # pause between two attempts to connect
+REFUSED_RETRY_S = 180.0  # pause after a refused login; many machines ban clients that retry fast
 JOIN_S = 10.0
 KILLED = 128 + signal.SIGKILL  # also stands for a node whose machine went down
-NOT_STARTED = -1  # in place of an exit status
+NOT_STARTED = -1  # stands for the exit status of a node that was never started
 
 T = TypeVar("T")
 
 
 class RemoteNode:
-    """The launcher's handle for the node ``host`` on another machine. ``run`` is the run directory.
+    """Starts, inspects and downloads the results of one node on another machine, over ssh.
 
-    One thread at a time uses it, and any thread may call ``close``. All methods that ask the
-    machine connect if necessary, and raise the errors of ``Connection``.
+    ``plan`` describes the run, ``host`` is the node's line in hosts.txt, and ``run`` is the local
+    run directory. Methods connect when necessary, and raise the errors of ``Connection``. One
+    thread at a time may use this object, but any thread may call ``close``.
     """
 
     def __init__(self, plan: Plan, host: Host, run: Path) -> None:
@@ -50,7 +51,7 @@ class RemoteNode:
 
     @property
     def folder(self) -> str:
-        """The node's folder on its machine."""
+        """The path of the node's folder on its machine. Reading it connects if necessary."""
         return self._open()[1].folder
 
     def call(self, result: type[T], method: str, **arguments: object) -> T:
@@ -65,19 +66,23 @@ class RemoteNode:
         return view
 
     def fetch(self, view: NodeView) -> bool:
-        """Downloads some of the new files that ``view`` lists. Returns whether all are here now."""
+        """Downloads the new files that ``view`` lists, but at most one checkpoint per call.
+
+        Returns whether the local copy is up to date.
+        """
         return self._mirror.fetch(self._open()[0], self.folder, view)
 
     def fetch_all(self) -> None:
-        """Fetches all files that the node has now."""
+        """Downloads all new logs, metrics and checkpoints of the node into the run directory."""
         view = self.view()
         for _ in range(len(view.checkpoints) + 1):
             self.fetch(view)
 
     def start(self, view: NodeView) -> None:
-        """Uploads code and settings, and starts the node, which then awaits ``release``.
+        """Uploads code and settings, and starts the node. It trains only after ``release``.
 
-        ``view`` lists the machine's files, so that lost logs and checkpoints are uploaded, too.
+        ``view`` lists the files on the node's machine. Logs and checkpoints that are missing there
+        are uploaded from the local copy.
         """
         shipment = Shipment(self.plan, self.host, self.folder)
         if self._mirror.is_ahead_of(view):
@@ -97,16 +102,19 @@ class RemoteNode:
         self._output_size = 0
 
     def release(self) -> None:
-        """Lets the started, waiting node train. From now on it doesn't need the launcher."""
+        """Tells the started node to begin training. From now on, it survives a lost connection."""
         self.call(type(None), "release")
 
     def install_command(self, requirement: str) -> str:
-        """Returns the command that installs a package for this node."""
+        """Returns a shell command for the user that pip-installs ``requirement`` on the machine."""
         connection, place = self._open()
         return connection.install_command(printable(place.python), requirement)
 
     def disconnect(self) -> None:
-        """Ends the connection until the next request. This kills a node that awaits ``release``."""
+        """Closes the ssh connection; the next call reconnects.
+
+        A node that trains keeps running. One that still waits for permission to train is killed.
+        """
         connection = self._connection
         self._connection = None
         if connection is not None:
@@ -137,9 +145,9 @@ class RemoteNode:
 
 
 class RemoteProcess:
-    """Follows a ``RemoteNode`` in a thread, and shows it to the launcher as a ``ChildProcess``.
+    """Lets a node on another machine be used like a child process: poll, send_signal and stderr.
 
-    The thread fetches the node's files, and connects again whenever the connection ends.
+    A background thread polls the node, downloads its files, and reconnects after errors.
 
     Args:
         start: Whether to start the node first, unless it is running.
@@ -147,7 +155,8 @@ class RemoteProcess:
     Attributes:
         stderr: A pipe with the node's stderr, and with messages about the connection.
         connected: Whether the last attempt to reach the machine has succeeded.
-        outlived_signal_s: The time for which the node is known to have run after its first signal.
+        outlived_signal_s: Seconds that the node is known to have kept running after its first
+            signal.
     """
 
     def __init__(self, node: RemoteNode, *, start: bool) -> None:
@@ -159,7 +168,7 @@ class RemoteProcess:
         self._signal: int | None = None
         self._sent_signal: int | None = None
         self._exit_code: int | None = None
-        self._problem = ""  # the last one that was reported
+        self._problem = ""  # the last problem that was reported
         self._closed = threading.Event()
         reading, self._writing = os.pipe()
         self.stderr = os.fdopen(reading, "rb", buffering=0)
@@ -167,7 +176,10 @@ class RemoteProcess:
         self._thread.start()
 
     def poll(self) -> int | None:
-        """Returns the exit status once the node has ended and all its files are here, else None."""
+        """Returns the exit status once the node has ended and its files are downloaded.
+
+        Until then, it returns None.
+        """
         return self._exit_code
 
     def send_signal(self, number: int) -> None:
@@ -175,7 +187,7 @@ class RemoteProcess:
         self._signal = number
 
     def close(self) -> None:
-        """Stops following the node, which keeps running."""
+        """Stops polling the remote node, and closes ``stderr``. The node keeps running."""
         self._closed.set()
         self.stderr.close()
         if self._exit_code is None:
@@ -187,20 +199,21 @@ class RemoteProcess:
         try:
             while self._exit_code is None and not self._closed.is_set():
                 try:
-                    self._follow()
+                    self._poll_once()
                 except (Error, OSError) as error:
                     self._node.disconnect()
-                    self._report(printable(str(error)))
+                    self._report_problem(printable(str(error)))
                     is_refused = isinstance(error, SecurityError)
                     self._closed.wait(REFUSED_RETRY_S if is_refused else RETRY_S)
         finally:
             self.connected = self._exit_code is not None  # a bug must not make the launcher wait
             os.close(self._writing)
 
-    def _follow(self) -> None:
-        """Polls the node once: sends a pending signal, and copies its new output and files.
+    def _poll_once(self) -> None:
+        """Polls the remote node once: sends a pending signal, and downloads new output and files.
 
-        Once all files are here, it starts the node if that is due, or records its exit status.
+        If the files are up to date and the node is not running, it starts the node if that was
+        requested, and otherwise records its exit status.
         """
         view = self._node.view()
         if view.running and self._signalled_at is not None:
@@ -241,7 +254,7 @@ class RemoteProcess:
             return NOT_STARTED
         return KILLED if view.exit_code is None else view.exit_code
 
-    def _report(self, problem: str) -> None:
+    def _report_problem(self, problem: str) -> None:
         """Marks the machine as disconnected, and writes ``problem`` to ``stderr`` if it's new."""
         self.connected = False
         if problem != self._problem and not self._closed.is_set():
@@ -250,13 +263,16 @@ class RemoteProcess:
             self._write(text.encode())
 
     def _write(self, output: bytes) -> None:
-        """Writes ``output`` into the pipe that the launcher reads as this object's ``stderr``."""
+        """Writes ``output`` into the pipe that this object's user reads as ``self.stderr``."""
         with suppress(BrokenPipeError):  # this object is closed
             os.write(self._writing, output)
 
 
 def at_once(nodes: Sequence[RemoteNode], work: Callable[[RemoteNode], T]) -> list[T]:
-    """Returns the results of ``work`` for all ``nodes``, each computed in a thread of its own."""
+    """Calls ``work(node)`` for all ``nodes`` in parallel threads, and returns the results in order.
+
+    After an exception or Ctrl-C, it closes the connections of all nodes and raises it again.
+    """
     with ThreadPoolExecutor(max(len(nodes), 1)) as pool:
         try:
             return list(pool.map(work, nodes))

@@ -25,21 +25,22 @@ _FILE = "plan.json"
 
 
 class Plan(BaseModel):
-    """All that is needed to find a node of the run, and to start it as its peers were started.
+    """The saved description of a run on other machines, for reconnecting and for restarting nodes.
 
     Attributes:
-        id: A random number in hex digits.
+        id: The run's random identifier, in hex digits. Its hosts.txt has it, too.
         folder: The name of the run's folder on the machines.
-        run: The absolute path of the run directory.
+        run: The absolute path of the local run directory.
         generation: The number of times that all nodes were started together.
-        hosts_text: The run's hosts.txt, with the public keys.
-        python: The option --python.
-        data: The absolute paths of the option --data.
-        cwd: The launcher's working directory.
+        hosts_text: The content of the run's hosts.txt, with the public keys.
+        python: The Python interpreter on the machines (--python), or None for the default.
+        data: The absolute paths of additional files and folders to upload (--data).
+        cwd: The working directory of ``zpala launch``.
         config: The settings, in TOML.
-        record: The ``Record``, in TOML.
-        init_files: The files that ``run.init_from`` stands for.
-        left_out: The names of the nodes that were down at the start, and have no unfetched files.
+        record: The snapshot of the settings and the user's source files (a ``Record``), in TOML.
+        init_files: The checkpoint files with the initial weights (``run.init_from``).
+        left_out: The names of the nodes that were not started because their machines were down, and
+            that have no results to download.
     """
 
     id: str
@@ -57,6 +58,7 @@ class Plan(BaseModel):
 
     @property
     def hosts(self) -> HostList:
+        """The run's nodes, parsed from ``hosts_text``."""
         return parse_hosts(self.hosts_text, "hosts.txt")
 
     def key_file(self, host: Host) -> Path:
@@ -64,7 +66,7 @@ class Plan(BaseModel):
         return _folder_of(self.id) / f"{host.rank}{SUFFIX}"
 
     def set_hosts(self, hosts: HostList) -> None:
-        """Makes ``hosts`` the nodes of the run, and creates a key for each new line."""
+        """Sets ``hosts_text`` to ``hosts`` with their public keys, and creates missing keys."""
         self.hosts_text = f"{PEERS_HEADER}# id {self.id}\n"
         for host in hosts:
             file = self.key_file(host)
@@ -72,7 +74,10 @@ class Plan(BaseModel):
             self.hosts_text += f"{host.line} {key.public}\n"
 
     def save(self) -> None:
-        """Writes the plan to the user's state folder. Call ``set_hosts`` first. Raises OSError."""
+        """Writes this plan as JSON to ``$XDG_STATE_HOME/zpala/launched/ID``. Raises OSError.
+
+        Call ``set_hosts`` first, because that creates the folder.
+        """
         write_atomically(_folder_of(self.id) / _FILE, self.model_dump_json(indent=2))
 
     def discard(self) -> None:
@@ -81,7 +86,10 @@ class Plan(BaseModel):
 
 
 def new_plan(run: Path) -> Plan:
-    """Returns an unsaved ``Plan`` with a random id and no nodes, for the run directory ``run``."""
+    """Returns a blank description of a run on other machines, for the run directory ``run``.
+
+    It has a new random id and no nodes, and is not saved yet.
+    """
     identifier = secrets.token_hex(8)
     folder = f"{directory_name(run.name)[:100]}-{identifier[:8]}"
     return Plan(id=identifier, folder=folder, run=run.resolve())
@@ -93,9 +101,9 @@ def is_on_machines(run: Path) -> bool:
 
 
 def load_plan(run: Path) -> Plan:
-    """Reads the saved ``Plan`` (nodes, settings) of a run on other machines.
+    """Reads the nodes and settings that ``zpala launch --peers`` saved for the directory ``run``.
 
-    Raises RunDirectoryError if this user has none on this machine.
+    Raises RunDirectoryError if this user has not launched the run from this machine.
     """
     try:
         return Plan.model_validate_json((_folder_of(_id_of(run) or "") / _FILE).read_bytes())
@@ -107,10 +115,13 @@ def load_plan(run: Path) -> Plan:
 
 
 def claim_plan(run: Path) -> Plan:
-    """Loads the ``Plan`` of a run to launch, and points it at ``run``, which may have been moved.
+    """Loads the saved nodes and settings of a run on other machines, in order to resume it.
+
+    If the run directory was moved, the result has its new path ``run``.
 
     Raises:
-        RunDirectoryError: ``run`` is a copy, so two launchers would share its nodes.
+        RunDirectoryError: Nothing was saved for ``run``, or it is a copy of a run directory that
+            still exists. Both would control the same nodes.
     """
     plan = load_plan(run)
     if plan.run != run.resolve() and _id_of(plan.run) == plan.id:
@@ -123,7 +134,10 @@ def claim_plan(run: Path) -> Plan:
 
 
 def _id_of(run: Path) -> str | None:
-    """Returns the id in the hosts.txt of ``run``, or None unless ``launch --peers`` wrote it."""
+    """Returns the run's random id from the hosts.txt in ``run``, or None if it has none.
+
+    Only runs of ``zpala launch --peers`` have this id.
+    """
     try:
         text = (run / "hosts.txt").read_text(encoding="utf-8", errors="replace")
     except OSError:
@@ -133,5 +147,5 @@ def _id_of(run: Path) -> str | None:
 
 
 def _folder_of(identifier: str) -> Path:
-    """Returns the launcher's private folder with the plan and keys of the run with this id."""
+    """Returns the local folder with the plan.json and secret keys of the run with this id."""
     return state_folder() / "launched" / identifier

@@ -25,7 +25,7 @@ from zpala.system.user_code.files import import_root
 from zpala.system.user_code.objects import SHIPPED_VARIABLE
 from zpala.system.user_code.sources import checksum
 
-RESERVE_BYTES = 100_000_000  # for the first checkpoints and logs
+RESERVE_BYTES = 100_000_000  # disk space to keep free for the first checkpoints and logs
 _FILES_PER_MESSAGE = 1_000
 
 
@@ -49,15 +49,20 @@ class Parcel:
 
     @property
     def modified_ns(self) -> int | None:
+        """The local file's modification time in nanoseconds, or None if the content is bytes."""
         return None if isinstance(self.content, bytes) else self.content.stat().st_mtime_ns
 
     @property
     def mode(self) -> int:
-        """The file's permissions on the machine: owner only, because one file is the key."""
+        """The permissions of the uploaded file: 0o700 if it is executable, else 0o600.
+
+        Other users get no access, because one of the uploads is the node's secret key.
+        """
         is_program = isinstance(self.content, Path) and os.access(self.content, os.X_OK)
         return 0o700 if is_program else 0o600
 
     def open(self) -> BinaryIO:
+        """Opens the content to upload for binary reading, at its beginning."""
         if isinstance(self.content, bytes):
             return io.BytesIO(self.content)
         return self.content.open("rb")
@@ -98,7 +103,7 @@ class Shipment:
         return [Parcel(name, content) for name, content in contents.items()]
 
     def arguments(self) -> list[str]:
-        """Returns the arguments of the command ``zpala`` for the node."""
+        """Returns the command line ``["node", "--peers", ...]`` that starts the remote node."""
         arguments = ["node", "--peers", f"{self._folder}/{messages.HOSTS}"]
         arguments += [f"{self._folder}/{messages.CONFIG}", "--name", self._host.name]
         return [*arguments, "--resume", "auto"]
@@ -118,7 +123,7 @@ class Shipment:
         return bool(self._plan.init_files) and all(map(os.path.exists, self._plan.init_files))
 
     def _config(self) -> str:
-        """Returns the node's config.toml, with its machine's paths and its own metrics port."""
+        """Returns the node's config.toml as text, with remote paths and its own metrics port."""
         tables = toml_tables(self._plan.config)
         for name, value in relocated(self._record, self._root).items():
             section, _, field = name.partition(".")
@@ -135,9 +140,10 @@ class Shipment:
 
 
 def relocated(record: Record, root: str) -> dict[str, Any]:
-    """Returns the settings of ``record``, with ``root`` before the paths of uploaded code files.
+    """Returns the settings in ``record`` with their file paths as another machine needs them.
 
-    Symbolic links in these paths are resolved. The path of a topology file gets ``root``, too.
+    ``root`` is the folder of uploads there. It is put before the path of each uploaded .py file,
+    with symbolic links resolved, and before the path of a topology file.
     """
     shipped = {source.path for source in record.sources.values()}
 
@@ -156,10 +162,10 @@ def relocated(record: Record, root: str) -> dict[str, Any]:
 
 
 def with_own_paths(document: bytes, folder: str) -> bytes:
-    """Returns a remote node's TOML ``document`` with its paths changed back to the launcher's.
+    """Rewrites a downloaded TOML ``document``, so that paths of uploads become the local paths.
 
-    ``folder`` is the node's folder on its machine. So a fetched checkpoint names the user's own
-    files, as that of a local node does. Raises ValueError if ``document`` is no TOML.
+    ``folder`` is the node's folder on its machine. A downloaded checkpoint then names the user's
+    own files, as that of a local node does. Raises ValueError if ``document`` is not TOML.
     """
     root = f"{folder}/{messages.FILES}"
 
@@ -175,9 +181,10 @@ def with_own_paths(document: bytes, folder: str) -> bytes:
 
 
 def data_files(path: Path) -> list[Path]:
-    """Returns the file ``path``, or the files in the folder ``path``. Raises ConfigError.
+    """Lists the files that ``--data path`` uploads: the file itself, or a folder's, recursively.
 
-    Hidden entries, virtual environments, caches of Python and the folder of runs are left out.
+    Hidden entries, virtual environments, __pycache__ and the folder of runs are left out. Raises
+    ConfigError if ``path`` doesn't exist.
     """
     if path.is_file():
         return [path]
@@ -185,7 +192,7 @@ def data_files(path: Path) -> list[Path]:
         raise ConfigError(f"--data {path}: there is no such file or folder. Name one that exists.")
     files = []
     for folder, children, names in os.walk(path, followlinks=True):
-        children[:] = [name for name in children if _is_data(Path(folder, name))]
+        children[:] = [name for name in children if _should_upload(Path(folder, name))]
         visible = [Path(folder, name) for name in names if not name.startswith(".")]
         files += [file for file in visible if file.is_file()]
     return files
@@ -224,9 +231,10 @@ def _missing(connection: Connection, parcels: Sequence[Parcel]) -> list[Parcel]:
 
 
 def _batches(parcels: Iterable[Parcel]) -> Iterator[list[object]]:
-    """Yields the files' content as lists of pieces, one list for each call of ``Helper.write``.
+    """Splits the files to upload into batches of about ``CHUNK_BYTES``, one for each remote call.
 
-    Many small files share one round trip.
+    A batch is a list of (name, offset, data, permissions, modification time), so that many small
+    files share one round trip.
     """
     pieces: list[object] = []
     size = 0
@@ -242,18 +250,18 @@ def _batches(parcels: Iterable[Parcel]) -> Iterator[list[object]]:
 
 
 def _chunks(parcel: Parcel) -> Iterator[tuple[int, bytes]]:
-    """Yields the parts of a file with their offsets. An empty file has one part, too."""
+    """Yields (offset, data) chunks of a file to upload. An empty file yields one empty chunk."""
     with parcel.open() as file:
         file.seek(parcel.offset)
         for offset in range(parcel.offset, max(parcel.size, 1), messages.CHUNK_BYTES):
             yield offset, file.read(messages.CHUNK_BYTES)
 
 
-def _is_data(folder: Path) -> bool:
-    """Returns whether --data includes the subfolder ``folder``.
+def _should_upload(folder: Path) -> bool:
+    """Returns whether to upload ``folder``, a subfolder of a folder given with --data.
 
-    It excludes hidden folders, __pycache__, virtual environments, the folder of runs and link
-    loops.
+    Hidden folders, __pycache__, virtual environments, the folder of runs and symlink loops are not
+    uploaded.
     """
     if folder.name.startswith(".") or folder.name == "__pycache__":
         return False
@@ -263,10 +271,10 @@ def _is_data(folder: Path) -> bool:
 
 
 def _recorded_content(source: SourceFile) -> bytes:
-    """Returns the content of a source file as the run has recorded it.
+    """Returns the content that a user's source file had when the run was started.
 
-    So a node that joins after an edit gets the same code as its peers. An unchanged file keeps its
-    encoding.
+    This way, a node that joins after an edit gets the same code as its peers. An unchanged file is
+    read from disk, to keep its encoding.
     """
     path = Path(source.path)
     if path.is_file() and checksum(path) == source.checksum:
@@ -275,7 +283,7 @@ def _recorded_content(source: SourceFile) -> bytes:
 
 
 def _topology_file(topology: str) -> Path | None:
-    """Returns the setting ``topology`` as a path if it is an absolute one, else None."""
+    """Returns the file that the setting ``gossip.topology`` names by absolute path, or None."""
     return Path(topology) if os.path.isabs(topology) else None
 
 
@@ -286,10 +294,10 @@ def _named_file(value: object) -> str:
 
 
 def _search_folders(record: Record, cwd: Path) -> list[Path]:
-    """Returns the folders that a remote node needs in PYTHONPATH to import the recorded sources.
+    """Returns the folders to add to a remote node's PYTHONPATH, so it can import the user's code.
 
-    These are the folders that zpala doesn't search by itself, such as editable installs. It does
-    search ``cwd`` and the folders of files that the settings name.
+    These are the import roots of the source files in ``record``, such as editable installs. Left
+    out are ``cwd`` and the folders of files that the settings name, which zpala searches anyway.
     """
     searched = {cwd}
     for value in record.settings.values():

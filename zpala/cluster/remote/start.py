@@ -35,8 +35,8 @@ from zpala.runs.trust import note_as_trusted
 
 CHECK_S = 600.0  # importing PyTorch from a network drive takes minutes
 CHECK_VIEW_S = 0.2
-QUICK_DATA_BYTES = 50_000_000  # more is not shipped just to find further problems
-SHOWN_LINES = 12  # of the output of a node whose checks have failed
+QUICK_DATA_BYTES = 50_000_000  # Larger data is not uploaded if the start is bound to fail.
+SHOWN_LINES = 12  # number of output lines to show of a node whose checks have failed
 _UNFETCHED_TEXT = "The machines may have newer files than this folder. zpala launch fetches them.\n"
 
 _log = logging.getLogger(__name__)
@@ -44,13 +44,15 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Machines:
-    """The options of ``zpala launch`` for other machines. A resumed run keeps those that are None.
+    """The options of ``zpala launch`` for training on other machines.
+
+    For an option that is None, a resumed run uses its earlier value.
 
     Attributes:
-        peers: The hosts.txt.
-        python: The Python on the machines.
-        data: Files and folders that the machines get besides the code.
-        detach: Whether the launcher ends as soon as the nodes have been started.
+        peers: The hosts.txt that lists the nodes.
+        python: The path of the Python interpreter on the machines.
+        data: Files and folders to upload besides the code.
+        detach: Whether the command returns as soon as the nodes have been started.
     """
 
     peers: Path | None = None
@@ -60,12 +62,13 @@ class Machines:
 
 
 class RemoteRun:
-    """Starts the nodes of ``command`` on other machines, or attaches to them if they run already.
+    """Starts the nodes of a run on other machines, or reconnects to them if they run already.
 
-    ``run`` is the locked run directory. Call ``prepare``, then ``begin``.
+    ``command`` has the settings and hosts, and ``run`` is the locked run directory. Call
+    ``prepare``, then ``begin``.
 
     Attributes:
-        attached: Whether an earlier command has started the nodes, and this one only follows them.
+        attached: Whether an earlier command has started the nodes, and this one only reconnects.
         finished: Whether they had finished the run before this command.
     """
 
@@ -74,7 +77,7 @@ class RemoteRun:
         self._run = run
         self._is_new = not is_on_machines(run)
         self._problems: dict[RemoteNode, list[Error]] = {}
-        self._views: dict[RemoteNode, NodeView] = {}  # of the machines that have answered
+        self._views: dict[RemoteNode, NodeView] = {}  # only for the machines that have answered
         self.plan = new_plan(run) if self._is_new else claim_plan(run)
         self._unfetched: set[str] = set()  # names of the nodes whose machines may have newer files
         if not self._is_new and (run / UNFETCHED).exists():
@@ -87,15 +90,16 @@ class RemoteRun:
         self.finished = False
 
     def prepare(self) -> None:
-        """Attaches to a running or finished run, or else starts all nodes, which await ``begin``.
+        """Uploads the files, starts the nodes, and checks all machines and their connectivity.
 
-        A start uploads the files, and checks every machine and the connections between them.
+        The nodes train only after ``begin``. If they are running already, or have finished but
+        their results are not downloaded yet, it only connects to them and sets ``attached``.
 
         Raises:
             Error: The message lists the problems of all machines.
         """
         self._check_directory()
-        self._on_all(self.nodes, self._look)
+        self._run_in_parallel(self.nodes, self._store_view)
         changes = self._changes()
         if any(view.running for view in self._views.values()):
             if changes:
@@ -111,15 +115,21 @@ class RemoteRun:
             self._warn_of_edits()
             return
         self._renew_plan()
-        self._on_all(list(self._views), self._listen)
+        self._run_in_parallel(list(self._views), self._listen)
         listening = [node.host.name for node in self._views if node not in self._problems]
         if self._may_begin() or self._data_bytes() < QUICK_DATA_BYTES:
-            self._on_all(list(self._views), self._start)
-        self._on_all(list(self._views), lambda node: self._reach(node, listening))
+            self._run_in_parallel(list(self._views), self._start)
+        self._run_in_parallel(
+            list(self._views), lambda node: self._check_connections(node, listening)
+        )
         self._raise_problems()
 
     def begin(self) -> None:
-        """Writes the run directory, and lets the prepared nodes train. Raises RunDirectoryError."""
+        """Saves the run's settings and hosts, and tells the nodes of ``prepare`` to begin training.
+
+        Nodes that were running already are left as they are. Raises RunDirectoryError if the run
+        directory can't be written.
+        """
         try:
             if not self.attached:
                 down = {node.host.name for node in self._problems}
@@ -136,19 +146,25 @@ class RemoteRun:
         note_as_trusted(record.model_copy(update={"settings": relocated(record, "")}))
         self._is_new = False
         ready = [node for node in self.nodes if node not in self._problems]
-        self._on_all(ready, RemoteNode.release)
+        self._run_in_parallel(ready, RemoteNode.release)
 
     def problems(self) -> dict[str, str]:
         """Returns the first error message of every node that has a problem, by the node's name."""
         return {node.host.name: str(errors[0]) for node, errors in self._problems.items()}
 
     def is_idle(self, node: RemoteNode) -> bool:
-        """Returns whether ``node`` is reachable but not running, in an attached, unfinished run."""
+        """Returns whether ``node`` should be restarted after reconnecting to an unfinished run.
+
+        That is so if its machine answers, but its process is not running.
+        """
         view = self._views.get(node)
         return self.attached and not self.finished and view is not None and not view.running
 
     def start_idle_nodes(self) -> None:
-        """Starts the reachable nodes that an ongoing run lacks. ``problems`` has the failures."""
+        """Restarts the reachable nodes that are not running while the rest of the run trains.
+
+        Failures are not raised; ``problems()`` returns them.
+        """
 
         def start(node: RemoteNode) -> None:
             node.fetch_all()
@@ -156,21 +172,24 @@ class RemoteRun:
             node.release()
             self.note_start(node)
 
-        self._on_all([node for node in self.nodes if self.is_idle(node)], start)
+        self._run_in_parallel([node for node in self.nodes if self.is_idle(node)], start)
 
     def note_start(self, node: RemoteNode) -> None:
-        """Removes ``node`` from the saved list of never-started nodes, as it may have results."""
+        """Saves that ``node``, whose machine was down at the launch, is now started after all.
+
+        Its machine may have results to download from now on. For other nodes, this does nothing.
+        """
         if node.host.name in self.plan.left_out:
             self.plan.left_out.remove(node.host.name)
             with suppress(OSError):
                 self.plan.save()
 
     def note_fetched(self) -> None:
-        """Deletes the marker file which says that the machines may have unfetched files."""
+        """Marks all results as downloaded, by deleting a marker file in the run directory."""
         (self._run / UNFETCHED).unlink(missing_ok=True)
 
     def close(self) -> None:
-        """Ends the connections. A new run that has not begun is removed."""
+        """Closes the ssh connections. If a new run never began, deletes its directory and keys."""
         close_all(self.nodes)
         if not self._is_new:
             return
@@ -182,7 +201,12 @@ class RemoteRun:
                 RUNS.rmdir()
 
     def _check_directory(self) -> None:
-        """Raises unless this is a run of ``--peers`` whose earlier nodes lead the new list."""
+        """Raises if this command can't use the run directory.
+
+        Raises:
+            RunDirectoryError: Its run was not started with ``zpala launch --peers``.
+            ConfigError: The new hosts.txt doesn't begin with the run's earlier nodes, in order.
+        """
         text = (self._run / "hosts.txt").read_text(encoding="utf-8", errors="replace")
         if not text.startswith(PEERS_HEADER):
             raise RunDirectoryError(
@@ -220,7 +244,10 @@ class RemoteRun:
             _log.warning(text, " and ".join(edited))
 
     def _renew_plan(self) -> None:
-        """Updates ``plan`` for a new start of all nodes, with the current settings and hosts."""
+        """Puts the current settings, code and hosts into ``self.plan``, before all nodes start.
+
+        It increments the count of starts, and raises ConfigError if a path of --data is missing.
+        """
         plan = self.plan
         config = self._command.config
         for path in plan.data:
@@ -234,8 +261,13 @@ class RemoteRun:
         plan.record = self._command.record.to_toml()
         plan.set_hosts(self._command.hosts)
 
-    def _on_all(self, nodes: Sequence[RemoteNode], step: Callable[[RemoteNode], None]) -> None:
-        """Calls ``step`` for all reachable ``nodes`` in parallel, and stores their errors."""
+    def _run_in_parallel(
+        self, nodes: Sequence[RemoteNode], step: Callable[[RemoteNode], None]
+    ) -> None:
+        """Calls ``step(node)`` in parallel for the ``nodes`` that are not known to be unreachable.
+
+        An ``Error`` is not raised, but added to the node's list of problems.
+        """
 
         def attempt(node: RemoteNode) -> None:
             """Calls ``step`` unless the node's machine is down, and stores any error."""
@@ -251,10 +283,10 @@ class RemoteRun:
         at_once(nodes, attempt)
 
     def _is_down(self, node: RemoteNode) -> bool:
-        """Returns whether an earlier step has found the machine of ``node`` unreachable."""
+        """Returns whether an earlier attempt to reach the machine of ``node`` has failed."""
         return any(isinstance(error, Unreachable) for error in self._problems.get(node, ()))
 
-    def _look(self, node: RemoteNode) -> None:
+    def _store_view(self, node: RemoteNode) -> None:
         """Asks the machine for a snapshot of the node's process and files, and stores it."""
         self._views[node] = node.view()
 
@@ -271,9 +303,9 @@ class RemoteRun:
             )
 
     def _start(self, node: RemoteNode) -> None:
-        """Starts a node and waits until it has checked its machine. Raises ConfigError on failure.
+        """Starts a remote node, and waits until it has created its environment and model as a test.
 
-        The node doesn't train before ``begin``.
+        It raises ConfigError if that fails or times out. The node doesn't train before ``begin``.
         """
         node.start(self._views[node])
         deadline = time.monotonic() + CHECK_S
@@ -288,8 +320,11 @@ class RemoteRun:
                 raise _failed_check(node, view.exit_code, output)
         raise ConfigError(f"the node has not created its environment within {CHECK_S:g} s.")
 
-    def _reach(self, node: RemoteNode, listening: Sequence[str]) -> None:
-        """Raises NetworkError if the node's machine can't connect to the nodes ``listening``."""
+    def _check_connections(self, node: RemoteNode, listening: Sequence[str]) -> None:
+        """Raises NetworkError unless the machine of ``node`` can connect to the other nodes' ports.
+
+        ``listening`` has the names of the nodes whose ports are open for this test.
+        """
         down = {other.host.name for other in self.nodes if self._is_down(other)}
         others = [name for name in listening if name != node.host.name and name not in down]
         hosts_text = self._command.hosts_text
@@ -305,32 +340,37 @@ class RemoteRun:
         """Returns the total size of the files that --data uploads to each machine."""
         return sum(file.stat().st_size for path in self.plan.data for file in data_files(path))
 
-    def _are_only_down(self) -> bool:
+    def _all_problems_are_unreachable(self) -> bool:
         """Returns whether all problems so far, if any, are unreachable machines."""
         errors = [error for errors in self._problems.values() for error in errors]
         return all(isinstance(error, Unreachable) for error in errors)
 
     def _may_begin(self) -> bool:
-        """Returns whether enough nodes are fine, and all other ones are merely unreachable.
+        """Returns whether training can begin despite the problems found so far.
 
-        ``gossip.wait_for`` says how many nodes are enough.
+        At least ``gossip.wait_for`` nodes must have no problem, and the rest only be unreachable.
         """
         wait_for = self._command.config.gossip.wait_for
         needed = len(self.nodes) if wait_for == "all" else min(wait_for, len(self.nodes))
-        return self._are_only_down() and len(self.nodes) - len(self._problems) >= needed
+        return (
+            self._all_problems_are_unreachable() and len(self.nodes) - len(self._problems) >= needed
+        )
 
     def _raise_problems(self) -> None:
-        """Raises one error that lists the problems of all machines, unless ``_may_begin`` holds."""
+        """Raises one error that lists the problems of all machines, if training can't begin.
+
+        It can begin if only unreachable machines are missing, and ``gossip.wait_for`` nodes remain.
+        """
         if self._may_begin():
             return
         errors = [(node, error) for node in self.nodes for error in self._problems.get(node, ())]
         ready = len(self.nodes) - len(self._problems)
-        names: dict[str, list[str]] = {}  # by the problem that their machines have in common
+        names: dict[str, list[str]] = {}  # the nodes' labels, by error message
         for node, error in errors:
             names.setdefault(str(error), []).append(node.host.label)
         lines = ["no node was started, because of these problems:"]
         lines += [f"* {', '.join(labels)}: {text}" for text, labels in names.items()]
-        if self._are_only_down() and ready:
+        if self._all_problems_are_unreachable() and ready:
             lines.append(f"--wait-for {ready} starts without these machines. They can join later.")
         first = errors[0][1]
         error_type = NetworkError if isinstance(first, Unreachable) else type(first)

@@ -69,11 +69,12 @@ class A2C(PolicyGradient):
     settings: A2CSettings
 
     def update(self, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
-        """Makes one optimiser step from the whole rollout.
+        """Makes one optimiser step from the whole rollout, unless it has no valid step.
 
         Returns:
-            The numbers that ``STATISTICS`` names. ``value_loss`` is the mean squared error, and
-                ``grad_norm`` is the gradient's L2 norm before clipping.
+            Whether loss and gradient were finite, and the numbers to log: policy loss, value loss
+                (the mean squared error), entropy, explained variance, and the gradient's norm
+                before clipping.
         """
         if not rollout.valid.any():
             return Statistics(True, {})
@@ -84,10 +85,13 @@ class A2C(PolicyGradient):
         return Statistics(finite, dict(zip(self.STATISTICS, (*numbers, grad_norm), strict=True)))
 
     def _gradient(self, batch: Batch, fixed: Fixed) -> Tensor:
-        """Computes the clipped gradient of the loss over the whole rollout, without a step.
+        """Writes the clipped gradient of A2C's loss over the rollout into ``flat.gradients``.
 
-        ``fixed`` has the rollout's observations and extra tensors on the device. The result is a
-        vector: the loss, the gradient's norm, the three loss terms and the explained variance.
+        ``fixed`` has the rollout's observations and any LSTM states, on the device.
+
+        Returns:
+            A vector of total loss, gradient norm, policy loss, value loss, entropy and explained
+                variance.
         """
         settings = self.settings
         outputs, values = self._forward(fixed)
@@ -116,7 +120,7 @@ class A2C(PolicyGradient):
 
 
 class A2CLoss(NamedTuple):
-    """A2C's total loss and its three terms, all f32 scalars."""
+    """A2C's total loss, and its unweighted policy loss, value loss and entropy, as f32 scalars."""
 
     total: Tensor
     policy: Tensor

@@ -117,18 +117,22 @@ class DQN(OffPolicy):
     # Acting
 
     def begin(self, rollout: Rollout, progress: float) -> None:
-        """Sets epsilon from its schedule, and draws the random numbers for the whole rollout."""
+        """Sets epsilon from its schedule, and draws the random numbers for the next rollout."""
         self.exploration.begin(rollout.num_steps, rollout.num_envs, progress)
 
     def act(self, rollout: Rollout, t: int, start: int, stop: int) -> Tensor:
-        """Returns a random action with probability epsilon, and otherwise the best action."""
+        """Returns epsilon-greedy actions for step ``t`` of the environments [start, stop)."""
         with self._acting(rollout, t, start, stop):
             observations = self._observation(rollout, t, start, stop)
             explores, uniform = self.exploration.randomness(t, start, stop)
             return self.executor.act(self._act, (observations, explores, uniform), {})
 
     def _act(self, inputs: tuple[Tensor, Tensor, Tensor], fixed: Fixed) -> Tensor:
-        """Returns epsilon-greedy actions for ``inputs``: observations, then random numbers."""
+        """Runs the Q-network, and returns epsilon-greedy actions i64[B].
+
+        ``inputs`` has the observations, a mask of the actions that are random, and numbers in [0,
+        1) that select those actions. ``fixed`` is unused.
+        """
         observations, explores, uniform = inputs
         q_values = self.network(observations)
         return epsilon_greedy_actions(q_values, (explores, uniform), self._has_action_masks)
@@ -137,7 +141,10 @@ class DQN(OffPolicy):
     def choose(
         self, observations: Tensor, begins: Tensor, sampler: torch.Generator | None
     ) -> Tensor:
-        """Returns the best actions for evaluation. With ``sampler``, 5 % of them are random."""
+        """Returns the greedy actions for evaluation. With ``sampler``, 5 % of them are random.
+
+        ``begins``, the mask of new episodes, is unused.
+        """
         q_values = self.network(observations.to(self.device)).cpu()
         return evaluation_actions(q_values, sampler, self._has_action_masks)
 
@@ -147,9 +154,9 @@ class DQN(OffPolicy):
         """Adds the rollout to the replay buffer, and makes the optimiser steps that are due.
 
         Returns:
-            The statistics of ``OffPolicy.update``, and the rollout's ``epsilon``. ``td_loss``
-                includes the importance weights, ``grad_norm`` is measured before clipping, and
-                ``mean_q`` is the mean value of the actions taken.
+            Whether all steps were finite, and the numbers to log, with ``epsilon`` and those of
+                ``OffPolicy.update``. ``td_loss`` includes the importance weights, ``grad_norm`` is
+                measured before clipping, and ``mean_q`` is the mean Q-value of the sampled actions.
         """
         statistics = super().update(rollout, learning_rate, progress)  # calls ``_learn``
         epsilon = self.exploration.mean_epsilon
@@ -160,8 +167,10 @@ class DQN(OffPolicy):
     ) -> tuple[bool, list[float]]:
         """Makes one optimiser step on a sampled batch, and updates target network and priorities.
 
-        Returns whether loss and gradient were finite, and the statistics that ``NUMBERS`` names.
         ``progress``, the completed fraction of the run, anneals the importance weights.
+
+        Returns:
+            Whether loss and gradient were finite, and [loss, gradient norm, mean Q-value].
         """
         beta = PRIORITY_BETA + (1.0 - PRIORITY_BETA) * min(progress, 1.0)
         batch = self._sample_batch(replay, beta=beta, n_steps=self.settings.n_steps)
@@ -178,10 +187,12 @@ class DQN(OffPolicy):
         return finite, statistics
 
     def _gradient(self, batch: Transitions, fixed: Fixed) -> tuple[Tensor, Tensor]:
-        """Computes the clipped gradient of the temporal-difference (TD) loss, without a step.
+        """Writes the clipped gradient of the temporal-difference (TD) loss into ``flat.gradients``.
 
-        Returns a vector of the loss, the gradient's norm and the mean Q-value, and the TD errors
-        f32[B]. ``fixed`` is unused.
+        ``fixed`` is unused.
+
+        Returns:
+            A vector of loss, gradient norm and mean Q-value, and the TD errors f32[B].
         """
         # A transition of k steps has the discount gamma^k. After termination, no value follows.
         discounts = batch.discounts * ~batch.terminated
@@ -197,7 +208,10 @@ class DQN(OffPolicy):
 
     @torch.no_grad()
     def _best_values(self, observations: Tensor) -> Tensor:
-        """Returns the target network's value f32[B] of the best action in each observation."""
+        """Returns the target network's Q-value f32[B] of the best action for each observation.
+
+        With double Q-learning, the online network selects that action.
+        """
         target_q_values = self.target(observations)
         if not self.settings.double:
             return target_q_values.amax(dim=-1)
@@ -213,14 +227,14 @@ class DQN(OffPolicy):
     # The target network when a node joins or resumes
 
     def adopted(self) -> None:
-        """Copies the parameters that came from another node to the target network."""
+        """Resets the target network to the parameters that this node has copied from a peer."""
         self.target.copy()
 
     def local_state(self) -> Mapping[str, Tensor]:
-        """Returns the node's own state for a checkpoint, including the target network."""
+        """Returns the state of target network, random generators and normaliser, to checkpoint."""
         return {**super().local_state(), **self.target.state()}
 
     def load_local_state(self, state: Mapping[str, Tensor]) -> None:
-        """Loads a result of ``local_state``."""
+        """Restores the target network, random generators and normaliser from a checkpoint."""
         super().load_local_state(state)
         self.target.load_state(state)

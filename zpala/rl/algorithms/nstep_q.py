@@ -119,18 +119,22 @@ class NStepQ(Algorithm):
     # Acting
 
     def begin(self, rollout: Rollout, progress: float) -> None:
-        """Sets epsilon from its schedule, and draws the random numbers for the whole rollout."""
+        """Sets epsilon from its schedule, and draws the random numbers for the next rollout."""
         self.exploration.begin(rollout.num_steps, rollout.num_envs, progress)
 
     def act(self, rollout: Rollout, t: int, start: int, stop: int) -> Tensor:
-        """Returns a random action with probability epsilon, and otherwise the best action."""
+        """Returns epsilon-greedy actions for step ``t`` of the environments [start, stop)."""
         with self._acting(rollout, t, start, stop):
             observations = self._observation(rollout, t, start, stop)
             explores, uniform = self.exploration.randomness(t, start, stop)
             return self.executor.act(self._act, (observations, explores, uniform), {})
 
     def _act(self, inputs: tuple[Tensor, Tensor, Tensor], fixed: Fixed) -> Tensor:
-        """Returns epsilon-greedy actions for ``inputs``: observations, then random numbers."""
+        """Runs the Q-network, and returns epsilon-greedy actions i64[B].
+
+        ``inputs`` has the observations, a mask of the actions that are random, and numbers in [0,
+        1) that select those actions. ``fixed`` is unused.
+        """
         observations, explores, uniform = inputs
         q_values = self.network(observations)
         return epsilon_greedy_actions(q_values, (explores, uniform), self._has_action_masks)
@@ -139,7 +143,10 @@ class NStepQ(Algorithm):
     def choose(
         self, observations: Tensor, begins: Tensor, sampler: torch.Generator | None
     ) -> Tensor:
-        """Returns the best actions for evaluation. With ``sampler``, 5 % of them are random."""
+        """Returns the greedy actions for evaluation. With ``sampler``, 5 % of them are random.
+
+        ``begins``, the mask of new episodes, is unused.
+        """
         q_values = self.network(observations.to(self.device)).cpu()
         return evaluation_actions(q_values, sampler, self._has_action_masks)
 
@@ -169,7 +176,11 @@ class NStepQ(Algorithm):
         )
 
     def _batch(self, rollout: Rollout) -> Batch:
-        """Returns the rollout's steps with the values from which their returns bootstrap."""
+        """Returns the rollout's actions, rewards and episode ends, with values to bootstrap from.
+
+        These are the target network's best Q-values for the rollout's last observations, and for
+        the final observations of truncated episodes.
+        """
         if rollout.truncated.any():
             final_values, bootstrap_values = truncated_values(
                 rollout, self.device, lambda observations, _: self._best_values(observations)
@@ -190,13 +201,16 @@ class NStepQ(Algorithm):
     def _bootstrap(self, inputs: tuple[Tensor], fixed: Fixed) -> Tensor:
         """Returns the target network's value of the best action for the observations ``inputs[0]``.
 
-        It only gives ``_best_values`` the signature that the executor needs. ``fixed`` is unused.
+        It wraps ``_best_values`` in the signature that ``Executor.run`` needs. ``fixed`` is unused.
         """
         return self._best_values(inputs[0])
 
     @torch.no_grad()
     def _best_values(self, observations: Tensor) -> Tensor:
-        """Returns the target network's value f32[B] of the best action in each observation."""
+        """Returns the target network's Q-value f32[B] of the best action for each observation.
+
+        With double Q-learning, the online network selects that action.
+        """
         target_q_values = self.target(observations)
         if not self.settings.double:
             return target_q_values.amax(dim=-1)
@@ -205,10 +219,12 @@ class NStepQ(Algorithm):
         return target_q_values.gather(-1, best_actions).squeeze(-1)
 
     def _gradient(self, batch: Batch, fixed: Fixed) -> Tensor:
-        """Computes the clipped gradient of the n-step loss over the rollout, without a step.
+        """Writes the clipped gradient of the rollout's n-step Q-loss into ``flat.gradients``.
 
-        ``fixed`` has the rollout's observations on the device. The result is a vector: the loss,
-        the gradient's norm and the mean Q-value.
+        ``fixed`` has the rollout's observations on the device.
+
+        Returns:
+            A vector of loss, gradient norm and mean Q-value.
         """
         valid = batch.valid.flatten()
         weights = mean_weights(valid)
@@ -228,14 +244,14 @@ class NStepQ(Algorithm):
     # The target network when a node joins or resumes
 
     def adopted(self) -> None:
-        """Copies the parameters that came from another node to the target network."""
+        """Resets the target network to the parameters that this node has copied from a peer."""
         self.target.copy()
 
     def local_state(self) -> Mapping[str, Tensor]:
-        """Returns the node's own state for a checkpoint, including the target network."""
+        """Returns the state of target network, random generators and normaliser, to checkpoint."""
         return {**super().local_state(), **self.target.state()}
 
     def load_local_state(self, state: Mapping[str, Tensor]) -> None:
-        """Loads a result of ``local_state``."""
+        """Restores the target network, random generators and normaliser from a checkpoint."""
         super().load_local_state(state)
         self.target.load_state(state)

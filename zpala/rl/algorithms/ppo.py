@@ -151,11 +151,17 @@ class PPO(PolicyGradient):
     settings: PPOSettings
 
     def per_step(self) -> dict[str, PerStep]:
-        """Makes ``act`` store the old log-probabilities and the old values in the rollout."""
+        """Returns the shapes of the extra tensors that the rollout must store per step, by name.
+
+        PPO adds the action's log-probability and the critic's value to those of its base class.
+        """
         return {**super().per_step(), LOG_PROBABILITIES: PerStep(), VALUES: PerStep()}
 
     def update(self, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
         """Makes ``epochs`` passes over the rollout, with one optimiser step per minibatch.
+
+        After each step, the parameters are averaged with other nodes. The update stops early if the
+        KL divergence exceeds 1.5 times ``target_kl``, or if a loss or gradient is not finite.
 
         Returns:
             The means of the losses and other statistics over the minibatches that were used.
@@ -211,9 +217,10 @@ class PPO(PolicyGradient):
         )
 
     def _gae_returns(self, batch: Batch, fixed: Fixed) -> tuple[Tensor, Tensor]:
-        """Returns the value targets f32[T, N], and the explained variance of the old values.
+        """Returns GAE's value targets f32[T, N], and how much of their variance old values explain.
 
-        The targets minus the old values are the advantages of GAE.
+        ``fixed`` has the old values, which the critic gave when the actions were chosen. The
+        targets minus the old values are the advantages.
         """
         old_values = fixed[VALUES]
         returns = lambda_returns(
@@ -246,9 +253,10 @@ class PPO(PolicyGradient):
     def _shuffle_steps(
         self, valid_steps: Tensor, rollout: Rollout
     ) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yields the indices and masks of one epoch's minibatches, which are nearly equally large.
+        """Shuffles the valid steps, and yields one epoch's minibatches as (step indices, mask).
 
-        Each minibatch is padded to the size that it would have if all steps were valid.
+        Each is padded to the size that it would have if all steps were valid. The mask is false for
+        the padding.
 
         Args:
             valid_steps: Indices i64[V] of the valid steps in the flattened rollout.
@@ -275,9 +283,9 @@ class PPO(PolicyGradient):
     def _shuffle_environments(
         self, valid_steps: Tensor, rollout: Rollout
     ) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yields the indices and masks of one epoch's minibatches for a network with an LSTM.
+        """Yields one epoch's minibatches for an LSTM, as (environment indices, valid-step mask).
 
-        Such a minibatch has all steps of one or more environments.
+        Each minibatch has all steps of some randomly chosen environments, so sequences stay whole.
 
         Args:
             valid_steps: Which steps of the rollout are valid, bool[T, N].
@@ -289,14 +297,21 @@ class PPO(PolicyGradient):
             yield columns, valid_steps[:, columns].flatten()
 
     def _minibatches_per_epoch(self, rollout: Rollout) -> int:
-        """Returns the number of minibatches in an epoch, whatever the number of nodes."""
+        """Returns the rollout's size divided by ``minibatch_size``, rounded, and at least 1.
+
+        If nodes split a rollout among them, the size of the whole rollout counts.
+        """
         num_steps = self.settings.num_steps if self.share < 1.0 else rollout.num_steps
         return max(1, round(num_steps * rollout.num_envs / self.settings.minibatch_size))
 
     def _gradient(self, minibatch: Minibatch, fixed: Fixed) -> Tensor:
-        """Computes the clipped gradient of the loss on a minibatch, for a network without LSTM.
+        """Writes a minibatch's clipped gradient into ``flat.gradients``, for a net without LSTM.
 
-        ``fixed`` has the whole rollout on the device. Returns the statistics of ``_backward``.
+        ``fixed`` has the whole rollout's tensors by name, on the device.
+
+        Returns:
+            A vector of total loss, gradient norm, policy loss, value loss, entropy, approximate KL
+                divergence and clip fraction.
         """
         indices = minibatch.indices
         # ``index_select`` copies whole rows, whereas indexing would copy images byte by byte.
@@ -305,9 +320,13 @@ class PPO(PolicyGradient):
         return self._backward(output, steps, minibatch)
 
     def _lstm_gradient(self, minibatch: Minibatch, fixed: Fixed) -> Tensor:
-        """Computes the clipped gradient of the loss on a minibatch of sequences, with an LSTM.
+        """Writes the clipped gradient on a minibatch of LSTM sequences into ``flat.gradients``.
 
-        ``fixed`` has the whole rollout on the device. Returns the statistics of ``_backward``.
+        ``fixed`` has the whole rollout's tensors by name, on the device.
+
+        Returns:
+            A vector of total loss, gradient norm, policy loss, value loss, entropy, approximate KL
+                divergence and clip fraction.
         """
         columns = minibatch.indices
         output = self.network.unroll(
@@ -321,15 +340,17 @@ class PPO(PolicyGradient):
         return self._backward(output, steps, minibatch)
 
     def _backward(self, output: Output, steps: Fixed, minibatch: Minibatch) -> Tensor:
-        """Computes the loss and its clipped gradient, without making an optimiser step.
+        """Computes PPO's loss on a minibatch; writes its clipped gradient into ``flat.gradients``.
 
         Args:
             output: The network's output for the minibatch.
-            steps: The minibatch's tensors [B, ...], by the names in ``LOSS_INPUTS``.
+            steps: The minibatch's actions, old log-probabilities, old values, returns and any
+                precomputed advantages, each [B, ...], by name.
             minibatch: The mask of valid steps, and the clip range.
 
         Returns:
-            A vector with the loss, the gradient's norm, and the other fields of ``PPOLoss``.
+            A vector of total loss, gradient norm, policy loss, value loss, entropy, approximate KL
+                divergence and clip fraction.
         """
         settings = self.settings
         clip_range: float | Tensor | None = minibatch.clip_range
@@ -353,12 +374,12 @@ class PPO(PolicyGradient):
         return backward_and_clip(self.flat, loss.total, settings.max_grad_norm, loss[1:])
 
     def shortest_rollout(self) -> int | None:
-        """Returns the fewest steps that a rollout keeps when several nodes divide it.
+        """Returns the minimum rollout length when nodes split ``num_steps`` among them.
 
         Returns:
-            About twice the horizon of the advantages, which is 1 / (1 - gamma lambda). A subclass
-                with its own ``update``, or without ``SUPPORTS_UNEVEN_STEPS``, gets None: its
-                rollouts are not divided.
+            About twice the horizon of the advantages, which is 1 / (1 - gamma lambda). None forbids
+                splitting. A subclass gets it if it has its own ``update``, or lacks
+                ``SUPPORTS_UNEVEN_STEPS``.
         """
         if not self.SUPPORTS_UNEVEN_STEPS or type(self).update is not PPO.update:
             return None
@@ -369,7 +390,7 @@ class PPO(PolicyGradient):
 
 
 class PPOLoss(NamedTuple):
-    """PPO's total loss, its three terms and two diagnostics, all f32 scalars."""
+    """PPO's total loss, policy loss, value loss, entropy, KL and clip fraction, as f32 scalars."""
 
     total: Tensor
     policy: Tensor

@@ -112,9 +112,9 @@ class DropoutMasks:
         self._sequence = scales.where(uniform >= rate, 0.0).to(device)
 
     def draw(self, batch_size: int, generator: torch.Generator) -> Tensor:
-        """Returns a mask f32[2, batch_size, units], which the caller must not change.
+        """Returns a random dropout mask f32[2, batch_size, units] for both critics' hidden units.
 
-        ``generator`` must be a CPU generator.
+        The caller must not change it. ``generator`` must be a CPU generator.
         """
         shape = (2, batch_size, self._units)
         offset = int(torch.randint(MASK_OFFSETS, (), generator=generator))
@@ -122,10 +122,10 @@ class DropoutMasks:
 
 
 class StepInputs(NamedTuple):
-    """The batch and the random numbers of one optimiser step.
+    """The inputs of one SAC optimiser step: a batch of transitions, action noise and dropout masks.
 
-    ``Transitions`` describes the first six fields. The last three are the dropout masks for the
-    three passes through the critics (see ``TwinMLP.forward``), or None without dropout.
+    There is a mask for each pass through the critics: for the targets, the critics' loss and the
+    policy's loss. The masks are None without dropout.
     """
 
     observations: Tensor
@@ -208,22 +208,25 @@ class SAC(OffPolicy):
     # Acting
 
     def begin(self, rollout: Rollout, progress: float) -> None:
-        """Draws the random numbers for the whole rollout.
+        """Draws the noise with which the next rollout's actions are sampled.
 
-        Drawing them at once makes the actions independent of how the environments are grouped.
+        Drawing it at once makes the actions independent of how the environments are batched.
         """
         shape = (rollout.num_steps, rollout.num_envs, *self.policy.noise_shape)
         self._noise = torch.empty(shape, dtype=torch.float32, device=self.device)
         self.policy.fill(self._noise, self._generator)
 
     def act(self, rollout: Rollout, t: int, start: int, stop: int) -> Tensor:
-        """Samples actions from the policy."""
+        """Samples the policy's actions for step ``t`` of the environments [start, stop)."""
         with self._acting(rollout, t, start, stop):
             observations = self._observation(rollout, t, start, stop)
             return self.executor.act(self._act, (observations, self._noise[t, start:stop]), {})
 
     def _act(self, inputs: tuple[Tensor, Tensor], fixed: Fixed) -> Tensor:
-        """Samples actions for ``inputs``: observations, then the random numbers for sampling."""
+        """Samples the policy's actions for ``inputs``, which are (observations, Gaussian noise).
+
+        ``fixed`` is unused.
+        """
         observations, noise = inputs
         return self.policy.actions(self.policy.draw(self.network.policies(observations), noise))
 
@@ -231,7 +234,10 @@ class SAC(OffPolicy):
     def choose(
         self, observations: Tensor, begins: Tensor, sampler: torch.Generator | None
     ) -> Tensor:
-        """Returns deterministic actions for evaluation, or samples them with ``sampler``."""
+        """Returns deterministic actions for evaluation, or samples them with ``sampler``.
+
+        ``begins``, the mask of new episodes, is unused.
+        """
         outputs = self.network.policies(self._to_device(observations))
         return self.policy.choose(outputs.cpu(), sampler)
 
@@ -240,10 +246,14 @@ class SAC(OffPolicy):
     def _learn(
         self, replay: Replay, learning_rate: float, progress: float
     ) -> tuple[bool, list[float]]:
-        """Makes one optimiser step on a sampled batch, and moves the target critics.
+        """Makes one optimiser step on a sampled batch, and soft-updates the target critics.
 
-        Policy and temperature learn only in every ``policy_delay``-th step. Returns whether loss
-        and gradient were finite, and the statistics that ``NUMBERS`` names.
+        Policy and temperature learn only in every ``policy_delay``-th step.
+
+        Returns:
+            Whether loss and gradient were finite, and [gradient norm, critic loss, mean Q-value].
+                If the policy has learned, the list continues with its loss, entropy and
+                temperature.
         """
         learns_policy = self.optimizer.steps % self.settings.policy_delay == 0
         gradient = self._gradient if learns_policy else self._critic_gradient
@@ -254,7 +264,7 @@ class SAC(OffPolicy):
         return finite, results[1:]
 
     def _step_inputs(self, replay: Replay) -> StepInputs:
-        """Samples a batch, and draws all random numbers that its losses need."""
+        """Samples a batch of transitions, and the action noise and dropout masks for its losses."""
         batch = self._sample_batch(replay)
         size = len(batch.rewards)
         noise = torch.empty((2, size, *self.policy.noise_shape), dtype=torch.float32)
@@ -274,9 +284,13 @@ class SAC(OffPolicy):
         )
 
     def _gradient(self, inputs: StepInputs, fixed: Fixed) -> Tensor:
-        """Computes the clipped gradient for critics, policy and temperature, without a step.
+        """Writes the clipped gradient of critics, policy and temperature into ``flat.gradients``.
 
-        Returns a vector of the total loss and the statistics in ``NUMBERS``. ``fixed`` is unused.
+        ``fixed`` is unused.
+
+        Returns:
+            A vector of total loss, gradient norm, critic loss, mean Q-value, policy loss, entropy
+                and temperature.
         """
         features = self.network.critics.features(self.network.critic_inputs(inputs.observations))
         critic_loss, mean_q = self._critic_loss(inputs, features)
@@ -288,10 +302,12 @@ class SAC(OffPolicy):
         return backward_and_clip(self.flat, total, self.settings.max_grad_norm, statistics)
 
     def _critic_gradient(self, inputs: StepInputs, fixed: Fixed) -> Tensor:
-        """Computes the clipped gradient of the critics alone, for steps that skip the policy.
+        """Writes the clipped gradient of the critics' loss alone into ``flat.gradients``.
 
-        Returns a vector: total loss, gradient norm, critic loss and mean Q-value. ``fixed`` is
-        unused.
+        It serves the optimiser steps in which the policy doesn't learn. ``fixed`` is unused.
+
+        Returns:
+            A vector of total loss, gradient norm, critic loss and mean Q-value.
         """
         features = self.network.critics.features(self.network.critic_inputs(inputs.observations))
         critic_loss, mean_q = self._critic_loss(inputs, features)
@@ -299,7 +315,7 @@ class SAC(OffPolicy):
         return backward_and_clip(self.flat, critic_loss, self.settings.max_grad_norm, statistics)
 
     def _critic_loss(self, inputs: StepInputs, features: Tensor) -> tuple[Tensor, Tensor]:
-        """Returns the sum of both critics' losses, and their mean value of the actions taken.
+        """Returns both critics' summed soft Bellman losses, and the batch's mean Q-value.
 
         ``features`` are the critics' encoding of ``inputs.observations``.
         """
@@ -344,14 +360,14 @@ class SAC(OffPolicy):
     # The target network when a node joins or resumes
 
     def adopted(self) -> None:
-        """Copies the parameters that came from another node to the target network."""
+        """Resets the target network to the parameters that this node has copied from a peer."""
         self.target.copy()
 
     def local_state(self) -> Mapping[str, Tensor]:
-        """Returns the node's own state for a checkpoint, including the target network."""
+        """Returns the state of target network, random generators and normaliser, to checkpoint."""
         return {**super().local_state(), **self.target.state()}
 
     def load_local_state(self, state: Mapping[str, Tensor]) -> None:
-        """Loads a result of ``local_state``."""
+        """Restores the target network, random generators and normaliser from a checkpoint."""
         super().load_local_state(state)
         self.target.load_state(state)

@@ -45,6 +45,7 @@ class Discrete:
         return (self.n,)
 
     def describe(self) -> str:
+        """Returns the space as a string for messages, such as "discrete 4"."""
         return f"discrete {self.n}"
 
     def sample(self, rng: np.random.Generator, *size: int) -> Actions:
@@ -61,9 +62,11 @@ class MultiDiscrete:
 
     @property
     def shape(self) -> tuple[int, ...]:
+        """The shape (K,) of one action, where K is the number of simultaneous choices."""
         return (len(self.sizes),)
 
     def describe(self) -> str:
+        """Returns the space as a string for messages, such as "multi_discrete 3,2"."""
         return f"multi_discrete {','.join(map(str, self.sizes))}"
 
     def sample(self, rng: np.random.Generator, *size: int) -> Actions:
@@ -84,9 +87,11 @@ class Box:
 
     @property
     def shape(self) -> tuple[int, ...]:
+        """The shape (D,) of one flattened action."""
         return (len(self.low),)
 
     def describe(self) -> str:
+        """Returns the size and bounds as a string for messages, such as "box 2: -1 to 1"."""
         return f"box {len(self.low)}: {format_numbers(self.low)} to {format_numbers(self.high)}"
 
     def sample(self, rng: np.random.Generator, *size: int) -> Actions:
@@ -118,9 +123,10 @@ def action_space(space: spaces.Space[Any]) -> ActionSpace | None:
 
 
 def for_simulator(space: spaces.Space[Any]) -> Callable[[Actions], Actions]:
-    """Returns a function that converts N actions of the rollout to the simulator's ``space``.
+    """Returns a function that converts a batch of the policy's actions to Gymnasium's ``space``.
 
-    The function returns a copy, because a simulator may write into its actions.
+    It adds the space's ``start`` to discrete actions, clips continuous ones, and restores the
+    space's shape and dtype. It returns a copy, because a simulator may write into its actions.
     """
     shape = tuple(space.shape or ())
     dtype = np.dtype(space.dtype)
@@ -170,7 +176,7 @@ def starts(space: spaces.Space[Any]) -> NDArray[np.int64]:
 def format_numbers(numbers: ArrayLike) -> str:
     """Formats ``numbers`` as "(1, 2.5)", or as one number if all are equal.
 
-    Nodes compare these strings to check that they have the same spaces.
+    The machines of a run compare these strings to check that they have the same spaces.
     """
     distinct = np.unique(numbers)
     # An image has a bound for every pixel, so don't format all numbers if they are equal.

@@ -16,9 +16,10 @@ from zpala.rl.environments.returned_values import single_number, values_of
 
 
 class InnerAgentRewards(BaseParallelWrapper):  # type: ignore[misc]
-    """The innermost wrapper of a ``ParallelEnv``. It sums the raw rewards of each agent.
+    """Sums each agent's rewards in a PettingZoo ``ParallelEnv``, before wrappers change them.
 
-    ``InnerRewards`` does the same for an environment with a single agent.
+    It is applied as the innermost wrapper, so that reported returns are those of the environment
+    itself. ``InnerRewards`` does the same for a single agent.
     """
 
     def __init__(self, env: Any) -> None:
@@ -27,7 +28,7 @@ class InnerAgentRewards(BaseParallelWrapper):  # type: ignore[misc]
         self._has_non_scalar_rewards = False
 
     def step(self, actions: Any) -> Any:
-        """Steps the environment, and adds each agent's raw reward to its sum."""
+        """Steps the environment, and adds each agent's reward to that agent's running total."""
         returned = values_of("step", self.env.step(actions), "as a ParallelEnv, ")
         try:
             for agent, reward in returned[1].items():
@@ -38,11 +39,13 @@ class InnerAgentRewards(BaseParallelWrapper):  # type: ignore[misc]
         return returned
 
     def pop_raw_rewards(self, rewards: Mapping[Hashable, Any]) -> Mapping[Hashable, Any]:
-        """Returns each agent's sum of raw rewards since the last call, and resets the sums.
+        """Returns each agent's total reward since the last call, and resets the totals.
+
+        These are the environment's own rewards, before any wrapper has changed them.
 
         Args:
-            rewards: The rewards that the wrappers returned. They are the result if the raw rewards
-                are not single, finite numbers.
+            rewards: The rewards that the outer wrappers returned. They are returned instead if the
+                environment's own rewards are not finite scalars.
         """
         totals = self._totals
         self._totals = {}

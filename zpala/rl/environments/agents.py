@@ -28,9 +28,10 @@ _REWARD_MAX = float(np.finfo(np.float32).max)
 
 
 class Outcome(NamedTuple):
-    """The results of one step for each of the A possible agents.
+    """The reward, ``terminated`` and ``truncated`` of every agent in one multi-agent step.
 
-    The entries are 0 and False for agents that were not active before the step.
+    Each array has one entry for each of the A possible agents. The entries are 0 and False for
+    agents that were not active before the step.
     """
 
     reward: NDArray[np.float32]  # [A]
@@ -39,16 +40,17 @@ class Outcome(NamedTuple):
 
 
 class Scene(NamedTuple):
-    """The observation of a ``Simulation``: what all its agents see after a reset or step.
+    """The observations of all agents of a multi-agent environment after a reset or step.
 
-    Agents are numbered by their position in ``possible_agents``.
+    ``Simulation`` returns it as its observation. Agents are numbered by their position in
+    ``possible_agents``, which has A entries.
 
     Attributes:
         observations: The observation of each agent that is active or has just left. An agent that
             has left may have none.
         masks: The action mask that belongs to each observation, or None.
         active: bool[A], True for the agents that choose an action in the next step.
-        outcome: The results of the step, or None after a reset.
+        outcome: Each agent's reward, ``terminated`` and ``truncated``. It is None after a reset.
     """
 
     observations: dict[int, Any]
@@ -58,11 +60,12 @@ class Scene(NamedTuple):
 
 
 class Simulation(gymnasium.Env[Any, Any]):
-    """Wraps a ``ParallelEnv`` as one Gymnasium environment with the spaces of one agent.
+    """Makes a multi-agent PettingZoo ``ParallelEnv`` look like one Gymnasium environment.
 
-    ``step`` takes the actions [A, ...] of all possible agents. It returns a ``Scene`` as the
-    observation, and the change of the episode's return as the reward. When no agent is left, it
-    sets ``truncated`` and returns the episode's metrics as ``info``.
+    Its spaces are those of one agent, but ``step`` takes the actions [A, ...] of all A possible
+    agents. The observation is a ``Scene``, which holds every agent's observation and reward. The
+    reward is the change of the agents' mean return. When no agent is left, ``step`` sets
+    ``truncated`` and returns the episode's metrics as ``info``.
 
     Args:
         env: The ``ParallelEnv``, including its wrappers.
@@ -97,13 +100,17 @@ class Simulation(gymnasium.Env[Any, Any]):
 
     @property
     def unwrapped(self) -> Any:
+        """The PettingZoo environment without any wrappers."""
         return self.env.unwrapped
 
     def reset(
         self, *, seed: int | None = None, options: dict[str, Any] | None = None
     ) -> tuple[Scene, dict[str, Any]]:
-        """Begins an episode, and returns its first ``Scene`` and an empty info."""
-        observations, infos = _dictionaries("reset", self.env.reset(seed=seed))
+        """Begins an episode, and returns all agents' first observations and an empty info.
+
+        ``options`` is ignored.
+        """
+        observations, infos = _checked_dictionaries("reset", self.env.reset(seed=seed))
         self._active = [agent for agent in self._listed_agents() if agent in observations]
         if not self._active:
             raise UnsupportedEnvironment(
@@ -120,15 +127,19 @@ class Simulation(gymnasium.Env[Any, Any]):
         return self._scene(self._active, observations, infos, None), {}
 
     def step(self, action: NDArray[Any]) -> tuple[Scene, float, bool, bool, dict[str, Any]]:
-        """Steps all agents with their rows of ``action`` [A, ...].
+        """Steps the multi-agent environment. ``action`` [A, ...] has a row per possible agent.
 
-        Returns the ``Scene``, the change of the agents' mean return, False, whether no agent is
-        left, and an info that is empty until the episode ends.
+        Returns:
+            Gymnasium's five values. The observation is a ``Scene`` with each agent's results. The
+                reward is the change of the agents' mean return. ``terminated`` is always False, and
+                ``truncated`` is True when no agent is left. ``info`` is empty until then.
         """
         returned = self.env.step(
             {agent: action[self._agent_numbers[agent]] for agent in self._listed_agents()}
         )
-        observations, rewards, terminations, truncations, infos = _dictionaries("step", returned)
+        observations, rewards, terminations, truncations, infos = _checked_dictionaries(
+            "step", returned
+        )
         self._steps += 1
         acted = self._active
         staying = [
@@ -172,15 +183,20 @@ class Simulation(gymnasium.Env[Any, Any]):
         return scene, return_change, False, True, mean_info(self._last_infos.values()) | shared_info
 
     def render(self) -> Any:
+        """Renders the wrapped PettingZoo environment, and returns its result."""
         return self.env.render()
 
     def close(self) -> None:
+        """Closes the wrapped PettingZoo environment."""
         self.env.close()
 
     def _shared_space(self, method: str) -> gymnasium.Space[Any]:
-        """Returns the space of all agents. Raises UnsupportedEnvironment if their spaces differ.
+        """Returns the observation or action space of one agent, which all agents must share.
 
         ``method`` is "observation_space" or "action_space".
+
+        Raises:
+            UnsupportedEnvironment: The agents have different spaces, or ``method`` returns none.
         """
         first, *others = self.possible_agents
         space_of = getattr(self.env, method)
@@ -216,7 +232,7 @@ class Simulation(gymnasium.Env[Any, Any]):
         return agents
 
     def _add_to_return(self, rewards: Mapping[Hashable, Any]) -> float:
-        """Adds ``rewards`` to the agents' returns, and returns the change of their mean."""
+        """Adds ``rewards`` to each agent's episode return; returns the change of their mean."""
         for agent in self._active:
             self._returns.setdefault(agent, 0.0)
         for agent in self._returns:
@@ -232,7 +248,11 @@ class Simulation(gymnasium.Env[Any, Any]):
         infos: Mapping[Any, Any],
         outcome: Outcome | None,
     ) -> Scene:
-        """Builds the ``Scene`` with the observations and action masks of ``agents``."""
+        """Collects the observations and action masks of ``agents`` into one ``Scene``.
+
+        ``observations`` and ``infos`` are PettingZoo's dictionaries by agent. ``outcome`` has the
+        step's rewards and end flags, and is None after a reset.
+        """
         scene = Scene({}, {}, np.zeros(len(self.possible_agents), np.bool_), outcome)
         scene.active[[self._agent_numbers[agent] for agent in self._active]] = True
         for agent in agents:
@@ -244,16 +264,20 @@ class Simulation(gymnasium.Env[Any, Any]):
 
 
 class AgentEnvironments(PlainEnvironments):
-    """Steps n ``Simulation`` objects with A possible agents each.
+    """Steps n multi-agent environments (``Simulation``) with A possible agents each.
 
-    Actions, observations and rows have n x A columns. The columns of one simulation are adjacent.
+    Each agent counts as one environment of the rollout, so actions, observations and results have n
+    x A entries. The agents of one simulation are adjacent.
 
-    The column of an inactive agent is marked as not valid. It repeats the observation of an active
+    The step of an inactive agent is marked as not valid. It repeats the observation of an active
     agent, so that networks and running statistics see only observations that the simulator made.
     """
 
     def reset(self, observation_out: NDArray[Any]) -> None:
-        """Begins the first episodes, and writes every agent's observation [n x A, ...]."""
+        """Resets all multi-agent environments, and fills ``observation_out``.
+
+        That array has one row for each possible agent of each environment.
+        """
         cells = (self.num_envs, self.spec.agents)
         self._active = np.zeros(cells, np.bool_)
         # The latest observation of each agent.
@@ -263,9 +287,10 @@ class AgentEnvironments(PlainEnvironments):
         super().reset(self._by_simulation(observation_out))
 
     def step(self, actions: NDArray[Any], row: StepRow) -> list[Episode]:
-        """Steps all simulations, and returns the episodes in which no agent is left.
+        """Steps all multi-agent environments, and returns the episodes that ended.
 
-        ``actions`` and the arrays of ``row`` have one entry for each possible agent, [n x A, ...].
+        An episode ends when no agent is left. The results are written into the arrays of ``row``.
+        Like ``actions``, they have one entry for each possible agent of each environment.
         """
         agents = StepRow(*map(self._by_simulation, row))
         self._agent_row = agents
@@ -281,14 +306,22 @@ class AgentEnvironments(PlainEnvironments):
         return super().step(actions, simulations)
 
     def renew(self, environment: int, seed: int, observation_out: NDArray[Any]) -> None:
+        """Recreates the crashed simulator at index ``environment``, and resets it with ``seed``.
+
+        Its agents' first observations go into their rows of ``observation_out``, which has one row
+        for each possible agent of each environment.
+        """
         super().renew(environment, seed, self._by_simulation(observation_out))
 
     def acting(self) -> NDArray[np.bool_]:
-        """Returns bool[n x A], True for the agents that choose an action in the next step."""
+        """Returns a flag for every agent of every environment: whether it acts in the next step."""
         return self._active.flatten()
 
     def offers_masks(self, seed: Any) -> bool:
-        """Resets the first simulation, and returns whether an agent has a discrete action mask."""
+        """Resets the first environment, and returns whether any agent reports an action mask.
+
+        The result is False for continuous actions, and if the reset fails.
+        """
         try:
             scene, _ = self._simulators[0].reset(seed=seed)
         except Exception:  # The next reset reports the error.
@@ -297,7 +330,11 @@ class AgentEnvironments(PlainEnvironments):
         return bool(sizes) and any(mask is not None for mask in scene.masks.values())
 
     def _step_all(self, actions: NDArray[Any], row: StepRow) -> NDArray[np.float64]:
-        """Steps each simulation with its agents' actions, and returns one reward for each."""
+        """Steps each multi-agent environment, and writes the results into ``row``.
+
+        ``actions`` has one entry per agent. The result has one reward per environment, which is the
+        change of its agents' mean return.
+        """
         return super()._step_all(self._by_simulation(actions), row)
 
     def _store(
@@ -331,7 +368,13 @@ class AgentEnvironments(PlainEnvironments):
             rows[i, ~scene.active] = rows[i, scene.active.argmax()]
 
     def _store_agent(self, i: int, number: int, scene: Scene) -> None:
-        """Stores the observation and the action mask of agent ``number`` of simulation ``i``."""
+        """Saves the observation and action mask in ``scene`` as the latest ones of one agent.
+
+        ``i`` is the index of the environment, and ``number`` is the index of the agent in it.
+
+        Raises:
+            ValueError: The observation has NaN or infinity, and the agent has not terminated.
+        """
         row = self._latest_observations[i, number : number + 1]
         terminated = scene.outcome is not None and bool(scene.outcome.terminated[number])
         mask = scene.masks[number]
@@ -344,11 +387,14 @@ class AgentEnvironments(PlainEnvironments):
                 raise ValueError(f"{self._name(i, number)}: {problem}, {NOT_FINITE}")
 
     def _name(self, i: int, number: int) -> str:
-        """Returns "agent 'name'" for agent ``number`` of simulation ``i``, for error messages."""
+        """Returns a label such as "agent 'player_0'" for error messages.
+
+        ``i`` is the index of the environment, and ``number`` is the index of the agent in it.
+        """
         return f"agent {self._simulators[i].possible_agents[number]!r}"
 
     def _by_simulation(self, columns: NDArray[Any]) -> NDArray[Any]:
-        """Reshapes an array with an entry per agent, [n x A, ...], to [n simulations, A, ...]."""
+        """Reshapes an array from [environments x agents, ...] to [environments, agents, ...]."""
         return columns.reshape(self.num_envs, self.spec.agents, *columns.shape[1:])
 
 
@@ -359,11 +405,13 @@ def agent_mask(observation: Any, info: Any) -> Any:
     return observation.get(MASK) if isinstance(observation, Mapping) else None
 
 
-def _dictionaries(call: str, returned: Any) -> list[Mapping[Any, Any]]:
-    """Returns the values that ``call`` ("reset" or "step") of a ``ParallelEnv`` returned.
+def _checked_dictionaries(call: str, returned: Any) -> list[Mapping[Any, Any]]:
+    """Checks the result of a PettingZoo reset or step, and returns it as dictionaries by agent.
+
+    ``call`` is "reset" or "step", and ``returned`` is that method's result.
 
     Raises:
-        UnsupportedEnvironment: One of the values is not a dictionary.
+        UnsupportedEnvironment: The number of values is wrong, or one is not a dictionary.
     """
     values = list(values_of(call, returned, "as a ParallelEnv, "))
     values[-1] = values[-1] or {}  # The infos may be None.

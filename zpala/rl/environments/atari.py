@@ -22,7 +22,7 @@ class AtariSettings:
     """The settings of Atari games. Machado et al. 2018 (arXiv 1709.06009) compare the choices.
 
     Attributes:
-        frame_skip: The number of emulator frames per env_step.
+        frame_skip: The number of emulator frames per environment step.
         sticky_action_probability: The probability that the emulator repeats the previous action.
         noop_max: The largest number of no-op actions at the start of an episode.
         max_episode_frames: An episode is truncated after this many frames.
@@ -69,17 +69,20 @@ def atari_vector(
 
 
 class AtariEnvironments(VectorEnvironments):
-    """Steps Atari games, and adds lost lives without a reset and time limits in env_steps.
+    """Steps a batch of Atari games, with an optional step limit and terminal signal on life loss.
 
-    ALE's vector environment lacks both. Its ``episodic_life`` resets the game at every lost life,
-    its ``life_loss_info`` doesn't distinguish lost lives from ended episodes, and its time limit
-    includes the initial no-ops.
+    ALE's vector environment can't provide these two. Its ``episodic_life`` resets the game at every
+    lost life, its ``life_loss_info`` doesn't distinguish lost lives from ended episodes, and its
+    time limit includes the initial no-ops.
 
     Args:
         env: ALE's vector environment, with ``AutoresetMode.SAME_STEP``.
-        life_loss: Whether a lost life counts as ``terminated``; see ``AtariSettings``.
-        max_episode_steps: An episode is truncated after this many env_steps. With None, only ALE's
-            own limit applies.
+        spec: The description of the observations and actions.
+        reset_seed: The value to pass as ``seed`` to ``env.reset``.
+        life_loss: Whether a lost life counts as ``terminated`` although the game continues.
+        max_episode_steps: An episode is truncated after this many steps. With None, only ALE's own
+            limit applies.
+        alive: A heartbeat callback, called after each reset and step.
     """
 
     def __init__(
@@ -97,21 +100,21 @@ class AtariEnvironments(VectorEnvironments):
         self._lives = np.zeros(self.num_envs, dtype=np.int32)
 
     def _attribute(self, name: str) -> Any:
-        """Always raises UnsupportedEnvironment, because ``set_args`` can't change Atari games."""
+        """Raises UnsupportedEnvironment: Atari games have no attributes that a run can change."""
         raise UnsupportedEnvironment(
             f"environment {self.spec.id!r}: Atari games have no attributes that can change"
         )
 
     def reset(self, observation_out: NDArray[Any]) -> None:
-        """Begins the first episodes, and records each game's number of lives."""
+        """Resets all games, fills ``observation_out``, and records each game's number of lives."""
         super().reset(observation_out)
         self._lives = self._info["lives"]
 
     def step(self, actions: NDArray[Any], row: StepRow) -> list[Episode]:
-        """Steps all games, and returns the episodes that ended.
+        """Steps all games, writes the results into ``row``, and returns the episodes that ended.
 
-        With ``life_loss``, a lost life sets ``terminated`` in ``row``, but the game continues. A
-        game that reaches ``max_episode_steps`` is truncated and reset.
+        With ``life_loss``, a lost life sets ``terminated``, but the game continues. A game that
+        reaches ``max_episode_steps`` is truncated and reset.
         """
         episodes = super().step(actions, row)
         # When an episode has ended, ``lives`` already belongs to the next one. Some games (Qbert)
@@ -130,5 +133,5 @@ class AtariEnvironments(VectorEnvironments):
             observation, info = self._simulators[0].reset(options={"reset_mask": too_long})
             row.next_observation[too_long] = observation[too_long]
             self._lives = info["lives"]
-            episodes += self._finish(too_long)
+            episodes += self._finish_episodes(too_long)
         return episodes

@@ -14,7 +14,10 @@ MISSING = object()  # The placeholder for an attribute that doesn't exist.
 
 
 def owner_of(env: Any, name: str) -> Any:
-    """Returns the outermost wrapper that stores the attribute ``name``, else the environment."""
+    """Returns the wrapper or environment within ``env`` on which to set the attribute ``name``.
+
+    That is the outermost wrapper that stores the attribute, or else the innermost environment.
+    """
     while (inner := wrapped_by(env)) is not None:
         if not isinstance(env, InnerRewards) and _stores(env, name):
             break
@@ -64,10 +67,13 @@ def set_attributes(env: Any, pending: dict[str, Any]) -> None:
 
 
 def check_changeable(spec: EnvironmentSpec, name: str, value: Any) -> Any:
-    """Returns ``value`` unchanged if the attribute ``name`` exists and is not a method.
+    """Returns ``value``, read from an environment's attribute ``name``, if it can be replaced.
+
+    ``spec`` only names the environment in the error.
 
     Raises:
-        UnsupportedEnvironment: ``value`` is ``MISSING`` or a method.
+        UnsupportedEnvironment: ``value`` is callable, or is ``MISSING`` because the environment has
+            no such attribute.
     """
     if value is MISSING or callable(value):
         problem = "has no attribute" if value is MISSING else "has a method, not an attribute,"

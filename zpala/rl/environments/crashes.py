@@ -44,17 +44,18 @@ _lock = ForkSafeLock()
 
 @dataclass(frozen=True, slots=True)
 class Crash:
-    """The failure of one simulator.
+    """A record of one simulator's failure: an exception, a NaN, a timeout or a dead process.
 
-    It describes the exception with strings only, so that a worker can send it to a node that can't
-    import the exception's class.
+    It describes the exception with strings only, so that a worker process can send it to a parent
+    that can't import the exception's class.
 
     Attributes:
         environment: The index in [0, n) of the environment that failed. It is None if that is
             unknown, as in a vector environment.
-        text: One line that names the instance, its step and the problem.
+        text: One line that names the environment, its step and the problem.
         traceback: The formatted exception, or an empty string if there was none.
-        in_step: Whether a step failed. Only then can an action be the cause.
+        in_step: Whether a step failed, rather than a reset or the creation. Only then can an action
+            be the cause.
         fatal: Whether the other environments of the same process or vector environment are lost,
             too.
         is_typo: Whether the type of the exception suggests a mistake in the code rather than a
@@ -78,9 +79,14 @@ class Crash:
         in_step: bool = False,
         fatal: bool = False,
     ) -> Crash:
-        """Returns the crash for the exception ``error``. Its text starts with ``where``.
+        """Creates the record of a simulator's failure from the exception ``error``.
 
-        The class describes the other arguments.
+        Args:
+            error: The exception that the simulator raised.
+            environment: The index of the environment that failed, or None if it is unknown.
+            where: The start of the message, which names the environment and its step.
+            in_step: Whether a step failed, rather than a reset or the creation.
+            fatal: Whether the other environments of its process or vector environment are lost.
         """
         return cls(
             environment,
@@ -101,9 +107,11 @@ class SimulatorTraceback(Exception):
 
 
 class CrashMonitor:
-    """Counts and logs the crashes of all environments of one node or evaluation.
+    """Counts and logs simulator crashes, and raises EnvironmentFailed if they are too frequent.
 
-    The module's docstring says when crashes end the run. Any thread may use the monitor.
+    That is the case if several replacements in a row fail to start, if all episodes crash in the
+    same step, or if clearly most recent episodes crash. All environments of one node or evaluation
+    share a monitor, and any thread may use it.
 
     Args:
         num_envs: The number of environments that report to this monitor.
@@ -127,22 +135,22 @@ class CrashMonitor:
         self._logged_at = -math.inf
 
     def penalises(self, crash: Crash) -> bool:
-        """Returns whether ``crash`` becomes a terminal step with the reward ``-penalty``.
+        """Returns whether the agent gets a negative terminal reward for ``crash``.
 
-        That needs a penalty, and a crash in a step of one known environment.
+        It does if a crash penalty is set, and the crash happened in a step of a known environment.
         """
         return self.penalty is not None and crash.in_step and crash.environment is not None
 
     def episodes_finished(self, count: int) -> None:
-        """Counts episodes that have ended without a crash."""
+        """Records that ``count`` more episodes have ended without a crash."""
         with _lock:
             self._crashed.extendleft([False] * count)
             self.has_finished = True
 
     def episode_reached(self, length: int) -> None:
-        """Records that a running episode has reached ``length`` steps.
+        """Updates the longest episode length seen so far with a running episode's ``length``.
 
-        Until an episode has finished, this shows whether all episodes crash in the same step.
+        The monitor uses it to detect that all episodes crash in the same step.
         """
         with _lock:
             self._longest_length = max(self._longest_length, length)
@@ -172,7 +180,7 @@ class CrashMonitor:
                 ) from crash.cause()
 
     def replacement_failed(self, crash: Crash, attempts: int) -> None:
-        """Logs that a new instance could not be created or reset.
+        """Logs a failure to create or reset a simulator, or gives up after too many of them.
 
         Raises:
             EnvironmentFailed: ``attempts``, the number of failures in a row, has reached the limit.
@@ -186,18 +194,20 @@ class CrashMonitor:
             self._log(crash)
 
     def _most_episodes_crash(self) -> bool:
-        """Returns whether a sign test finds mostly crashes in the last N episodes, for any N.
+        """Returns whether significantly more than half of the recent episodes have crashed.
 
-        Episodes that crash end sooner than others, so every running episode counts as a good one.
+        It applies a sign test to the last N episodes, for every N. Episodes that crash end sooner
+        than others, so every running episode counts as a good one.
         """
         lead = np.cumsum(np.where(self._crashed, 1, -1)) - self._num_envs - _TOLERATED
         episodes = np.arange(1, len(lead) + 1)
         return bool((lead > _DEVIATIONS * np.sqrt(episodes)).any())
 
     def _advice(self, crash: Crash) -> str:
-        """Returns a hint at settings for an error about ``crash``, or an empty string.
+        """Returns a sentence for the error message that suggests settings against such crashes.
 
-        Only a crash in a step gets the hint, and only if no crash penalty is set.
+        It names ``crash_penalty`` and ``max_episode_steps``. The result is empty if a crash penalty
+        is already set, or if ``crash`` did not happen in a step.
         """
         if self.penalty is not None or not crash.in_step:
             return ""
@@ -207,9 +217,10 @@ class CrashMonitor:
         )
 
     def _log(self, crash: Crash) -> None:
-        """Counts and logs a crash. Only a new traceback is shown, and many repeats are skipped.
+        """Counts a crash, and logs a warning. After the first crashes, repeats are rate-limited.
 
-        Tracebacks are compared by their places in the code, because messages often contain numbers.
+        A traceback is shown only the first time. Tracebacks are compared by their files and lines,
+        because messages often contain numbers.
         """
         self._count += 1
         places = tuple(line for line in crash.traceback.splitlines() if line.startswith('  File "'))

@@ -41,9 +41,10 @@ _log = logging.getLogger(__name__)
 
 
 def metrics_of(info: Any) -> dict[str, float]:
-    """Returns the numbers in the ``info`` of an episode's last step, by the name of their metric.
+    """Returns the scalars in the ``info`` of an episode's last step, as "env/<key>": value.
 
-    NaN and infinity are included. Characters that TensorBoard doesn't allow in a name become "_".
+    Bookkeeping keys such as "lives" are skipped, but NaN and infinity are included. Characters that
+    TensorBoard doesn't allow in a name become "_".
     """
     if not isinstance(info, Mapping):
         return {}
@@ -56,7 +57,7 @@ def metrics_of(info: Any) -> dict[str, float]:
 
 
 def mean_info(infos: Iterable[Mapping[str, Any]]) -> dict[str, float]:
-    """Returns the mean of every number in several agents' ``infos``, over those that have it."""
+    """Averages the agents' ``infos``: each numeric key gets its mean over the agents with it."""
     return metric_means(
         {name: number for name, value in info.items() if (number := _number(value)) is not None}
         for info in infos
@@ -64,7 +65,7 @@ def mean_info(infos: Iterable[Mapping[str, Any]]) -> dict[str, float]:
 
 
 def last_info(infos: Any, environment: int, num_envs: int) -> Any:
-    """Returns the info of the step that ended an episode of ``environment``.
+    """Extracts the info of one environment's last step of an episode from a vector info.
 
     Args:
         infos: The info of a vector environment. It is either a list with one dictionary for each
@@ -123,7 +124,10 @@ class MetricFilter:
         return kept
 
     def _warn(self, about: str, text: str) -> None:
-        """Logs ``text`` once for each key ``about``, up to a limited number of keys."""
+        """Logs the warning ``text``, unless there has already been one for the metric ``about``.
+
+        After about ``NAMES_MAX`` different warnings, it logs no more.
+        """
         if about not in self._warned and len(self._warned) <= NAMES_MAX:
             self._warned.add(about)
             _log.warning("%s", text)

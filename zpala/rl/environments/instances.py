@@ -61,9 +61,10 @@ class Instance:
 def numbered_instances(
     first: int, count: int, folder: Path, *, evaluation: bool = False
 ) -> list[Instance]:
-    """Returns ``count`` simulator identities with consecutive indices, starting at ``first``.
+    """Returns a unique index and a directory for each of ``count`` simulators.
 
-    Their directories are in ``folder``. Each is created only when a factory asks for its instance.
+    The indices count up from ``first``. The directories are ``folder/<index>``, and are not created
+    here. ``evaluation`` marks the simulators as not used for training.
     """
     return [
         Instance(index, folder.absolute() / str(index), evaluation)
@@ -75,9 +76,10 @@ def numbered_instances(
 def temporary_instances(
     count: int, first: int = FIRST_OF_COMMANDS, *, evaluation: bool = False
 ) -> Iterator[list[Instance]]:
-    """Yields ``count`` simulator identities whose directories are deleted after the block.
+    """Yields a unique index and a temporary directory for each of ``count`` simulators.
 
-    Their indices start at ``first``. ``evaluation`` marks them as not used for training.
+    The indices count up from ``first``, and the directories are deleted after the block.
+    ``evaluation`` marks the simulators as not used for training.
     """
     folder = temporary_folder()
     try:

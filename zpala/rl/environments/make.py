@@ -54,39 +54,41 @@ def make_environments(
     timeout_s: float = 60.0,
     alive: Callable[[], None] = lambda: None,
 ) -> Environments:
-    """Creates ``num_envs`` environments. Call it in the thread that steps them.
+    """Creates a batch of ``num_envs`` environments that reset and step together.
+
+    Call it in the thread that will step them.
 
     Args:
-        env_id: The name of the environment. The module ``names`` lists the possible forms.
+        env_id: A Gymnasium id, an Atari game, ``module:factory`` or ``path/to/file.py:factory``.
         num_envs: The number of environments.
         seeds: One seed in [0, 2**31) for each environment. A vector environment that takes only one
             seed uses the first.
-        instances: The identity of each environment. By default, indices count from 0 and the
-            folders are temporary.
+        instances: A unique index (for a port) and a folder for each simulator. By default, indices
+            count from 0 and the folders are temporary.
         num_threads: The number of threads that step Atari games, at least 1.
         args: Keyword arguments for the constructor or factory. Atari games take none.
         atari: The settings of Atari games.
-        max_episode_steps: An episode is truncated after this many env_steps, at least 1. It
-            replaces the limit that a Gymnasium id is registered with. It applies in addition to an
-            Atari game's limit in frames, and to the limits of a factory's environments. A factory
-            of vector environments receives it as an argument.
+        max_episode_steps: An episode is truncated after this many steps, at least 1. It replaces
+            the limit that a Gymnasium id is registered with. It applies in addition to an Atari
+            game's limit in frames, and to the limits of a factory's environments. A factory of
+            vector environments receives it as an argument.
         action_masks: Whether to store action masks with the observations. ``environment_spec``
             finds out whether the environment has any.
         wrappers: Names of wrappers for single environments; see the module ``wrappers``. Episode
             returns still sum the raw rewards of the environment below them.
         workers: The number of processes that step single environments. With 0, the calling thread
             steps them.
-        node_envs: The node's setting ``num_envs``. If a factory doesn't return a vector environment
-            of the size ``num_envs``, it is called again with this number, and the result may have
-            any size; see ``EnvironmentSpec.fixed_num_envs``.
+        node_envs: The total number of environments of this node, of which this call may create only
+            a share. If a factory doesn't return a vector environment of the size ``num_envs``, it
+            is called again with this number, and the result may have any size.
         stepped: False if the caller needs only the spaces. Then no worker starts.
         monitor: With a monitor, simulators that crash are replaced. Without one, a crash raises
             EnvironmentFailed.
         timeout_s: A worker that doesn't return from a call within this time counts as crashed. The
             timeout grows with the longest call so far.
-        alive: A function that is called whenever a simulator has been created, reset or stepped, so
-            that the caller can detect hanging ones. While the environments wait for workers, it is
-            called about ten times per second. It may raise ``Interrupted``.
+        alive: A heartbeat callback, with which the caller can detect a hanging simulator. It is
+            called after each creation, reset and step, and about ten times per second while waiting
+            for workers. It may raise ``Interrupted``.
 
     Raises:
         ConfigError: No environment has this name.
@@ -230,7 +232,10 @@ def _protocol(
     max_episode_steps: int | None,
     wrappers: Sequence[str],
 ) -> str:
-    """Returns the environment's name and all its settings as one line, which nodes compare."""
+    """Returns the environment's name and all its settings as one line.
+
+    The machines of a run compare this line to check that they train on the same environment.
+    """
     if isinstance(resolved, AtariGame):
         words = ["atari", resolved.rom]
         words += [f"{name}={value}" for name, value in asdict(atari).items()]
@@ -246,9 +251,10 @@ def _protocol(
 def _create_simulators(
     create: Callable[[int], Any], count: int, alive: Callable[[], None]
 ) -> list[Any]:
-    """Calls ``create(index)`` for ``count`` environments, and ``alive`` after each of them.
+    """Returns a list of ``count`` environments, each created by ``create(index)``.
 
-    It stops after the first if that is a vector environment. After an error, it closes them all.
+    It calls the heartbeat callback ``alive`` after each one, and stops after the first if that is a
+    vector environment. After an error, it closes those that it has created.
     """
     envs: list[Any] = []
     try:
@@ -275,9 +281,10 @@ def environment_spec(
     instance: Instance | None = None,
     node_envs: int | None = None,
 ) -> EnvironmentSpec:
-    """Returns the spec of an environment. To find it, creates, resets and closes one instance.
+    """Returns the description of an environment's observations, actions and settings.
 
-    For the arguments and errors, see ``make_environments``.
+    To find them, it creates one environment, may reset it, and closes it. For the arguments and
+    errors, see ``make_environments``.
     """
     with probed_environment(
         env_id,
@@ -296,10 +303,11 @@ def environment_spec(
 def probed_environment(
     env_id: str, *, instance: Instance | None, **options: Any
 ) -> Iterator[Environments]:
-    """Yields one environment in this process. Its spec has action masks if it offers any.
+    """Creates one environment in this process for inspection, and closes it after the block.
 
-    A reset shows whether there are action masks; Atari games and Box actions never have any.
-    ``options`` are passed to ``make_environments``.
+    It first finds out whether the environment has action masks, which may take a reset, and records
+    that in its ``spec``. ``instance`` gives the simulator its index and folder. ``options`` are
+    passed to ``make_environments``.
     """
     environments = make_environments(
         env_id, 1, seeds=[0], instances=[instance] if instance else (), stepped=False, **options

@@ -41,10 +41,10 @@ class AtariGame:
 
 @dataclass(frozen=True, slots=True)
 class Factory:
-    """A callable that creates environments.
+    """A user's function or class that creates environments, with its name.
 
     Attributes:
-        name: The name that nodes compare. It contains no path of this machine.
+        name: The name, such as "file.py:make". It has no folder, so it is equal on all machines.
         make: The function or class.
     """
 
@@ -79,7 +79,11 @@ def resolve(env_id: str) -> AtariGame | Factory | str:
 
 
 def _resolve_in_module(env_id: str) -> Factory | str:
-    """Imports the module of ``module:name``, and returns the factory or Gymnasium id ``name``."""
+    """Imports the module in ``env_id`` ("module:name"), and finds the environment ``name``.
+
+    The result is a ``Factory`` if ``name`` is a function or class, and otherwise a registered
+    Gymnasium id. It raises ConfigError if ``name`` is neither.
+    """
     attribute = env_id.rpartition(":")[2]
     try:
         loaded = load(env_id)

@@ -52,21 +52,23 @@ def aligned(nbytes: int) -> int:
 
 
 def is_image(shape: Sequence[int]) -> bool:
-    """Returns whether a stored array of this shape is an image."""
+    """Returns whether ``shape`` is [channels, height, width], at least ``IMAGE_MIN`` per side."""
     return len(shape) == 3 and min(shape[1:]) >= IMAGE_MIN
 
 
 @dataclass(frozen=True, slots=True)
 class ObservationPart:
-    """The position and format of one array within a packed row of bytes.
+    """The position and format of one array of a ``Dict`` or ``Tuple`` observation.
+
+    The rollout stores such an observation as one row of bytes that holds all its arrays.
 
     Attributes:
         name: The keys and indices that lead to the array, joined with dots.
         shape: The shape of the stored array.
         dtype: The dtype of the stored array, uint8 or float32.
         offset: The number of bytes in the row before the array.
-        divisor: The number or numbers that the array was divided by, formatted as a string. It is
-            empty if the array was not divided.
+        divisor: The number or numbers that the array was divided by to scale it, as a string for
+            messages. It is empty if the array was not scaled.
     """
 
     name: str
@@ -77,20 +79,29 @@ class ObservationPart:
 
     @property
     def nbytes(self) -> int:
+        """The size of this array of one observation in bytes, without padding."""
         return math.prod(self.shape) * self.dtype.itemsize
 
     def describe(self) -> str:
+        """Returns the name, dtype, shape and any divisor, such as "position float32[2] / 10"."""
         return f"{self.name} {describe_array(self.shape, self.dtype, self.divisor)}"
 
 
 def describe_array(shape: Sequence[int], dtype: np.dtype[Any], divisor: str) -> str:
-    """Returns the dtype, shape and divisor of a stored array as a string that nodes compare."""
+    """Formats an array's type for messages, such as "float32[2]" or "float32[2] / 10".
+
+    ``divisor`` is the number that the array was divided by to scale it, or an empty string.
+    """
     description = f"{dtype}[{','.join(map(str, shape))}]"
     return f"{description} / {divisor}" if divisor else description
 
 
 def unpack(parts: Sequence[ObservationPart], rows: NDArray[np.uint8]) -> dict[str, NDArray[Any]]:
-    """Returns a view [..., *shape] of each part of packed ``rows`` u8[..., row_bytes], by name."""
+    """Splits ``Dict`` or ``Tuple`` observations, stored as rows of bytes, into their arrays.
+
+    ``parts`` says where each array lies in ``rows`` u8[..., row_bytes]. The result has a view
+    [..., *shape] of each array, by name.
+    """
     views = {}
     for part in parts:
         flat = rows[..., part.offset : part.offset + part.nbytes].view(part.dtype)
@@ -99,14 +110,19 @@ def unpack(parts: Sequence[ObservationPart], rows: NDArray[np.uint8]) -> dict[st
 
 
 class Packing:
-    """Converts the observations of one space to the arrays that the rollout stores.
+    """Converts each observation of a Gymnasium space to one array that the rollout can store.
+
+    Images get their channels first, bounded integers are scaled, and discrete values become one-hot
+    vectors. The arrays of a ``Dict`` or ``Tuple`` are concatenated into one row of bytes.
 
     Attributes:
         leaves: One converter for each array of an observation.
         shape: The shape of one stored observation.
         dtype: The dtype of a stored observation.
-        parts: The parts of a ``Dict`` or ``Tuple``. It is empty if an observation is one array.
-        divisor: The divisor of an observation that is one array; see ``ObservationPart``.
+        parts: The position of each array of a ``Dict`` or ``Tuple`` in the row. It is empty if an
+            observation is one array.
+        divisor: The number that an observation of one array is divided by, as a string for
+            messages. It is empty if there is none.
 
     Raises:
         ValueError: A part of the space can't be stored. The message says which.
@@ -135,7 +151,7 @@ class Packing:
             self.divisor = ""
 
     def pack(self, observations: Any, rows: NDArray[Any]) -> None:
-        """Writes N observations into ``rows`` [N, *shape].
+        """Converts N observations to their stored format, and writes them into ``rows`` [N, ...].
 
         Every array in ``observations`` has the shape [N, ...]. If N is 1, that axis is optional.
 
@@ -155,9 +171,9 @@ class Packing:
             leaf.write(leaf.read(observations, len(rows)), into)
 
     def not_finite(self, rows: NDArray[Any]) -> str:
-        """Describes the first NaN or infinity in ``rows`` [N, *shape], for an error message.
+        """Returns a message about the first NaN or infinity in the stored observations ``rows``.
 
-        Returns an empty string if all numbers are finite.
+        The message is empty if all numbers are finite.
         """
         for leaf, view in zip(self.leaves, self._views(rows), strict=True):
             if view.dtype != np.uint8 and not np.isfinite(view).all():
@@ -165,14 +181,17 @@ class Packing:
         return ""
 
     def _views(self, rows: NDArray[Any]) -> Iterable[NDArray[Any]]:
-        """Returns a view into stored observations ``rows`` for each array of an observation."""
+        """Splits the stored observations ``rows`` into one view per ``Dict`` or ``Tuple`` entry.
+
+        For an observation that is one array, the result is ``[rows]``.
+        """
         return unpack(self.parts, rows).values() if self.parts else [rows]
 
 
 def leaves(
     space: spaces.Space[Any], path: tuple[str | int, ...] = ()
 ) -> Iterator[tuple[tuple[str | int, ...], spaces.Space[Any]]]:
-    """Yields the path and the space of everything in ``space`` that is no ``Dict`` or ``Tuple``.
+    """Flattens nested ``Dict`` and ``Tuple`` spaces, and yields (path, space) for each entry.
 
     A path consists of the keys and indices that lead to the space. Keys are sorted, so that a
     network gets the same input whatever their order in the ``Dict``.
@@ -188,12 +207,14 @@ def leaves(
 
 
 def _key_order(key: str | int) -> tuple[bool, str | int]:
-    """Sorts integers before strings, because a ``Dict`` may have both."""
+    """Returns a sort key that puts integers before strings, because a ``Dict`` may have both."""
     return isinstance(key, str), key
 
 
 class Leaf(ABC):
-    """Checks and converts one array of an observation.
+    """The base class of converters that check one array of an observation and store it.
+
+    A ``Dict`` or ``Tuple`` observation has one converter for each of its arrays.
 
     Attributes:
         name: The keys and indices that lead to the array, joined with dots.
@@ -202,7 +223,8 @@ class Leaf(ABC):
         space_dtype: The dtype of the array in the observation space.
         shape: The shape of the stored array.
         dtype: The dtype of the stored array.
-        divisor: The divisor of the stored array; see ``ObservationPart``.
+        divisor: The number that the array is divided by, as a string for messages. It is empty if
+            there is none.
     """
 
     shape: tuple[int, ...]
@@ -220,10 +242,15 @@ class Leaf(ABC):
 
     @abstractmethod
     def write(self, values: NDArray[Any], into: NDArray[Any]) -> None:
-        """Converts ``values`` [N, *space_shape], and writes them to ``into`` [N, *shape]."""
+        """Converts a batch of one observation array to its stored format.
+
+        It reads ``values`` [N, *space_shape], and writes the result to ``into`` [N, *shape].
+        """
 
     def read(self, observations: Any, count: int) -> NDArray[Any]:
-        """Returns this leaf's array [count, *space_shape] from ``observations``.
+        """Extracts and checks this converter's array from a batch of ``count`` observations.
+
+        ``observations`` may be nested dicts and tuples. The result is [count, *space_shape].
 
         Raises:
             UnsupportedEnvironment: The array is missing, has the wrong shape, or has values that
@@ -269,7 +296,10 @@ class Leaf(ABC):
 
 
 class Numbers(Leaf):
-    """Converts an array of a Box or MultiBinary space.
+    """Converts an observation array of a Box or MultiBinary space to its stored format.
+
+    Images get their channels first. Images of bytes stay uint8, and all else becomes float32. Other
+    images and most integers are divided by their largest bound.
 
     Attributes:
         order: The permutation that puts an image's channels before its height and width. It is None
@@ -303,7 +333,7 @@ class Numbers(Leaf):
                 self.divisor = format_numbers(self.divisors)
 
     def write(self, values: NDArray[Any], into: NDArray[Any]) -> None:
-        """Writes ``values`` to ``into``, divided by ``divisors`` and with image channels first."""
+        """Scales the observations ``values``, puts image channels first, and fills ``into``."""
         if self.order is not None:
             values = values.transpose(0, *(axis + 1 for axis in self.order))
         values = values.reshape(into.shape)
@@ -314,9 +344,11 @@ class Numbers(Leaf):
 
 
 class Choices(Leaf):
-    """Converts an array of a Discrete or MultiDiscrete space to concatenated one-hot vectors.
+    """Converts a Discrete or MultiDiscrete observation to concatenated one-hot vectors.
 
-    Element j of the result is 1 if the array's component ``number[j]`` equals ``value[j]``.
+    Attributes:
+        number: For each element of the result, the index of the component that it encodes.
+        value: For each element of the result, the component's value that sets it to 1.
     """
 
     def __init__(
@@ -345,9 +377,10 @@ class Choices(Leaf):
 def describe_spaces(
     observation: spaces.Space[Any], action: spaces.Space[Any], unwrapped: spaces.Space[Any] | None
 ) -> dict[str, str]:
-    """Returns a description of the action space and of every part of the observation space.
+    """Returns strings with the shape and bounds of the action space and each observation array.
 
-    ``unwrapped`` is the observation space of the environment without its wrappers.
+    The keys are labels such as "action space" and "observation space goal". ``unwrapped`` is the
+    observation space without the wrappers. If they flatten a ``Dict``, its key order is included.
     """
     described = {"action space": _describe(action)}
     for path, leaf in leaves(observation):
@@ -360,9 +393,9 @@ def describe_spaces(
 
 
 def _describe(space: spaces.Space[Any]) -> str:
-    """Returns a description of a space that is no ``Dict`` or ``Tuple``.
+    """Formats the shape and bounds of a Box or discrete space, such as "Box[4] from -1 to 1".
 
-    Unlike the space's ``repr``, it is the same in all versions of NumPy and Gymnasium.
+    Unlike the space's ``repr``, the result is the same in all versions of NumPy and Gymnasium.
     """
     if isinstance(space, spaces.Box):
         bounds = f"from {format_numbers(space.low)} to {format_numbers(space.high)}"
@@ -379,7 +412,13 @@ def _key_list(space: spaces.Space[Any]) -> str:
 
 
 def _leaf_for(path: tuple[str | int, ...], space: spaces.Space[Any]) -> Leaf:
-    """Returns the converter for one array of an observation. Raises ValueError if there is none."""
+    """Returns the converter that stores the observation array with the Gymnasium ``space``.
+
+    ``path`` has the keys and indices that lead to the array in a ``Dict`` or ``Tuple``.
+
+    Raises:
+        ValueError: The space is unsupported, empty, or too large for a one-hot vector.
+    """
     label = f"the observation {'.'.join(map(str, path))!r}" if path else "the observation"
     if isinstance(space, spaces.Discrete | spaces.MultiDiscrete):
         if sum(sizes(space)) > ONE_HOT_MAX:
@@ -395,9 +434,10 @@ def _leaf_for(path: tuple[str | int, ...], space: spaces.Space[Any]) -> Leaf:
 def _image_order(
     shape: tuple[int, ...], low: NDArray[Any], high: NDArray[Any]
 ) -> tuple[int, ...] | None:
-    """Returns the axes of an image in the order (stack, channels, height, width).
+    """Returns the permutation of axes that puts an image's channels before height and width.
 
-    The result is None if a Box with this shape and these bounds is not an image.
+    An axis of stacked frames stays first. The result is None if a Box with this ``shape`` and the
+    bounds ``low`` and ``high`` is not an image.
     """
     if len(shape) == 2:
         same_bounds = (low == low[0, 0]).all() and (high == high[0, 0]).all()

@@ -24,16 +24,19 @@ from zpala.system.programs import Programs
 
 
 class PlainEnvironments(Environments):
-    """Steps single environments one after the other in the calling thread.
+    """Steps a list of ordinary Gymnasium environments one after the other, in this thread.
 
     An environment is reset in the step that ends its episode (autoreset mode SAME_STEP).
 
     Args:
         envs: The environments. All have the same spaces.
+        spec: The description of their observations and actions.
         seeds: The seed of each environment's first episode.
-        create: A function that creates a new simulator for the environment with the given index in
-            [0, n). ``renew`` needs it.
-        programs: The external programs that the constructors of ``envs`` have started.
+        alive: A heartbeat callback, called after each reset and step of a simulator.
+        create: A function that creates a new simulator for the environment with the given index.
+            ``renew`` needs it to replace a crashed one.
+        programs: The child processes that each simulator has started. They are killed when it is
+            replaced.
     """
 
     def __init__(
@@ -56,15 +59,16 @@ class PlainEnvironments(Environments):
             self._raw_rewards = np.zeros(len(envs))
 
     def renew(self, environment: int, seed: int, observation_out: NDArray[Any]) -> None:
-        """Replaces the simulator ``environment``, resets it with ``seed``, and writes its row.
+        """Recreates the crashed simulator at index ``environment``, and resets it with ``seed``.
 
-        It raises ``Crashed`` only if this replacement fails. Other crashes stay recorded.
+        Its first observation goes into ``observation_out[environment]``. The call raises
+        ``Crashed`` only if the new simulator fails. Crashes of the other simulators stay recorded.
         """
         others = {number: crash for number, crash in self._crashes.items() if number != environment}
         self._crashes = {}
         try:
             if self._recreate(environment):
-                self._begin_anew(environment, seed, observation_out)
+                self._start_replacement(environment, seed, observation_out)
             self._raise_crashes()
         finally:
             self._crashes |= others
@@ -93,11 +97,11 @@ class PlainEnvironments(Environments):
         self._alive()
         return True
 
-    def _begin_anew(self, i: int, seed: int, observation_out: NDArray[Any]) -> None:
-        """Gives the replacement of simulator ``i`` the old wrapper state, and begins an episode.
+    def _start_replacement(self, i: int, seed: int, observation_out: NDArray[Any]) -> None:
+        """Restores the settings of the newly recreated simulator ``i``, and resets it.
 
-        It also gets the attributes from ``set_args``, and its counters start at 0. Its first
-        observation is written into ``observation_out[i]``.
+        It gets its predecessor's wrapper state and the attributes from ``set_args``. Its step count
+        and return start at 0. Its first observation goes into ``observation_out[i]``.
         """
         env = self._simulators[i]
         load_wrapper_state(env, self._states[i], fixed=self._statistics_frozen)
@@ -115,8 +119,8 @@ class PlainEnvironments(Environments):
         self._pending_args[i] |= late
         self._check_observations(observation_out, self._all_false, stepped=self._all_false)
 
-    def _begin_all(self, observation_out: NDArray[Any]) -> None:
-        """Resets every environment with its seed, and writes the first observations."""
+    def _reset_all(self, observation_out: NDArray[Any]) -> None:
+        """Resets every environment with its initial seed, and fills ``observation_out``."""
         for i, seed in enumerate(self._seeds):
             self._begin(i, observation_out, seed=seed)
 
@@ -175,7 +179,10 @@ class PlainEnvironments(Environments):
         self._alive()
 
     def _attribute(self, name: str) -> Any:
-        """Returns the attribute ``name`` of the first environment, or raises if it is read-only."""
+        """Returns the value of the first environment's attribute ``name``.
+
+        It raises UnsupportedEnvironment if the attribute is missing, read-only or a method.
+        """
         return attribute_of(self.spec, self._simulators[0], name)
 
     def _store(
@@ -183,7 +190,8 @@ class PlainEnvironments(Environments):
     ) -> None:
         """Writes the observation of environment ``i``, and any action mask, into ``rows[i]``.
 
-        With ``terminated``, no action follows, so the mask allows all actions.
+        The mask may come from ``info``. With ``terminated``, no action follows, so the stored mask
+        allows all actions.
         """
         self.pack(observation, rows[i : i + 1])
         if self.spec.masked is not None:
@@ -191,15 +199,16 @@ class PlainEnvironments(Environments):
             self.pack_mask(rows[i], mask, terminated)
 
     def _fail(self, i: int, error: BaseException, in_step: bool) -> None:
-        """Records ``error`` as a crash of environment ``i``.
+        """Records ``error`` as a crash of environment ``i``, to be raised later.
 
-        ``in_step`` is False if a reset failed. The wrappers' state is kept for the replacement.
+        ``in_step`` is True if a step failed, and False if a reset failed. The state of the
+        environment's wrappers is saved for the simulator that replaces it.
 
         Raises:
-            UnsupportedEnvironment: ``error`` has this type, so a replacement would not help. The
-                new message also names the environment and its step.
+            UnsupportedEnvironment: ``error`` is itself of this type, so a new simulator would not
+                help. It is raised again with the environment and its step in the message.
         """
-        where = self._where(i)
+        where = self._error_prefix(i)
         if isinstance(error, UnsupportedEnvironment):
             raise UnsupportedEnvironment(f"{where} {error}") from None
         self._crashes[i] = Crash.of(error, i, where, in_step=in_step)
@@ -210,7 +219,10 @@ class PlainEnvironments(Environments):
 
 
 def mask_of(env: gymnasium.Env[Any, Any], observation: Any, info: Any) -> Any:
-    """Returns the action mask from ``env``'s method, its ``info`` or ``observation``, or None."""
+    """Returns the mask of legal actions from ``env.action_masks()``, ``info`` or ``observation``.
+
+    The first of these that has a mask is used. The result is None if none has one.
+    """
     if env.has_wrapper_attr(MASK_METHOD):
         return env.get_wrapper_attr(MASK_METHOD)()
     if isinstance(info, Mapping) and info.get(MASK) is not None:

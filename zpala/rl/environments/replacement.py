@@ -33,17 +33,19 @@ _PAUSE_S = 0.2
 
 
 class ReplacingEnvironments(Environments):
-    """Steps groups of environments. A step returns only after it has replaced crashed simulators.
+    """A batch of environments that replaces crashed simulators with new ones during a step.
 
-    A group is the environments of one worker process, or all environments of the calling thread.
+    The environments are divided into groups. A group is the environments of one worker process, or
+    all environments if there are no workers.
 
     Args:
-        create: A function that creates a group from the slice of its environments and their seeds.
+        create: A function that creates one group from its slice of environment indices and its
+            seeds.
         seeds: One seed for each environment.
         groups: The number of groups that the environments are divided into.
         monitor: Logs the crashes, and raises EnvironmentFailed if there are too many. Without a
             monitor, the first crash raises that error.
-        alive: A function that is called during the pauses between replacements.
+        alive: A heartbeat callback, called while waiting between attempts to replace a simulator.
     """
 
     def __init__(
@@ -81,7 +83,10 @@ class ReplacingEnvironments(Environments):
         self._columns = [self._columns_of(share.start, share.stop) for share in self._shares]
 
     def reset(self, observation_out: NDArray[Any]) -> None:
-        """Resets all environments, and replaces those that crash if there is a monitor."""
+        """Resets all environments, and writes their first observations into ``observation_out``.
+
+        A simulator that crashes is replaced. Without a ``CrashMonitor``, it raises ``Crashed``.
+        """
         for worker in self._workers():
             worker.begin_reset()
         for number, columns in enumerate(self._columns):
@@ -95,7 +100,10 @@ class ReplacingEnvironments(Environments):
         self._collect_wrapper_states()
 
     def step(self, actions: NDArray[Any], row: StepRow) -> list[Episode]:
-        """Steps all environments, replaces crashed ones, and returns the episodes that ended."""
+        """Steps all environments, writes the results into ``row``, and returns ended episodes.
+
+        A simulator that crashes is replaced. Without a ``CrashMonitor``, it raises ``Crashed``.
+        """
         if len(self._groups) == 1:  # Slicing the arrays would slow fast environments down.
             ended = self._step_group(0, actions, row)
             self.recent_wrapper_states = self._groups[0].recent_wrapper_states
@@ -114,6 +122,7 @@ class ReplacingEnvironments(Environments):
         return episodes
 
     def running(self, environment: int) -> Episode:
+        """Returns the return and length so far of the current episode of ``environment``."""
         number = next(
             number for number, share in enumerate(self._shares) if environment < share.stop
         )
@@ -122,20 +131,34 @@ class ReplacingEnvironments(Environments):
         return episode._replace(environment=environment)
 
     def wrapper_states(self) -> list[WrapperState]:
+        """Returns the state of each environment's wrappers, such as normalisation statistics.
+
+        The list is empty if no wrapper has any state.
+        """
         return [state for group in self._groups for state in group.wrapper_states()]
 
     def load_wrapper_states(self, states: Sequence[WrapperState], *, fixed: bool = False) -> None:
+        """Loads saved states, such as normalisation statistics, into the environments' wrappers.
+
+        ``states`` is repeated if there are more environments. ``fixed`` freezes the statistics.
+        """
         self._statistics_frozen = fixed
         repeated = list(islice(cycle(states), self.num_envs))
         for group, share in zip(self._groups, self._shares, strict=True):
             group.load_wrapper_states(repeated[share], fixed=fixed)
 
     def set_args(self, args: Mapping[str, Any], kept: Collection[str] = ()) -> None:
+        """Sets the attributes ``args`` of every environment at its next reset.
+
+        The names in ``kept`` were set by an earlier call, and are not set again. Simulators that
+        replace crashed ones get all of ``args``.
+        """
         for group in self._groups:
             group.set_args(args, kept)
         self._args = args
 
     def close(self) -> None:
+        """Closes all environments, and ends their worker processes."""
         for worker in self._workers():
             worker.begin_close()
         for group in self._groups:
@@ -162,24 +185,36 @@ class ReplacingEnvironments(Environments):
             self._groups[number] = self._create(share, self._seeds[share])
 
     def _workers(self) -> list[WorkerEnvironments]:
-        """Returns the groups of environments that run in a worker process."""
+        """Returns the object that controls each worker process. It is empty without workers."""
         return [group for group in self._groups if isinstance(group, WorkerEnvironments)]
 
     def _columns_of(self, start: int, stop: int) -> slice:
-        """Returns the rollout columns, one per agent, of environments ``start`` to ``stop - 1``."""
+        """Returns the slice of a batch that belongs to environments ``start`` to ``stop - 1``.
+
+        A batch has one entry per agent, so a multi-agent environment takes several entries.
+        """
         return slice(self.spec.columns(start), self.spec.columns(stop))
 
     def _collect_wrapper_states(self) -> None:
-        """Sets ``recent_wrapper_states`` to the copies that the groups of environments hold."""
+        """Gathers the cached wrapper states of all environments in ``recent_wrapper_states``.
+
+        These states, such as normalisation statistics, are not read from the simulators again.
+        """
         self.recent_wrapper_states = [
             state for group in self._groups for state in group.recent_wrapper_states
         ]
 
     def _step_group(self, number: int, actions: NDArray[Any], row: StepRow) -> list[Episode]:
-        """Steps the group ``number``, and replaces its crashed simulators.
+        """Steps one group of environments, replaces crashed ones, and returns ended episodes.
 
-        ``actions`` and ``row`` have only the group's columns. The returned episodes number their
-        environments within the group.
+        Args:
+            number: The index of the group. A group is one worker's environments, or all of them if
+                there are no workers.
+            actions: The actions of this group only.
+            row: The arrays that receive this group's results.
+
+        Returns:
+            The episodes, with environment indices that count from 0 within the group.
         """
         group = self._groups[number]
         monitor = self._monitor
@@ -205,12 +240,20 @@ class ReplacingEnvironments(Environments):
         acting: NDArray[np.bool_],
         row: StepRow,
     ) -> list[Episode]:
-        """Replaces the simulators of group ``number`` that crashed in a step, and repairs ``row``.
+        """Replaces the simulators that crashed in a step, and corrects that step's results.
 
-        It reports the crashes to ``monitor``. A failed step becomes invalid, or terminal with the
-        crash penalty. The result has the episodes that ended, including those that the crash ended.
+        A failed step is marked as invalid. With a crash penalty, it becomes a terminal step with a
+        negative reward instead.
 
-        ``acting`` marks the columns whose step would have been valid without the crash.
+        Args:
+            monitor: Counts the crashes, and raises EnvironmentFailed if there are too many.
+            number: The index of the group of environments (one worker's, or all) that was stepped.
+            crashed: The error that the step raised.
+            acting: True for each environment or agent whose step would otherwise have been valid.
+            row: The group's results of the step, which are changed in place.
+
+        Returns:
+            The episodes that ended in this step, normally or by a crash.
         """
         group = self._groups[number]
         running = [group.running(environment) for environment in range(group.num_envs)]
@@ -252,12 +295,14 @@ class ReplacingEnvironments(Environments):
         crashes: Sequence[Crash],
         observation_out: NDArray[Any],
     ) -> set[int]:
-        """Replaces the crashed simulators of group ``number``, until all have begun an episode.
+        """Replaces the simulators in ``crashes``, and retries until all have begun an episode.
 
-        Their first observations go into ``observation_out``. ``monitor`` raises EnvironmentFailed
-        after too many failed attempts.
+        They belong to group ``number``, which is one worker's environments, or all environments.
+        The whole group is replaced if single simulators can't be. The first observations go into
+        ``observation_out``. ``monitor`` raises EnvironmentFailed after too many failed attempts.
 
-        Returns the indices within the group of all instances that were replaced.
+        Returns:
+            The indices, within the group, of all environments that were replaced.
         """
         replaced: set[int] = set()
         attempts = 0
@@ -281,9 +326,11 @@ class ReplacingEnvironments(Environments):
     def _renew(
         self, number: int, environment: int, observation_out: NDArray[Any]
     ) -> Sequence[Crash]:
-        """Replaces one simulator of group ``number`` with a new seed, and returns any crashes.
+        """Makes one attempt to recreate a crashed simulator and reset it with a new seed.
 
-        ``environment`` is its index in the group. ``observation_out`` gets its first observation.
+        ``number`` is the index of its group (one worker's environments, or all), and
+        ``environment`` is its index in that group. ``observation_out`` gets its first observation.
+        The result has the crashes of this attempt, and is empty on success.
         """
         position = self._shares[number].start + environment
         self._seeds[position] = next_seed(self._seeds[position])
@@ -294,9 +341,11 @@ class ReplacingEnvironments(Environments):
         return []
 
     def _replace_group(self, number: int, observation_out: NDArray[Any]) -> Sequence[Crash]:
-        """Closes, recreates and resets all simulators of group ``number``; returns any crashes.
+        """Closes, recreates and resets all simulators of worker ``number``, or of this thread.
 
         They get new seeds, the old wrapper states and the attributes from ``set_args``.
+        ``observation_out`` gets their first observations. The result has the crashes of this
+        attempt, and is empty on success.
         """
         old = self._groups[number]
         share = self._shares[number]
@@ -322,7 +371,7 @@ class ReplacingEnvironments(Environments):
         return crashes
 
     def _pause(self, attempts: int) -> None:
-        """Sleeps before a retry, twice as long for each failed attempt, and calls ``alive``."""
+        """Sleeps after ``attempts`` failures, with exponential backoff, and sends heartbeats."""
         deadline = time.monotonic() + _PAUSE_S * 2 ** (attempts - 1)
         while time.monotonic() < deadline:
             time.sleep(POLL_INTERVAL_S)
@@ -330,7 +379,10 @@ class ReplacingEnvironments(Environments):
 
 
 def _try_set_args(environments: Environments, args: Mapping[str, Any]) -> bool:
-    """Calls ``set_args``, and returns False instead of raising if an attribute doesn't exist."""
+    """Schedules the attributes ``args`` for the next reset of ``environments``.
+
+    Returns True on success, and False if an attribute doesn't exist or can't be changed.
+    """
     try:
         environments.set_args(args)
     except UnsupportedEnvironment:

@@ -16,11 +16,13 @@ _VALUES = {
 
 
 def values_of(call: str, returned: Any, where: str = "") -> Any:
-    """Checks the number of values that ``call`` ("reset" or "step") returned, and returns them.
+    """Returns ``returned`` after checking that it has 2 values for a reset, or 5 for a step.
+
+    ``call`` is "reset" or "step", the method of the environment that gave this result.
 
     Raises:
-        UnsupportedEnvironment: They are not the values of Gymnasium's interface. The message starts
-            with ``where``.
+        UnsupportedEnvironment: It is not a tuple or list of that length. The message starts with
+            ``where``.
     """
     names = _VALUES[call]
     if not isinstance(returned, tuple | list) or len(returned) != len(names):

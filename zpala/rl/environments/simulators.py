@@ -35,14 +35,17 @@ def vector_environment(
     instance: Instance | None = None,
     node_envs: int | None = None,
 ) -> VectorEnv[Any, Any, Any] | None:
-    """Creates the vector environment for ``make_environments``, without checking its spaces.
+    """Creates a Gymnasium ``VectorEnv`` for ``env_id``, if it has a vectorised implementation.
 
-    For Atari games, ``max_episode_steps`` is not applied here; ``AtariEnvironments`` applies it.
+    Atari games, ids with a vector entry point and factories that take ``num_envs`` have one. For
+    Atari games, ``max_episode_steps`` is not applied here; ``AtariEnvironments`` applies it.
     ``make_environments`` describes the arguments that are not listed below.
 
     Args:
-        single: The name of a setting that needs single environments, or an empty string.
-        instance: The identity of the first environment, for a factory that asks for it.
+        single: The name of a setting that rules out a vector environment, such as
+            "environment.wrappers", or an empty string.
+        instance: The index and folder of the first environment, for a factory that asks for them.
+        node_envs: The size to ask a factory for if it can't create ``num_envs`` environments.
 
     Returns:
         The vector environment, or None if the caller must create single environments instead.
@@ -138,12 +141,15 @@ def plain_environment(
     wrappers: Sequence[str] = (),
     instance: Instance | None = None,
 ) -> Any:
-    """Creates a single environment for ``make_environments``, with spaces of any type.
+    """Creates one non-vectorised environment by name, inside the ``wrappers``.
+
+    ``args`` are passed to its constructor. So is ``instance``, its index and folder, if it asks for
+    that. This function doesn't check whether zpala supports the spaces.
 
     Returns:
-        A ``gymnasium.Env``; with many agents, it is a ``Simulation``. The result is None for Atari
-            games and for factories that take ``num_envs``. It is a ``VectorEnv`` if another factory
-            returns one.
+        A ``gymnasium.Env``, which is a ``Simulation`` for a multi-agent environment. The result is
+            None for Atari games and for factories that take ``num_envs``, which exist only as
+            vector environments. If another factory returns a ``VectorEnv``, that is the result.
 
     Raises:
         ConfigError: No environment has this name.
@@ -193,13 +199,19 @@ def plain_environment(
 
 
 def takes_num_envs(env_id: str) -> bool:
-    """Returns whether ``env_id`` names a factory of vector environments."""
+    """Returns whether ``env_id`` names a function or class with a parameter ``num_envs``.
+
+    Such a factory creates a whole vector environment in one call.
+    """
     resolved = resolve(env_id)
     return isinstance(resolved, Factory) and _is_vector_factory(resolved)
 
 
 def takes_instance(env_id: str) -> bool:
-    """Returns whether the factory or class of ``env_id`` has the parameter ``zpala_instance``."""
+    """Returns whether the factory or class of ``env_id`` has the parameter ``zpala_instance``.
+
+    Through it, a simulator receives a unique index and its own folder.
+    """
     resolved = resolve(env_id)
     if isinstance(resolved, AtariGame):
         return False
@@ -215,9 +227,10 @@ def takes_instance(env_id: str) -> bool:
 
 
 def _instance_argument(env_id: str, instance: Instance | None) -> dict[str, Any]:
-    """Returns the keyword argument that passes ``instance``, if the environment asks for it.
+    """Returns ``{"zpala_instance": instance}`` if the environment's constructor takes it, or {}.
 
-    In that case it also creates the instance's directory.
+    ``instance`` has the simulator's unique index and folder. If it is passed, the folder is
+    created.
     """
     if instance is None or not takes_instance(env_id):
         return {}
@@ -227,8 +240,9 @@ def _instance_argument(env_id: str, instance: Instance | None) -> dict[str, Any]
 
 @contextmanager
 def _gymnasium_constructor(env_id: str) -> Iterator[None]:
-    """Surrounds the creation of a Gymnasium id, and preserves the process's global state.
+    """Guards a block that imports or constructs the Gymnasium environment ``env_id``.
 
+    Afterwards it restores global state that the block has changed, such as the working directory.
     Gymnasium's error about a missing package becomes an UnsupportedEnvironment.
     """
     try:

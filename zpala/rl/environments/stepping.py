@@ -49,15 +49,14 @@ from zpala.rl.environments.wrapper_state import WrapperState, load_wrapper_state
 
 NOT_FINITE = "which is not a finite number"
 _STATE_COPY_INTERVAL_S = 1.0  # The shortest interval between two copies of the wrappers' state.
-_STATE_COPY_TIME_FRACTION = (
-    0.05  # The largest fraction of the time that making these copies may take.
-)
+# The largest fraction of the time that making these copies may take.
+_STATE_COPY_TIME_FRACTION = 0.05
 MASK = "action_mask"  # The key of the action mask in ``info`` or in an observation.
 MASK_METHOD = "action_masks"  # The method of an environment that returns its action mask.
 
 
 class MaskedRow(NamedTuple):
-    """The positions of an observation and its action mask in a packed row of bytes."""
+    """The layout of a row of bytes that stores one observation followed by its action mask."""
 
     observation: ObservationPart
     mask: ObservationPart  # uint8[A], with 0 for an illegal action.
@@ -65,7 +64,9 @@ class MaskedRow(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class EnvironmentSpec:
-    """The description of an environment that the network, the rollout and the peers need.
+    """Describes an environment: the format of its observations, its actions and its settings.
+
+    The network and the rollout are built from it, and the nodes of a run compare it.
 
     Attributes:
         id: The environment's name, as the user gave it.
@@ -73,17 +74,18 @@ class EnvironmentSpec:
             ``observations``.
         observation_dtype: The dtype of a stored observation.
         actions: The action space.
-        frame_skip: The number of frames per env_step. It is 1 except for Atari games.
+        frame_skip: The number of frames per environment step. It is 1 except for Atari games.
         atari: Whether the environment is an Atari game.
-        protocol: The environment's name and all its settings, as one line that nodes compare.
-        parts: The arrays of a ``Dict`` or ``Tuple`` observation within its packed row of bytes. It
-            is empty if an observation is one array.
+        protocol: The environment's name and all its settings as one line. It must be equal on all
+            nodes.
+        parts: The position of each array of a ``Dict`` or ``Tuple`` observation, which is stored as
+            one row of bytes. It is empty if an observation is one array.
         divisor: The number or numbers that an observation is divided by before it is stored,
             formatted as a string. It is empty if there is no division.
         masked: The layout of a stored observation with its action mask, or None without masks.
         spaces: A description of each of the simulator's spaces with its bounds, by name.
-        agents: The number of rollout columns that one environment fills, one for each of its
-            possible agents.
+        agents: The number of possible agents in one environment. Each has its own column in the
+            rollout.
         parallel: Whether the environment is a ``pettingzoo.ParallelEnv``, perhaps with only one
             agent.
         fixed_num_envs: The number of environments in a vector environment that decides its size
@@ -106,18 +108,21 @@ class EnvironmentSpec:
     fixed_num_envs: int = 0
 
     def columns(self, num_envs: int) -> int:
-        """Returns the rollout's width for ``num_envs`` environments: one column per agent."""
+        """Returns the batch size for ``num_envs`` environments: ``num_envs`` times their agents."""
         return num_envs * self.agents
 
     def node_columns(self, num_envs: int) -> int:
-        """Returns the width of a node's rollout: its environments times the agents in each.
+        """Returns a node's batch size: its number of environments times the agents in each.
 
-        The node has ``num_envs`` environments, unless ``fixed_num_envs`` overrides that setting.
+        The number of environments is ``num_envs``, unless a vector environment has a fixed size.
         """
         return self.columns(self.fixed_num_envs or num_envs)
 
     def with_masks(self) -> EnvironmentSpec:
-        """Returns a copy of this spec in which each observation is stored with an action mask."""
+        """Returns a copy that describes observations stored together with their action masks.
+
+        A stored observation is then one row of bytes. It raises ValueError for continuous actions.
+        """
         if isinstance(self.actions, Box):
             raise ValueError(f"{self.id}: Box actions have no masks")
         observation = ObservationPart(
@@ -135,7 +140,10 @@ class EnvironmentSpec:
         )
 
     def without_masks(self) -> EnvironmentSpec:
-        """Returns the spec of the observations without their masks, as the network sees them."""
+        """Returns this description with the shape and dtype of an observation without its mask.
+
+        The network sees observations in that format, without the action mask stored beside them.
+        """
         if self.masked is None:
             return self
         observation = self.masked.observation
@@ -153,14 +161,20 @@ class EnvironmentSpec:
         return any(is_image(shape) for shape in shapes)
 
     def observation(self) -> str:
-        """Returns one line with the shape and dtype of an observation or of its parts."""
+        """Returns an observation's dtype and shape as a string, such as "float32[4]".
+
+        It also lists the entries of a ``Dict`` or ``Tuple``, and the size of any action mask.
+        """
         if self.masked is not None:
             return f"{self.without_masks().observation()}, action mask {self.masked.mask.shape[0]}"
         parts = ", ".join(part.describe() for part in self.parts)
         return parts or describe_array(self.observation_shape, self.observation_dtype, self.divisor)
 
     def agreement(self) -> dict[str, str]:
-        """Returns the properties of the environment that must be equal on all nodes."""
+        """Returns the strings that nodes compare to check that they run the same environment.
+
+        The keys are "observation", "action" and "environment" (its name and settings).
+        """
         return {
             "observation": self.observation(),
             "action": self.actions.describe(),
@@ -173,10 +187,11 @@ class Episode(NamedTuple):
 
     Attributes:
         environment: The index in [0, n) of the environment that played it.
-        return_: The sum of its raw rewards.
+        return_: The sum of its rewards, before any wrapper or clipping changed them.
         length: The number of its steps.
         metrics: The numbers in the ``info`` of its last step; see the module ``episode_metrics``.
-        env_args: The attributes that ``set_args`` had set when the episode began.
+        env_args: The environment attributes that ``Environments.set_args`` had set when the episode
+            began, as a curriculum does.
         crashed: Whether a crash of the simulator ended it.
     """
 
@@ -189,9 +204,9 @@ class Episode(NamedTuple):
 
 
 class StepRow(NamedTuple):
-    """The views of the rollout into which one step of n environments is written.
+    """The output arrays that receive the results of one step of n environments.
 
-    The module ``rollout`` describes the dtypes.
+    They are usually views of one time step of the rollout, so the environments write in place.
     """
 
     next_observation: NDArray[Any]  # [n, ...]
@@ -203,9 +218,9 @@ class StepRow(NamedTuple):
 
 
 class Crashed(EnvironmentFailed):
-    """Simulators have crashed in a reset or step.
+    """The error that one or more simulators of a batch have crashed in a reset or step.
 
-    Unless a crash is fatal, the other simulators have completed the call.
+    The other simulators have completed the call, unless a crash is marked as ``fatal``.
 
     Attributes:
         crashes: One entry for each simulator that crashed.
@@ -219,24 +234,25 @@ class Crashed(EnvironmentFailed):
 
 
 class Environments:
-    """The base class for n environments that step together.
+    """The base class for a batch of n environments that step together.
 
-    It counts steps and returns, and treats numbers that are not finite as crashes. The same thread
-    must create, use and close the environments.
+    It tracks episode lengths and returns, and treats a NaN or infinity as a crash of the simulator.
+    The same thread must create, use and close the environments.
 
     Args:
         simulators: Single environments, or one vector environment. This object closes them.
-        spec: The description of the environments.
+        spec: The description of their observations and actions.
         num_envs: The number n of environments.
         spaces: The observation space and the action space of one environment.
-        alive: A function that is called whenever a simulator has returned from a reset or step.
+        alive: A heartbeat callback, called after each reset and step of a simulator.
 
     Attributes:
-        resets_on_next_step: Whether the autoreset mode is NEXT_STEP.
+        resets_on_next_step: Whether an environment is reset by the step after its episode's last
+            one (Gymnasium's autoreset mode NEXT_STEP).
         can_renew: Whether ``renew`` can replace one simulator and keep the others.
         recent_wrapper_states: A copy of the wrappers' states, updated about once per second while
             the environments are stepped. Any thread may read it.
-        indices: The instance index of each environment, for error messages.
+        indices: The number by which error messages name each environment, its ``Instance.index``.
         before_call: A function that is called before each call of a single simulator, with its
             index and whether the call is a step.
 
@@ -307,9 +323,9 @@ class Environments:
             counts[:] = 0
         self._resetting = self._all_false
         self._episode_args = [self._args] * self.num_envs
-        self._begin_all(observation_out)
+        self._reset_all(observation_out)
         self._check_observations(observation_out, self._all_false, stepped=self._all_false)
-        self._copy_states()
+        self._cache_wrapper_states()
         self._raise_crashes()
 
     def step(self, actions: NDArray[Any], row: StepRow) -> list[Episode]:
@@ -355,18 +371,18 @@ class Environments:
         if any_ended and self.resets_on_next_step:
             self._resetting = ended
             row.final_observation[ended] = row.next_observation[ended]
-        episodes = self._finish(ended) if any_ended else []
+        episodes = self._finish_episodes(ended) if any_ended else []
         if self._crashes or time.monotonic() > self._next_copy_at:
-            self._copy_states()
+            self._cache_wrapper_states()
         self._raise_crashes(episodes)
         return episodes
 
     def renew(self, environment: int, seed: int, observation_out: NDArray[Any]) -> None:
-        """Replaces one crashed simulator. It works only if ``can_renew`` is True.
+        """Recreates the crashed simulator at index ``environment``, and resets it with ``seed``.
 
-        The new simulator gets the attributes from ``set_args`` and the wrappers' state. Its first
-        observation is written into its row of ``observation_out`` [n, ...]. The errors are those of
-        ``reset``.
+        It works only if ``can_renew`` is True. The new simulator gets the old one's wrapper state
+        and the attributes from ``set_args``. Its first observation is written into its row of
+        ``observation_out`` [n, ...]. The errors are those of ``reset``.
         """
         raise NotImplementedError
 
@@ -407,10 +423,10 @@ class Environments:
             return False
 
     def wrapper_states(self) -> list[WrapperState]:
-        """Returns the wrapper state of each environment, or an empty list if none has any state.
+        """Returns the state of each environment's wrappers, such as normalisation statistics.
 
-        The module ``wrapper_state`` says what a state contains. For a simulator that has crashed,
-        the result has its last good state.
+        The list is empty if no wrapper has any state. For a simulator that has crashed, it has the
+        last good state.
         """
         crashed: Collection[int] = self._crashes.keys()
         if self._crashes and len(self._simulators) != self.num_envs:
@@ -424,7 +440,9 @@ class Environments:
         return self._states * (self.num_envs // len(self._states))
 
     def load_wrapper_states(self, states: Sequence[WrapperState], *, fixed: bool = False) -> None:
-        """Loads saved wrapper states into the environments. Call it before ``reset``.
+        """Loads saved states, such as normalisation statistics, into the environments' wrappers.
+
+        Call it before ``reset``.
 
         Args:
             states: The states. If there are more environments, the states are repeated.
@@ -445,8 +463,8 @@ class Environments:
 
         Args:
             args: The new values, by the name of the attribute.
-            kept: The names in ``args`` that an earlier call has set and that are not set again. An
-                environment may have changed these attributes since.
+            kept: The names in ``args`` to skip, because an earlier call has already set them. They
+                keep their current values, even if an environment has changed them since.
 
         Raises:
             UnsupportedEnvironment: The environments have no such attribute.
@@ -461,9 +479,9 @@ class Environments:
 
     @property
     def first_simulator(self) -> Any:
-        """The first single environment, or the vector environment.
+        """The underlying Gymnasium object: the first environment, or the vector environment.
 
-        It exists only if the environments were created without workers and without a monitor.
+        It exists only if the environments were created without workers and a ``CrashMonitor``.
         """
         return self._simulators[0]
 
@@ -477,7 +495,7 @@ class Environments:
                 self._simulators.pop().close()
 
     def _claim(self, env: Any) -> None:
-        """Registers this object as the only user of the simulator ``env``.
+        """Records that this batch uses the simulator ``env``, to detect one that is used twice.
 
         Raises:
             UnsupportedEnvironment: Another environment uses ``env``, too. All simulators are closed
@@ -496,7 +514,10 @@ class Environments:
             self._claimed.append(id(part.unwrapped))
 
     def _release(self, env: Any) -> bool:
-        """Unregisters this object as the user of ``env``. Returns False if it wasn't the user."""
+        """Removes ``env`` from the record of simulators that this batch uses.
+
+        Returns False if it was not recorded, for example because it has already been released.
+        """
         key = id(env.unwrapped)
         if key not in self._claimed:
             return False
@@ -504,10 +525,11 @@ class Environments:
         _owners.pop(key, None)
         return True
 
-    def _copy_states(self) -> None:
-        """Copies the wrappers' states to ``recent_wrapper_states``, and schedules the next copy.
+    def _cache_wrapper_states(self) -> None:
+        """Caches the wrappers' states, such as running statistics, in ``recent_wrapper_states``.
 
-        A replacement starts from this copy if a simulator dies, or feeds NaN to its wrappers.
+        It also sets the time of the next copy. If a simulator dies or feeds NaN to its wrappers,
+        the new simulator starts from this copy.
         """
         began = time.monotonic()
         with suppress(Exception):  # The next checkpoint reports the error.
@@ -527,23 +549,29 @@ class Environments:
             raise Crashed(crashes, episodes) from crashes[0].cause()
 
     def _reject(self, environment: int, value: str, in_step: bool) -> None:
-        """Records a number that is not finite as a crash. ``value`` describes the number.
+        """Records a crash of ``environment`` because it returned NaN or infinity.
 
-        An earlier crash of ``environment`` takes precedence, unless it happened in the reset that
-        followed the step with this number.
+        ``value`` is a phrase for the message, such as "the reward is nan". ``in_step`` is True if a
+        step returned the number, and False for a reset. An already recorded crash is kept, unless
+        it happened in the reset after this step.
         """
         known = self._crashes.get(environment)
         if known is None or (in_step and not known.in_step):
             self._crashes[environment] = Crash(
-                environment, f"{self._where(environment)} {value}, {NOT_FINITE}", in_step=in_step
+                environment,
+                f"{self._error_prefix(environment)} {value}, {NOT_FINITE}",
+                in_step=in_step,
             )
 
     def _attribute(self, name: str) -> Any:
-        """Returns an attribute of the first environment, or raises UnsupportedEnvironment."""
+        """Returns the value of the first environment's attribute ``name``.
+
+        Subclasses raise UnsupportedEnvironment if the attribute is missing or can't be changed.
+        """
         raise NotImplementedError
 
-    def _begin_all(self, observation_out: NDArray[Any]) -> None:
-        """Resets all environments and writes their observations."""
+    def _reset_all(self, observation_out: NDArray[Any]) -> None:
+        """Resets all environments, and writes their first observations into ``observation_out``."""
         raise NotImplementedError
 
     def _step_all(self, actions: NDArray[Any], row: StepRow) -> NDArray[np.float64]:
@@ -554,14 +582,18 @@ class Environments:
         raise NotImplementedError
 
     def pack(self, observations: Any, rows: NDArray[Any]) -> None:
-        """Converts N observations to the rollout's format in ``rows`` [N, ...], without masks."""
+        """Converts N observations to their stored format, and writes them into ``rows`` [N, ...].
+
+        The action masks in ``rows``, if there are any, stay unchanged.
+        """
         self._packing.pack(observations, self._without_masks(rows))
 
     def pack_mask(self, row: NDArray[Any], mask: Any, terminated: bool = False) -> None:
-        """Writes an action mask into ``row`` [row_bytes], if the environment has masks.
+        """Writes an action ``mask`` into ``row``, the bytes that store one observation and mask.
 
-        With ``terminated``, no action follows, so all actions are stored as legal. The same applies
-        if the mask forbids all actions, as some environments do before they end an episode.
+        It does nothing if the environment has no masks. With ``terminated``, no action follows, so
+        all actions are stored as legal. The same applies if the mask forbids all actions, as some
+        environments do before they end an episode.
 
         Raises:
             UnsupportedEnvironment: The mask doesn't have one number for each action.
@@ -594,8 +626,11 @@ class Environments:
             return rows
         return unpack([self.spec.masked.observation], rows)["observation"]
 
-    def _finish(self, ended: NDArray[np.bool_]) -> list[Episode]:
-        """Returns the episodes of the environments where ``ended``, and resets their counters."""
+    def _finish_episodes(self, ended: NDArray[np.bool_]) -> list[Episode]:
+        """Returns the episode of each environment where the mask ``ended`` is True.
+
+        It sets the running return and length of those environments back to 0.
+        """
         episodes = []
         for i in np.flatnonzero(ended).tolist():
             episodes.append(self.running(i)._replace(metrics=self._metrics[i]))
@@ -604,8 +639,8 @@ class Environments:
         self._lengths[ended] = 0
         return episodes
 
-    def _where(self, environment: int) -> str:
-        """Returns the start of an error message, which names the environment and its env_step."""
+    def _error_prefix(self, environment: int) -> str:
+        """Returns an error prefix, such as "environment 3 (CartPole-v1), env_step 12:"."""
         step = self._env_steps[environment]
         at = f"env_step {step:,}" if step else "the first reset"
         return f"environment {self.indices[environment]} ({self.spec.id}), {at}:"

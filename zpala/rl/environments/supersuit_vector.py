@@ -17,12 +17,15 @@ from zpala.rl.environments.stepping import MASK
 
 
 def as_gymnasium_vector(env: VectorEnv[Any, Any, Any]) -> VectorEnv[Any, Any, Any]:
-    """Returns ``env`` in an adapter if it comes from SuperSuit, and unchanged otherwise."""
+    """Gives a SuperSuit vector environment Gymnasium's interface. Returns others unchanged."""
     return SuperSuitVector(env) if type(env).__module__.startswith("supersuit.") else env
 
 
 class SuperSuitVector(VectorEnv[Any, Any, Any]):
-    """Adapts a SuperSuit vector environment to Gymnasium's, in the autoreset mode SAME_STEP."""
+    """Adapts a vector environment of the package SuperSuit to Gymnasium's ``VectorEnv`` API.
+
+    An environment is reset in the step that ends its episode (autoreset mode SAME_STEP).
+    """
 
     def __init__(self, env: Any) -> None:
         self.env = env
@@ -36,6 +39,10 @@ class SuperSuitVector(VectorEnv[Any, Any, Any]):
     def reset(
         self, *, seed: int | None = None, options: dict[str, Any] | None = None
     ) -> tuple[Any, dict[str, Any]]:
+        """Resets all environments, and returns their observations and one combined info dict.
+
+        ``options`` is ignored.
+        """
         observations, infos = self.env.reset(seed=seed)
         return observations, _vector_info(infos)
 
@@ -63,7 +70,11 @@ class SuperSuitVector(VectorEnv[Any, Any, Any]):
 
 
 def _vector_info(infos: list[dict[str, Any]]) -> dict[str, Any]:
-    """Converts a list with each environment's info to the info of a vector environment."""
+    """Combines a list with each environment's info into one dictionary.
+
+    The key ``INFOS_BY_INDEX`` holds the infos by environment index. If there are action masks, the
+    key "action_mask" holds a list of them.
+    """
     vector_info: dict[str, Any] = {INFOS_BY_INDEX: dict(enumerate(infos))}
     if any(MASK in info for info in infos):
         vector_info[MASK] = [info.get(MASK) for info in infos]

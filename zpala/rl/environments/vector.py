@@ -18,12 +18,15 @@ from zpala.rl.environments.stepping import MASK, Crashed, Environments, Environm
 
 
 class VectorEnvironments(Environments):
-    """Steps a Gymnasium vector environment, in either autoreset mode.
+    """Steps a Gymnasium ``VectorEnv``, and writes its results in the rollout's format.
+
+    It supports the autoreset modes SAME_STEP and NEXT_STEP.
 
     Args:
         env: The vector environment.
         spec: The description of its spaces.
         reset_seed: The value to pass as ``seed`` to ``env.reset``.
+        alive: A heartbeat callback, called after each reset and step.
 
     Raises:
         UnsupportedEnvironment: Autoreset is disabled, or the metadata doesn't state its mode.
@@ -53,7 +56,10 @@ class VectorEnvironments(Environments):
         self._info: dict[str, Any] = {}  # The info of the latest reset or step.
 
     def _attribute(self, name: str) -> Any:
-        """Returns the attribute ``name`` of the first environment, or raises if it can't be set."""
+        """Returns the value of the first environment's attribute ``name``.
+
+        It raises UnsupportedEnvironment if the attribute is missing or can't be changed.
+        """
         env = self._simulators[0].unwrapped
         if isinstance(env, SyncVectorEnv):
             return attribute_of(self.spec, env.envs[0], name)
@@ -69,8 +75,11 @@ class VectorEnvironments(Environments):
         value = env.get_attr(name)[0] if all(env.call("has_wrapper_attr", name)) else MISSING
         return check_changeable(self.spec, name, value)
 
-    def _set_args(self, resetting: NDArray[np.bool_]) -> None:
-        """Applies the attributes that ``set_args`` has queued, where ``resetting`` is True."""
+    def _apply_pending_args(self, resetting: NDArray[np.bool_]) -> None:
+        """Sets the attributes that wait for a reset, in environments where ``resetting`` is True.
+
+        ``set_args`` has queued these values. If all environments share one object, all get them.
+        """
         if not any(self._pending_args):
             return
         due = [i for i in np.flatnonzero(resetting) if self._pending_args[i]]
@@ -88,9 +97,12 @@ class VectorEnvironments(Environments):
             set_attributes(env, self._pending_args[due[0]])
             self._pending_args = [{} for _ in range(self.num_envs)]
 
-    def _begin_all(self, observation_out: NDArray[Any]) -> None:
-        """Applies queued attributes, resets all environments, and writes their observations."""
-        self._set_args(~self._all_false)
+    def _reset_all(self, observation_out: NDArray[Any]) -> None:
+        """Resets all environments, and writes their first observations into ``observation_out``.
+
+        It first sets the environment attributes that ``set_args`` has queued.
+        """
+        self._apply_pending_args(~self._all_false)
         returned = self._call("reset", seed=self._reset_seed)
         observation, self._info = values_of("reset", returned, f"environment {self.spec.id!r}: ")
         self._alive()
@@ -99,7 +111,7 @@ class VectorEnvironments(Environments):
 
     def _step_all(self, actions: NDArray[Any], row: StepRow) -> NDArray[np.float64]:
         """Steps the vector environment, writes its results into ``row``, and returns rewards."""
-        self._set_args(self._resetting if self.resets_on_next_step else ~self._all_false)
+        self._apply_pending_args(self._resetting if self.resets_on_next_step else ~self._all_false)
         returned = self._call("step", actions)
         observation, reward, terminated, truncated, self._info = values_of(
             "step", returned, f"environment {self.spec.id!r}: "
@@ -124,7 +136,11 @@ class VectorEnvironments(Environments):
         return np.asarray(reward, dtype=np.float64).reshape(self.num_envs)
 
     def _call(self, method: str, *arguments: Any, **keywords: Any) -> Any:
-        """Calls a method of the vector environment. An exception crashes all its environments."""
+        """Calls the vector environment's ``method``, "reset" or "step", and returns its result.
+
+        Raises:
+            Crashed: The call raised an exception. All environments then count as lost.
+        """
         env = self._simulators[0]
         try:
             return getattr(env, method)(*arguments, **keywords)
@@ -149,10 +165,10 @@ class VectorEnvironments(Environments):
         terminated: NDArray[np.bool_],
         only: int | None = None,
     ) -> None:
-        """Writes the action masks from ``info`` into the stored observations ``rows``.
+        """Stores each environment's action mask from ``info`` beside its observation in ``rows``.
 
-        With ``only``, it writes just that environment's mask. Where ``terminated``, all actions are
-        stored as legal.
+        If ``only`` is an environment's index, the others are skipped. Where ``terminated`` is True,
+        all actions are stored as legal. It does nothing if the environments have no masks.
         """
         if self.spec.masked is None:
             return
@@ -162,16 +178,16 @@ class VectorEnvironments(Environments):
             try:
                 self.pack_mask(rows[i], masks[i], bool(terminated[i]))
             except UnsupportedEnvironment as error:
-                raise UnsupportedEnvironment(f"{self._where(i)} {error}") from None
+                raise UnsupportedEnvironment(f"{self._error_prefix(i)} {error}") from None
 
 
 def _add_unmerged_info(
     infos: dict[str, Any], info: dict[str, Any], environment: int
 ) -> dict[str, Any]:
-    """Adds one environment's ``info`` to ``infos``. It replaces ``VectorEnv._add_info``.
+    """Stores one environment's ``info`` in ``infos`` under its index, and returns ``infos``.
 
-    The info is stored unchanged. Its action mask and final observation are also stored under their
-    usual keys.
+    It replaces Gymnasium's ``VectorEnv._add_info``, which merges the values into arrays and fails
+    if one changes its type. The action mask and final observation also get their usual keys.
     """
     infos.setdefault(INFOS_BY_INDEX, {})[environment] = info
     for name in ("final_obs", MASK):

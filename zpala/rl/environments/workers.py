@@ -48,19 +48,22 @@ _ABANDON = signal.SIGUSR2
 
 @dataclass(frozen=True)
 class Reset:
-    """Asks the worker to reset its environments. The reply is ``Stepped``."""
+    """A request that a worker process reset its environments. The reply is ``Stepped``."""
 
 
 @dataclass(frozen=True)
 class Step:
-    """Asks the worker to step with ``actions``, one for each column. The reply is ``Stepped``."""
+    """A request that a worker process step its environments. The reply is ``Stepped``.
+
+    ``actions`` has one entry for each environment, or for each agent of multi-agent environments.
+    """
 
     actions: NDArray[Any]
 
 
 @dataclass(frozen=True)
 class Renew:
-    """Asks the worker to replace one crashed simulator. The reply is ``Stepped``.
+    """A request that a worker process recreate one crashed simulator. The reply is ``Stepped``.
 
     ``environment`` is its index within the worker, and ``seed`` is for the new one's first reset.
     """
@@ -71,9 +74,10 @@ class Renew:
 
 @dataclass(frozen=True)
 class GetWrapperState:
-    """Asks for the state of the wrappers. The reply is ``WrapperStateReply``.
+    """A request for the state of a worker's environment wrappers, such as running statistics.
 
-    The reply repeats ``number``, so that the node can ignore a late reply to an earlier request.
+    The ``WrapperStateReply`` repeats the request's ``number``, so that a late reply to an earlier
+    request can be ignored.
     """
 
     number: int
@@ -92,9 +96,10 @@ class LoadWrapperState:
 
 @dataclass(frozen=True)
 class SetArgs:
-    """Asks the worker to set attributes of its environments at their next reset.
+    """A request that a worker process set attributes of its environments at their next reset.
 
-    ``Environments.set_args`` describes the fields. The reply is ``Done``.
+    ``args`` has the values by name. The names in ``kept`` were set earlier, and are not set again.
+    The reply is ``Done``.
     """
 
     args: Mapping[str, Any]
@@ -109,16 +114,24 @@ Request = Reset | Step | Renew | GetWrapperState | LoadWrapperState | SetArgs
 
 @dataclass(frozen=True)
 class Created:
-    """The first reply of a worker: its environments exist."""
+    """A worker process's first message: it has created the environments that ``spec`` describes."""
 
     spec: EnvironmentSpec
 
 
 @dataclass(frozen=True)
 class Stepped:
-    """A worker's reply to a reset, step or replacement: results, crashes and running episodes.
+    """A worker process's reply after it has reset, stepped or recreated environments.
 
-    It includes all that the node needs to replace the worker if that dies next.
+    It includes all that the parent process needs to replace the worker if that dies next.
+
+    Attributes:
+        row: The observations, rewards and end flags.
+        episodes: The episodes that have just ended.
+        crashes: The simulators that have crashed.
+        running: The return and length so far of each environment's current episode.
+        acting: For each environment or agent, whether its next action will be used.
+        recent_wrapper_states: The latest copy of the wrappers' states, or None if it is unchanged.
     """
 
     row: StepRow
@@ -126,12 +139,15 @@ class Stepped:
     crashes: Sequence[Crash]
     running: list[Episode]
     acting: NDArray[np.bool_]
-    recent_wrapper_states: Sequence[WrapperState] | None  # None if unchanged since the last reply.
+    recent_wrapper_states: Sequence[WrapperState] | None
 
 
 @dataclass(frozen=True)
 class WrapperStateReply:
-    """The state of each environment's wrappers, or the error that reading it raised."""
+    """A worker's reply with the state of each environment's wrappers, such as running statistics.
+
+    ``number`` repeats that of the request. ``error`` is set if the states could not be read.
+    """
 
     number: int
     states: list[WrapperState]
@@ -140,16 +156,22 @@ class WrapperStateReply:
 
 @dataclass(frozen=True)
 class Done:
-    """The worker has carried out the request, or refused it with ``error``, and continues."""
+    """A worker process's reply to ``SetArgs`` or ``LoadWrapperState``.
+
+    ``error`` is None on success, and otherwise says why the request was refused. The worker keeps
+    running in both cases.
+    """
 
     error: Exception | None = None
 
 
 @dataclass(frozen=True)
 class Calling:
-    """Announces that the worker calls a simulator, so that the node knows which one hangs or dies.
+    """A worker's notice that it is about to step or reset the simulator ``environment``.
 
-    It isn't sent for the first call of a ``Step``, which is always the step of environment 0.
+    So the parent process knows which simulator to blame if the worker hangs or dies. ``in_step`` is
+    False for a reset. The first call of a ``Step`` is always the step of environment 0, so no
+    notice is sent for it.
     """
 
     environment: int
@@ -158,9 +180,10 @@ class Calling:
 
 @dataclass(frozen=True)
 class Failed:
-    """The last message of a worker that can't continue.
+    """The last message of a worker process that exits because of an error.
 
-    ``reason`` is a mistake that no replacement would fix, or a crash outside a step or reset.
+    ``reason`` is a ConfigError, which a new worker would raise, too, or a ``Crash`` that happened
+    outside a step or reset.
     """
 
     reason: ConfigError | Crash
@@ -175,7 +198,7 @@ _FIRST_CALL = Calling(0, in_step=True)
 
 @dataclass
 class Timeout:
-    """The time that a worker gets for one call of a simulator.
+    """The adaptive time limit, in seconds, for one step or reset in a worker process.
 
     It grows after slow calls. Workers and their replacements share one object, so that all of them
     get the longer time.
@@ -184,12 +207,15 @@ class Timeout:
     limit_s: float
 
     def returned_after(self, seconds: float) -> None:
-        """Increases the limit to at least ``PATIENCE`` times a finished call's ``seconds``."""
+        """Raises the time limit, if needed, after a simulator call that took ``seconds``.
+
+        The limit becomes at least ``PATIENCE`` times that duration.
+        """
         self.limit_s = max(self.limit_s, PATIENCE * seconds)
 
 
 class WorkerEnvironments(Environments):
-    """Starts one worker process, and steps its environments from the node.
+    """Runs a batch of environments in a child process, the worker, and controls it by messages.
 
     Results and errors are those of ``PlainEnvironments``. It also counts as a crash if the worker
     dies or hangs.
@@ -201,7 +227,10 @@ class WorkerEnvironments(Environments):
         make: A function that the worker calls as ``make(num_envs, seeds=..., instances=...)`` to
             create its environments. It is pickled.
         name: The id of the environment, for messages.
-        alive: A function that is called at least every ``POLL_INTERVAL_S`` seconds while this
+        seeds: The seed of each environment's first episode.
+        instances: The unique index and the folder of each simulator.
+        timeout: The time limit for one step or reset.
+        alive: A heartbeat callback, called at least every ``POLL_INTERVAL_S`` seconds while this
             object waits.
     """
 
@@ -247,15 +276,18 @@ class WorkerEnvironments(Environments):
             self._created = True
 
     def begin_reset(self) -> None:
-        """Lets the worker begin the reset whose results the next ``reset`` returns."""
+        """Tells the worker process to reset, without waiting. ``reset`` collects the results."""
         self._send(Reset())
 
     def begin_step(self, actions: NDArray[Any]) -> None:
-        """Lets the worker begin the step whose results the next ``step`` returns."""
+        """Sends ``actions`` to the worker process, without waiting. ``step`` gets the results."""
         self._send(Step(actions))
 
     def begin_close(self) -> None:
-        """Lets the worker close its environments. A running call of a simulator is interrupted."""
+        """Tells the worker process to close its environments and exit, without waiting.
+
+        A step or reset that is in progress is interrupted. ``close`` waits for the exit.
+        """
         self._close_by = min(self._close_by, time.monotonic() + _CLOSE_S)
         if self._busy:
             self._busy = False
@@ -263,7 +295,10 @@ class WorkerEnvironments(Environments):
         self._process.connection.close()
 
     def reset(self, observation_out: NDArray[Any]) -> None:
-        """Waits for the worker's reset, and starts it first unless ``begin_reset`` has done so."""
+        """Resets the worker's environments, and writes their observations to ``observation_out``.
+
+        If ``begin_reset`` has already started the reset, it only waits for the results.
+        """
         self.wait_until_created()
         if not self._busy:
             self.begin_reset()
@@ -285,21 +320,28 @@ class WorkerEnvironments(Environments):
         return reply.episodes
 
     def renew(self, environment: int, seed: int, observation_out: NDArray[Any]) -> None:
+        """Has the worker recreate the crashed simulator ``environment``, reset with ``seed``.
+
+        ``observation_out`` gets the current observations of all the worker's environments. The call
+        raises ``Crashed`` if the new simulator fails.
+        """
         self._send(Renew(environment, seed))
         reply = self._receive_stepped(extra_s=_CREATION_S)
         observation_out[...] = reply.row.next_observation
         _raise_crashes(reply)
 
     def running(self, environment: int) -> Episode:
+        """Returns the unfinished episode of ``environment``, as the worker last reported it."""
         return self._running[environment]
 
     def acting(self) -> NDArray[np.bool_]:
+        """Returns a flag for each environment or agent: whether its next action will be used."""
         return self._acting
 
     def wrapper_states(self) -> list[WrapperState]:
-        """Asks the worker for the state of its wrappers.
+        """Fetches the state of each environment's wrappers, such as normalisation statistics.
 
-        Returns the most recent copy instead if the worker is busy, has ended or doesn't answer.
+        If the worker process is busy, has ended or doesn't answer, it returns the last cached copy.
         """
         if self._busy or self._fatal is not None:
             return list(self.recent_wrapper_states)
@@ -319,10 +361,18 @@ class WorkerEnvironments(Environments):
         return list(self.recent_wrapper_states)
 
     def load_wrapper_states(self, states: Sequence[WrapperState], *, fixed: bool = False) -> None:
+        """Has the worker load saved ``states``, such as running statistics, into its wrappers.
+
+        ``fixed`` freezes the statistics, as an evaluation needs.
+        """
         self.recent_wrapper_states = states
         self._carry_out(LoadWrapperState(states, fixed))
 
     def set_args(self, args: Mapping[str, Any], kept: Collection[str] = ()) -> None:
+        """Has the worker set the attributes ``args`` of its environments at their next reset.
+
+        The names in ``kept`` were set by an earlier call, and are not set again.
+        """
         self._carry_out(SetArgs(dict(args), kept))
 
     def close(self) -> None:
@@ -334,9 +384,10 @@ class WorkerEnvironments(Environments):
                     self._alive()
 
     def _carry_out(self, request: LoadWrapperState | SetArgs) -> None:
-        """Sends ``request`` to the worker, waits until it is done, and raises a refusal's error.
+        """Sends ``request`` to the worker process, and waits for its confirmation.
 
-        A crash of the worker is left for the next reset or step to raise.
+        If the worker reports an error, that error is raised. If the worker crashes, the next reset
+        or step raises the crash.
         """
         with suppress(Crashed):  # The next reset or step raises the crash again.
             self.wait_until_created()
@@ -354,10 +405,10 @@ class WorkerEnvironments(Environments):
                 self._calling = _FIRST_CALL
 
     def _receive_stepped(self, extra_s: float = 0.0) -> Stepped:
-        """Waits for the reply to a reset, step or replacement, and returns it.
+        """Waits for the worker's results of a reset, step or ``renew``, and returns them.
 
-        It remembers the reply's running episodes, acting agents and wrapper states. ``extra_s``
-        extends the timeout.
+        It caches the reported unfinished episodes, active agents and wrapper states. ``extra_s``
+        seconds are added to the timeout.
         """
         reply = self._receive(Stepped, extra_s)
         self._running = reply.running
@@ -367,14 +418,16 @@ class WorkerEnvironments(Environments):
         return reply
 
     def _receive(self, expected: type[Reply], extra_s: float = 0.0) -> Reply:
-        """Returns the next reply of the type ``expected``, waiting ``extra_s`` beyond the timeout.
+        """Waits for the worker's next message of the type ``expected``, and returns it.
+
+        ``extra_s`` seconds are added to the timeout.
 
         Raises:
             Crashed: The worker has died, hangs or has failed.
             ConfigError: The worker has raised this error.
         """
         if self._fatal is not None:
-            self._lose(self._fatal)
+            self._give_up_worker(self._fatal)
         while True:
             message = self._next_message(extra_s)
             if isinstance(message, expected):
@@ -386,13 +439,13 @@ class WorkerEnvironments(Environments):
                 self._busy = False
                 if isinstance(message.reason, ConfigError):
                     raise message.reason
-                self._lose(message.reason)
+                self._give_up_worker(message.reason)
 
     def _next_message(self, extra_s: float) -> object:
-        """Waits for the worker's next message. Raises ``Crashed`` if the worker dies or hangs.
+        """Returns the worker's next message. Raises ``Crashed`` if the worker dies or hangs.
 
-        ``extra_s`` extends the timeout. Without it, a slow reply increases the timeout of later
-        calls.
+        ``extra_s`` seconds are added to the timeout. If ``extra_s`` is 0, a slow reply also
+        increases the timeout of later calls.
         """
         connection = self._process.connection
         waited_s = 0.0
@@ -409,33 +462,38 @@ class WorkerEnvironments(Environments):
                 break
             # Don't wait for the end of the connection: a fork of the worker may keep it open.
             if ended:
-                self._lose(self._death())
+                self._give_up_worker(self._crash_from_exit())
             limit_s = self._timeout.limit_s + extra_s
             if waited_s > limit_s:
                 problem = (
                     f"it has not returned from a call for {limit_s:.3g} s. "
                     "If it is just slow, increase environment.timeout_s"
                 )
-                self._lose(self._crash(problem))
+                self._give_up_worker(self._fatal_crash(problem))
             ended = self._process.poll() is not None
         if not extra_s:
             self._timeout.returned_after(waited_s)
         try:
             return connection.recv()
         except (EOFError, OSError):
-            self._lose(self._death())
+            self._give_up_worker(self._crash_from_exit())
 
-    def _death(self) -> Crash:
-        """Returns a crash that says how the worker's process ended."""
+    def _crash_from_exit(self) -> Crash:
+        """Returns a ``Crash`` record with the dead worker process's exit status or signal."""
         status = self._process.wait(5 * POLL_INTERVAL_S)
         if status is None:
-            return self._crash("its worker no longer answers")
+            return self._fatal_crash("its worker no longer answers")
         if status - 128 in set(signal.Signals):
-            return self._crash(f"its worker was killed by {signal.Signals(status - 128).name}")
-        return self._crash(f"its worker ended with exit status {status}")
+            return self._fatal_crash(
+                f"its worker was killed by {signal.Signals(status - 128).name}"
+            )
+        return self._fatal_crash(f"its worker ended with exit status {status}")
 
-    def _crash(self, problem: str) -> Crash:
-        """Returns a fatal crash that blames the simulator that the worker called last."""
+    def _fatal_crash(self, problem: str) -> Crash:
+        """Returns a ``Crash`` record for the loss of the whole worker process.
+
+        Its message has ``problem``, and names the simulator that was running, if that is known.
+        """
         if self._calling is None:
             indices = ", ".join(map(str, self.indices))
             return Crash(None, f"environment {indices} ({self._name}): {problem}", fatal=True)
@@ -448,8 +506,11 @@ class WorkerEnvironments(Environments):
         text = f"environment {self.indices[environment]} ({self._name}), {call}: {problem}"
         return Crash(environment, text, in_step=in_step, fatal=True)
 
-    def _lose(self, crash: Crash) -> NoReturn:
-        """Marks the worker as lost, and raises ``crash``. Later calls raise it again."""
+    def _give_up_worker(self, crash: Crash) -> NoReturn:
+        """Gives up on the worker process, and raises ``Crashed`` with ``crash``.
+
+        Every later wait for a reply raises the same crash.
+        """
         self._fatal = crash
         raise Crashed([crash]) from crash.cause()
 
@@ -479,7 +540,15 @@ def _serve(
     seeds: list[int],
     instances: Sequence[Instance],
 ) -> None:
-    """Runs a worker process: creates environments, and answers requests until ``node`` closes."""
+    """The main function of a worker process: creates environments, and steps them on request.
+
+    Args:
+        node: The connection to the parent process. The function returns when it closes.
+        make: A function that creates the environments from their number, seeds and instances.
+        name: The id of the environment, for error messages.
+        seeds: The seed of each environment.
+        instances: The unique index and the folder of each simulator.
+    """
     # Ignore the signals that end a run. Job schedulers send them to all processes, but the node
     # needs its environments for its last checkpoint.
     for number in ending_signals():
@@ -508,7 +577,10 @@ def _serve(
 
 
 class _Server:
-    """The request loop in a worker process. It resets and steps ``environments`` for the node."""
+    """The request loop in a worker process, which resets and steps ``environments``.
+
+    The requests arrive from the parent process over the connection ``node``.
+    """
 
     def __init__(self, node: Connection, environments: Environments) -> None:
         self._node = node
@@ -518,7 +590,7 @@ class _Server:
         environments.before_call = self._announce
 
     def serve(self) -> None:
-        """Sends the environments' spec, then answers requests until the connection closes."""
+        """Reports that the environments exist, then answers requests until the parent hangs up."""
         self._node.send(Created(self._environments.spec))
         while True:
             try:
@@ -528,7 +600,10 @@ class _Server:
             self._node.send(self._reply(request))
 
     def _announce(self, environment: int, in_step: bool) -> None:
-        """Tells the node which simulator is about to step or reset, in case it hangs or dies."""
+        """Tells the parent process that simulator ``environment`` is about to step or reset.
+
+        ``in_step`` is False for a reset. So the parent knows which simulator has hung or died.
+        """
         if (calling := Calling(environment, in_step)) != _FIRST_CALL:
             try:
                 self._node.send(calling)
@@ -542,11 +617,11 @@ class _Server:
         row = self._row
         match request:
             case Step(actions):
-                return self._stepped(lambda: environments.step(actions, row))
+                return self._run_and_report(lambda: environments.step(actions, row))
             case Reset():
-                return self._stepped(lambda: environments.reset(row.next_observation))
+                return self._run_and_report(lambda: environments.reset(row.next_observation))
             case Renew(environment, seed):
-                return self._stepped(
+                return self._run_and_report(
                     lambda: environments.renew(environment, seed, row.next_observation)
                 )
             case GetWrapperState(number):
@@ -564,8 +639,12 @@ class _Server:
                     return Done(error)
                 return Done()
 
-    def _stepped(self, call: Callable[[], list[Episode] | None]) -> Stepped:
-        """Runs ``call``, a reset, step or replacement, and returns its results and crashes."""
+    def _run_and_report(self, call: Callable[[], list[Episode] | None]) -> Stepped:
+        """Runs ``call``, which resets, steps or recreates environments, and builds the reply.
+
+        ``call`` returns the episodes that ended, if any. Crashes of simulators are caught, and are
+        reported in the reply.
+        """
         environments = self._environments
         crashes: Sequence[Crash] = ()
         try:

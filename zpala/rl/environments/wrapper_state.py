@@ -41,7 +41,10 @@ _ASYNC_STATISTICS = ("obs_rms", "return_rms")
 
 
 def read_wrapper_state(env: Any) -> WrapperState:
-    """Returns the state of a single or vector environment and its wrappers. It may be empty.
+    """Returns the state of ``env`` and its wrappers in a form that JSON can store.
+
+    The state of each is its ``state_dict()``, or else its running statistics, such as those of
+    ``NormalizeReward``. The result is empty if none has either.
 
     Raises:
         UnsupportedEnvironment: A ``state_dict()`` raised, or has a value that can't be saved.
@@ -63,7 +66,7 @@ def read_wrapper_state(env: Any) -> WrapperState:
 
 
 def load_wrapper_state(env: Any, state: WrapperState, *, fixed: bool = False) -> None:
-    """Loads a saved ``state`` into ``env`` and its wrappers.
+    """Restores a saved ``state``, such as normalisation statistics, in ``env`` and its wrappers.
 
     A wrapper stays unchanged if ``state`` has no entry for it, or if the saved statistics have
     another shape than it needs.
@@ -100,7 +103,7 @@ def load_wrapper_state(env: Any, state: WrapperState, *, fixed: bool = False) ->
                 needed_shape = np.shape(fields["mean"])
                 # A single number, whose shape is empty, fits every shape.
                 if saved_shape and needed_shape and saved_shape != needed_shape:
-                    _log_shapes(name, saved_shape, needed_shape)
+                    _warn_shape_changed(name, saved_shape, needed_shape)
                 else:
                     fields.update(saved)
                 if (
@@ -125,8 +128,11 @@ def is_finite(state: Any) -> bool:
 
 
 @cache
-def _log_shapes(name: str, before: tuple[int, ...], now: tuple[int, ...]) -> None:
-    """Warns once that the statistics ``name`` were saved with another shape than they need now."""
+def _warn_shape_changed(name: str, before: tuple[int, ...], now: tuple[int, ...]) -> None:
+    """Warns once that the running statistics ``name`` start anew because their shape changed.
+
+    ``before`` is the saved shape, and ``now`` is the shape that the wrapper needs.
+    """
     _log.warning(
         "%s starts anew: its statistics had the shape %s, and it needs %s", name, before, now
     )
@@ -137,9 +143,9 @@ def _skip_update(*args: Any, **kwargs: Any) -> None:
 
 
 def _layers(env: Any, seen: set[int] | None = None) -> Iterator[Any]:
-    """Yields ``env`` and, recursively, all environments in its attributes.
+    """Yields ``env`` and all wrappers and environments nested in it, the outermost first.
 
-    These are the environment that it wraps, or the parts of a vector environment.
+    That includes the members of a vector environment. ``seen`` has the ids of visited objects.
     """
     seen = set() if seen is None else seen
     if id(env) in seen:
@@ -167,7 +173,11 @@ def _has_state(layer: Any) -> bool:
 
 
 def _statistics(layer: Any) -> Iterator[tuple[str, Any]]:
-    """Yields the name and the object of all running statistics of one wrapper or environment."""
+    """Yields (dotted name, object) for each running mean that one wrapper or environment holds.
+
+    An example is the ``RunningMeanStd`` of ``NormalizeReward``. It yields nothing for a ``layer``
+    that saves its own state with ``state_dict``.
+    """
     if isinstance(layer, AsyncVectorEnv):
         for name in _ASYNC_STATISTICS:
             if all(layer.call("has_wrapper_attr", name)):
@@ -178,7 +188,7 @@ def _statistics(layer: Any) -> Iterator[tuple[str, Any]]:
 
 
 def _statistics_below(name: str, holder: Any, depth: int) -> Iterator[tuple[str, Any]]:
-    """Yields the dotted name and the object of running statistics in and below ``holder``.
+    """Searches ``holder`` recursively for running statistics, and yields (dotted name, object).
 
     These are objects with the numbers ``mean`` and ``count`` (or ``n``). The search goes ``depth``
     levels of attributes and items deep. ``name`` is the dotted name of ``holder``.

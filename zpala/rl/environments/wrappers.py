@@ -38,14 +38,19 @@ def parse_wrapper(text: str) -> tuple[str, list[Any], dict[str, Any]]:
 
 
 def wrapper_label(text: str) -> str:
-    """Returns a normalised spelling of the wrapper, without folders, that all machines share."""
+    """Normalises a wrapper string such as "dir/file.py:Mine(b=2,a=1)", for comparing machines.
+
+    Folders are removed and keyword arguments are sorted, which gives "file.py:Mine(a=1, b=2)".
+    """
     name, args, kwargs = parse_wrapper(text)
     arguments = ", ".join([*map(repr, args), *(f"{key}={kwargs[key]!r}" for key in sorted(kwargs))])
     return f"{file_label(name)}({arguments})" if arguments else file_label(name)
 
 
 def wrap(env: gymnasium.Env[Any, Any], wrappers: Iterable[str]) -> gymnasium.Env[Any, Any]:
-    """Returns ``env`` inside ``wrappers``. The first wrapper is the innermost.
+    """Returns ``env`` inside ``wrappers``, strings such as "FrameStackObservation(4)".
+
+    The first wrapper is the innermost. Below it, ``InnerRewards`` records the unmodified rewards.
 
     Raises:
         UnsupportedEnvironment: A wrapper fails, or the result lacks one of its spaces.
@@ -67,9 +72,9 @@ def wrap(env: gymnasium.Env[Any, Any], wrappers: Iterable[str]) -> gymnasium.Env
 
 
 def wrap_agents(env: Any, wrappers: Sequence[str], max_episode_steps: int | None) -> Simulation:
-    """Applies ``wrappers`` to the ``ParallelEnv`` ``env``, and returns it as a ``Simulation``.
+    """Applies ``wrappers`` to a PettingZoo ``ParallelEnv``, and adapts it to Gymnasium's API.
 
-    That is one Gymnasium environment for all agents, truncated after ``max_episode_steps``.
+    The result is one environment for all agents, truncated after ``max_episode_steps``.
 
     Raises:
         UnsupportedEnvironment: A wrapper fails, or the agents can't share one policy.
@@ -89,7 +94,10 @@ def wrap_agents(env: Any, wrappers: Sequence[str], max_episode_steps: int | None
 
 
 def _apply(text: str, env: Any) -> Any:
-    """Returns ``env`` inside the wrapper that ``text`` names."""
+    """Returns ``env`` inside the wrapper that ``text`` names, such as "TimeLimit(100)".
+
+    Any failure is raised as UnsupportedEnvironment.
+    """
     try:
         name, args, kwargs = parse_wrapper(text)
         wrapper = load(name) if ":" in name else getattr(gymnasium.wrappers, name)

@@ -59,7 +59,7 @@ _NORMALIZER_KEY = "observation_statistics"
 
 @dataclass(frozen=True, slots=True)
 class Statistics:
-    """The result of one update of an algorithm.
+    """The result of ``Algorithm.update``: whether learning stayed finite, and the numbers to log.
 
     Attributes:
         finite: False if a loss or gradient was not finite. That optimiser step was skipped, and the
@@ -78,7 +78,7 @@ class Statistics:
 
 
 class Executor:
-    """Runs an algorithm's tensor functions on its device.
+    """Runs an algorithm's forward and backward passes on its device; subclasses speed them up.
 
     This class simply calls them. Its subclass ``Graphs`` replays them as CUDA graphs, and
     ``Compiler`` runs them as compiled code. So a function must be one that can be recorded once and
@@ -107,9 +107,11 @@ class Executor:
         """Calls ``function(inputs, fixed)`` after moving the inputs to the device.
 
         Args:
-            function: A function that follows the rules of this class.
+            function: A function of tensors that a subclass may record and replay. So it must draw
+                no random numbers, and read no tensor's value in Python.
             inputs: A tuple of tensors on any device. Elements may be None.
-            fixed: Tensors on the device. If one changes its address, the graph is recorded again.
+            fixed: Tensors by name that are on the device already, and are not copied. If one
+                changes its address, a CUDA graph is recorded again.
 
         Returns:
             The function's result, which is valid until the executor is used again.
@@ -123,31 +125,34 @@ class Executor:
     def act(
         self, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed
     ) -> Outputs:
-        """Calls a function that chooses actions, as ``run`` does, and returns its result.
+        """Moves ``inputs`` to the device, and returns the actions of ``function(inputs, fixed)``.
 
-        The function may be compiled, and must write no tensor.
+        ``fixed`` has tensors that are on the device already. A subclass may compile the function,
+        which must therefore write no tensor.
         """
         return self.run(function, inputs, fixed)
 
     def learn(
         self, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed
     ) -> Outputs:
-        """Calls a function that computes a gradient, as ``run`` does, and returns its result.
+        """Moves ``inputs`` to the device, and calls ``function(inputs, fixed)`` for a gradient.
 
-        The function may be compiled, and must write no tensor but the gradient.
+        It returns the function's result. ``fixed`` has tensors that are on the device already. A
+        subclass may compile the function, which must therefore write no tensor but the gradient.
         """
         return self.run(function, inputs, fixed)
 
     def hold(self, name: str, tensor: Tensor) -> Tensor:
-        """Returns ``tensor`` on the device, for use in the argument ``fixed`` of ``run``.
+        """Returns ``tensor`` on the device, where recorded functions can read it without a copy.
 
-        With CUDA graphs, the result always has the same address for the same name and shape.
+        The subclass for CUDA graphs reuses one buffer per ``name``, so that the address stays the
+        same. Pass the result to ``run`` in ``fixed``.
         """
         return tensor.to(self._device, non_blocking=True)
 
 
 def same_tuple_type(inputs: Inputs, tensors: list[Tensor | None]) -> Inputs:
-    """Returns ``tensors`` in a tuple of the same type as ``inputs``."""
+    """Returns ``tensors`` in the same type of tuple as ``inputs``, which may be a NamedTuple."""
     tuple_type: Any = type(inputs)
     if hasattr(tuple_type, "_make"):  # a NamedTuple
         return cast(Inputs, tuple_type._make(tensors))
@@ -173,8 +178,8 @@ class Algorithm(ABC):
             "twin_critics".
         SUPPORTS_LSTM: Set it if the algorithm passes an LSTM's state to ``ActorCritic.step`` and
             ``ActorCritic.unroll``.
-        SUPPORTS_SQUASHING: Set it if the algorithm acts with ``distribution.actions(draws)`` and
-            learns from the draws.
+        SUPPORTS_SQUASHING: Set it if the algorithm learns from the samples before tanh, and acts
+            with ``distribution.actions(samples)``.
         SUPPORTS_UNEVEN_STEPS: Set it so that fast environments needn't wait for slow ones.
             ``begin`` and ``act`` then get rollouts of one step. The algorithm must keep all data
             about a step or an environment in ``rollout.extra``, and accept actions that were chosen
@@ -195,9 +200,9 @@ class Algorithm(ABC):
             ``update`` may call it after each of its optimiser steps.
         nodes: With ``scale_with_nodes``, the number of live nodes that divide the run, including
             this one.
-        share: With a ``shortest_rollout``, this node's share of the run's batch, in (0, 1]. Below
-            1, the rollout of ``update`` has about that share of ``settings.num_steps``, followed by
-            invalid steps.
+        share: The fraction of ``settings.num_steps`` that this node collects, in (0, 1]. It is
+            below 1 only if ``shortest_rollout`` lets nodes split a rollout. The rollout of
+            ``update`` then has about that many steps, followed by invalid ones.
 
     Example:
         ``examples/custom_algorithm.py`` has a complete algorithm. This is its outline:
@@ -282,7 +287,7 @@ class Algorithm(ABC):
         """
 
     def per_step(self) -> Mapping[str, PerStep]:
-        """Declares further tensors that the rollout stores for every step.
+        """Declares extra tensors that the rollout stores for every step, such as log-probabilities.
 
         Returns:
             The type and shape of each tensor, by name. ``act`` writes them into ``rollout.extra``,
@@ -291,22 +296,25 @@ class Algorithm(ABC):
         return {}
 
     def shortest_rollout(self) -> int | None:
-        """Returns the fewest steps that a rollout keeps when several nodes divide ``num_steps``.
+        """Returns the minimum rollout length when nodes split ``num_steps`` among them, or None.
 
-        None means that nodes must not divide it. With a number, ``update`` must take ``share`` into
-        account, and call ``average`` after every optimiser step.
+        None, the default, means that every node collects all ``num_steps``. With a number,
+        ``update`` must handle a rollout that has only the fraction ``share`` of them, and call
+        ``average`` after every optimiser step.
         """
         return None
 
     def start(self, rollout: Rollout) -> None:  # noqa: B027 - optional
-        """Prepares for a new run. It is called once, and not again when the run resumes.
+        """A hook that is called once before a new run's first step, and not when the run resumes.
 
         Args:
             rollout: The rollout buffer, with the first observations in row 0.
         """
 
     def begin(self, rollout: Rollout, progress: float) -> None:  # noqa: B027 - optional
-        """Prepares for a new rollout. The parameters may have changed since the last one.
+        """A hook that is called before each rollout is collected, for example to draw noise.
+
+        The parameters may have changed since the last rollout.
 
         Args:
             rollout: The rollout buffer that is about to be filled.
@@ -314,21 +322,22 @@ class Algorithm(ABC):
         """
 
     def adopted(self) -> None:  # noqa: B027 - optional
-        """Reacts after the parameters have been replaced by those of another node.
+        """A hook that is called after another node's parameters have replaced this node's.
 
-        The optimiser's state was replaced too, if the other node had one. The learner calls this
-        method before ``begin`` in three cases: the run starts from another node's parameters, this
-        node joins late, or it has diverged and copies another node. Ordinary averaging doesn't call
-        it.
+        Override it to refresh copies of the parameters, such as a target network. The optimiser's
+        state was replaced too, if the other node had one.
+
+        It is called before ``begin`` in three cases: the run starts from another node's parameters,
+        this node joins late, or it has diverged. Ordinary averaging doesn't call it.
         """
 
     @abstractmethod
     def act(self, rollout: Rollout, t: int, start: int, stop: int) -> Tensor:
-        """Chooses the training actions of some environments for one step.
+        """Chooses the training actions of the environments [start, stop) for step ``t``.
 
-        Within a rollout, the learner asks once for every step of every environment, in ascending
-        order of ``t``. The range of environments lets them differ, for example in how much they
-        explore.
+        Within a rollout, it is called once for every step of every environment, in ascending order
+        of ``t``. Environments may be treated differently by their index, for example in how much
+        they explore.
 
         Args:
             rollout: The rollout buffer. The observations are
@@ -344,9 +353,10 @@ class Algorithm(ABC):
     def learn_meanwhile(
         self, env_steps: int, learning_rate: float, progress: float, time_left: Callable[[], float]
     ) -> bool:
-        """Makes optimiser steps while the environments step.
+        """A hook for making optimiser steps while the node waits for its environments.
 
-        The learner calls it only with ``LEARNS_MEANWHILE``, and never with ``run.deterministic``.
+        It is called only if the class sets ``LEARNS_MEANWHILE``, and never with the setting
+        ``run.deterministic``. By default, it does nothing.
 
         Args:
             env_steps: Number of env_steps in the current rollout so far.
@@ -377,7 +387,7 @@ class Algorithm(ABC):
         """
 
     def last_batch(self, rollout: Rollout) -> Mapping[str, NDArray[Any]]:
-        """Returns the data of the last optimiser step. It is saved if a loss was not finite.
+        """Returns the data last learned from, which is saved for debugging if a loss is not finite.
 
         Args:
             rollout: The newest rollout.
@@ -405,20 +415,24 @@ class Algorithm(ABC):
         """
 
     def scale_max_grad_norm(self, factor: float) -> None:  # noqa: B027 - optional
-        """Clips later gradients to ``factor`` times ``settings.max_grad_norm``.
+        """A hook for clipping later gradients to ``factor`` times ``settings.max_grad_norm``.
 
-        The learner calls it only with ``scale_with_nodes``. By default, it does nothing.
+        It is called with the number of nodes as ``factor``, if the setting ``scale_with_nodes`` is
+        on. By default, it does nothing.
         """
 
     def restarted(self) -> None:  # noqa: B027 - optional
-        """Reacts to a reset of all environments in the middle of their episodes."""
+        """A hook that is called after all environments were restarted in the middle of episodes.
+
+        Override it to forget data about the unfinished episodes. By default, it does nothing.
+        """
 
     def local_state(self) -> Mapping[str, Tensor]:
-        """Returns the state that only this node has, for a checkpoint.
+        """Returns the algorithm's state besides parameters and optimiser, for a checkpoint.
 
         Returns:
             Tensors by name, which may be views. By default, they hold the state of the random
-                generators and the statistics that normalise observations.
+                generators and the observation normaliser's pending sums. Nodes don't share them.
         """
         normalizer = self.network.inputs.normalizer
         streams = {name: stream.get_state() for name, stream in self._streams.items()}
@@ -427,7 +441,7 @@ class Algorithm(ABC):
         return {**streams, _NORMALIZER_KEY: normalizer.state()}
 
     def load_local_state(self, state: Mapping[str, Tensor]) -> None:
-        """Loads a result of ``local_state``.
+        """Restores the random generators and the normaliser from a checkpoint's ``local_state()``.
 
         Raises:
             KeyError: An entry is missing, for example because another algorithm saved the state.
@@ -451,16 +465,20 @@ class Algorithm(ABC):
         return {}
 
     def load_replay_state(self, state: Mapping[str, Tensor]) -> None:  # noqa: B027 - optional
-        """Loads a result of ``replay_state``. It may be empty, or older than the checkpoint."""
+        """Restores the replay buffer from ``replay_state()``. By default, it does nothing.
+
+        ``state`` may be empty, or older than the rest of the checkpoint.
+        """
 
     # Helpers for subclasses
 
     def _acting(
         self, rollout: Rollout, t: int, start: int, stop: int
     ) -> AbstractContextManager[Any]:
-        """Returns the context for the network's forward pass in ``act``.
+        """Returns a context without autograd, for choosing the actions of step ``t``.
 
-        It turns off autograd, and keeps the activations if learning will reuse them.
+        With ``reuse_activations``, it also caches the layer outputs for the environments [start,
+        stop), so that ``update`` needn't compute them again.
         """
         if not (self.reuse_activations and self.network.activations.possible):
             return torch.inference_mode()
@@ -469,15 +487,18 @@ class Algorithm(ABC):
         )
 
     def _learning(self) -> AbstractContextManager[None]:
-        """Returns the context for the network's forward pass over a whole rollout in ``update``.
+        """Returns a context in which a forward pass over the rollout reuses cached layer outputs.
 
-        It provides the activations that ``_acting`` has kept.
+        They were cached while the actions were chosen. Without a cache, the context does nothing.
         """
         reuses = self.reuse_activations and self.network.activations.possible
         return self.network.activations.recalling() if reuses else nullcontext()
 
     def _observation(self, rollout: Rollout, t: int, start: int, stop: int) -> Tensor:
-        """Returns observation ``t`` of the environments [start, stop), on the device."""
+        """Returns the observations at step ``t`` of the environments [start, stop), on the device.
+
+        On a GPU, the copies are kept, so that learning needn't copy the rollout again.
+        """
         observation = rollout.observations[t, start:stop]
         if self.device.type == "cpu":
             return observation
@@ -503,7 +524,10 @@ class Algorithm(ABC):
 
 
 def start_run(algorithm: Algorithm, rollout: Rollout) -> None:
-    """Prepares ``algorithm`` for a new run. Row 0 of ``rollout`` has the first observations."""
+    """Centres the observation normaliser for a new run, and calls ``algorithm.start``.
+
+    Row 0 of ``rollout`` must have the run's first observations.
+    """
     algorithm.network.inputs.start(rollout.observations[0].to(algorithm.device))
     algorithm.start(rollout)
 
@@ -511,20 +535,20 @@ def start_run(algorithm: Algorithm, rollout: Rollout) -> None:
 def learn_from(
     algorithm: Algorithm, rollout: Rollout, learning_rate: float, progress: float
 ) -> Statistics:
-    """Calls ``algorithm.update``, and applies the settings that all algorithms share.
+    """Calls ``algorithm.update`` on ``rollout``, and returns its statistics.
 
-    It clips the rewards before the update, and adds the observations to their running statistics
-    after it.
+    Before that, it clips the rewards in place if ``clip_rewards`` is set. Afterwards, it updates
+    the observation normaliser, if there is one and the losses were finite.
     """
     if algorithm.settings.clip_rewards:
         rollout.rewards.clamp_(-1.0, 1.0)
     statistics = algorithm.update(rollout, learning_rate, progress)
     if statistics.finite and algorithm.network.inputs.normalizer is not None:
-        _observe(algorithm, rollout)
+        _update_normalizer(algorithm, rollout)
     return statistics
 
 
-def _observe(algorithm: Algorithm, rollout: Rollout) -> None:
+def _update_normalizer(algorithm: Algorithm, rollout: Rollout) -> None:
     """Adds the rollout's valid observations to the statistics that normalise observations."""
     observations = rollout.observations[:-1].flatten(0, 1).to(algorithm.device, non_blocking=True)
     # This blocking copy waits for the one above, too. That is necessary because the actors will

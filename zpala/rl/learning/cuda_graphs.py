@@ -48,7 +48,10 @@ class CudaRecorder:
         self._pool = torch.cuda.graph_pool_handle()
 
     def warm_up(self, work: Callable[[], Outputs]) -> Outputs:
-        """Runs ``work`` on the stream that will record it."""
+        """Runs ``work`` on the recording stream, without recording it, and returns its result.
+
+        CUDA's libraries need such runs to allocate their workspaces before a graph is recorded.
+        """
         current = torch.cuda.current_stream(self.device)
         self._stream.wait_stream(current)
         with torch.cuda.stream(self._stream):
@@ -57,7 +60,7 @@ class CudaRecorder:
         return outputs
 
     def record(self, work: Callable[[], Outputs]) -> Callable[[], Outputs]:
-        """Records ``work`` without running it.
+        """Records the kernels of ``work`` as a CUDA graph, without running them.
 
         Returns:
             A function that runs the recording. It returns the same tensor objects every time.
@@ -103,9 +106,9 @@ def _without_garbage_collection() -> Iterator[None]:
 
 
 class Graphs(Executor):
-    """An executor that runs functions as CUDA graphs.
+    """Runs an algorithm's forward and backward passes as CUDA graphs, to save kernel launches.
 
-    Functions are identified by name, so every algorithm needs its own instance.
+    Graphs are cached by function name and input shapes, so every algorithm needs its own instance.
 
     Args:
         recorder: Records the graphs on the device.
@@ -132,10 +135,11 @@ class Graphs(Executor):
     def run(
         self, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed
     ) -> Outputs:
-        """Runs ``function(inputs, fixed)`` by replaying its CUDA graph for these shapes.
+        """Returns ``function(inputs, fixed)`` by replaying its CUDA graph for these shapes.
 
-        The first calls warm up and record the graph. A function that can't be recorded runs
-        directly.
+        ``inputs`` are copied into the graph's buffers, and ``fixed`` is read in place. The first
+        calls warm up and record the graph. A function that can't be recorded runs directly. The
+        next replay may overwrite the result.
         """
         name = function.__qualname__
         recording = None
@@ -163,7 +167,10 @@ class Graphs(Executor):
         return replay_outputs
 
     def hold(self, name: str, tensor: Tensor) -> Tensor:
-        """Copies ``tensor`` into a device buffer that is reused for ``name``, and returns it."""
+        """Copies ``tensor`` into the device buffer called ``name``, and returns that buffer.
+
+        Its address stays the same while shape and dtype do, so that a CUDA graph can read it.
+        """
         held = self._held.get(name)
         if held is None or held.shape != tensor.shape or held.dtype != tensor.dtype:
             held = self._held[name] = _empty_like(tensor, self._device)
@@ -176,7 +183,11 @@ class Graphs(Executor):
         inputs: tuple[Tensor | None, ...],
         fixed: Fixed,
     ) -> _Recording | None:
-        """Returns the recording for these inputs, or None if the function has too many shapes."""
+        """Returns the buffers and CUDA graph of the function ``name`` for these input shapes.
+
+        A new entry has no graph yet. The result is None if the shapes are new and the function
+        already has ``SHAPES_MAX`` entries.
+        """
         shapes = self._recordings.setdefault(name, {})
         key = (*_key(inputs, fixed), *((part.start, part.stop) for part in self._learning()))
         if key not in shapes and len(shapes) < SHAPES_MAX:
@@ -192,7 +203,7 @@ class Graphs(Executor):
 
 
 class _Recording:
-    """Holds the input buffers and the graph of one function, for one shape of inputs."""
+    """Holds the input buffers and the CUDA graph of one function, for one shape of inputs."""
 
     def __init__(
         self,
@@ -222,9 +233,9 @@ class _Recording:
 
 
 def _key(inputs: tuple[Tensor | None, ...], fixed: Fixed) -> _Key:
-    """Returns the key under which a CUDA graph is cached: the shapes and types of its tensors.
+    """Returns the key under which a CUDA graph is cached: the shapes and dtypes of its tensors.
 
-    It contains the addresses of the ``fixed`` tensors, so that a moved tensor gets a new graph.
+    The graph reads the ``fixed`` tensors in place, so the key also has their addresses.
     """
     return (
         *(None if tensor is None else (tensor.shape, tensor.dtype) for tensor in inputs),
@@ -236,6 +247,9 @@ def _key(inputs: tuple[Tensor | None, ...], fixed: Fixed) -> _Key:
 
 
 def _empty_like(tensor: Tensor, device: torch.device) -> Tensor:
-    """Allocates a tensor like ``tensor`` on ``device`` that autograd may use later."""
+    """Allocates an uninitialised tensor like ``tensor`` on ``device``, outside inference mode.
+
+    Autograd can therefore use it later.
+    """
     with torch.inference_mode(False):  # autograd may need the tensor later
         return torch.empty(tensor.shape, dtype=tensor.dtype, device=device)

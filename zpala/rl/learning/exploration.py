@@ -25,7 +25,7 @@ Randomness = tuple[Tensor, Tensor]
 
 
 class EpsilonGreedy:
-    """Follows the schedule of epsilon, and draws the random numbers for exploring.
+    """Decides which actions are random in epsilon-greedy exploration, as epsilon changes.
 
     Args:
         epsilon: The schedule for all environments.
@@ -53,7 +53,10 @@ class EpsilonGreedy:
         self._explores = torch.empty(0)  # bool[T, N]
 
     def begin(self, num_steps: int, num_envs: int, progress: float) -> None:
-        """Sets epsilon for the run's ``progress``, and draws the random numbers of a rollout."""
+        """Sets each environment's epsilon, and draws the random numbers for the next rollout.
+
+        ``progress`` is the completed fraction of the run, in [0, 1].
+        """
         if len(self._final_by_env) != num_envs:
             self._final_by_env = assign_final_epsilons(self._final_epsilons, num_envs, self._seed)
         shape = (2, num_steps, num_envs)
@@ -70,7 +73,10 @@ class EpsilonGreedy:
         self._explores = self._uniform[0] < thresholds.to(self._device, non_blocking=True)
 
     def randomness(self, t: int, start: int, stop: int) -> Randomness:
-        """Returns the random numbers of step ``t`` for the environments [start, stop)."""
+        """Returns which environments in [start, stop) act randomly at step ``t`` of the rollout.
+
+        The result is that mask bool[B], and numbers f32[B] in [0, 1) that select the actions.
+        """
         return self._explores[t, start:stop], self._uniform[1, t, start:stop]
 
 
@@ -99,9 +105,11 @@ def epsilon_greedy_actions(
     """Returns actions i64[B]: random ones where ``randomness`` says so, elsewhere the best ones.
 
     Args:
-        q_values: The values f32[B, A] of all actions.
-        randomness: Which actions are random, and the numbers that select them.
-        masked: Whether some values may be ``ILLEGAL``. Those actions are never chosen.
+        q_values: The Q-values f32[B, A] of all actions.
+        randomness: A mask bool[B] of the random actions, and numbers f32[B] in [0, 1) that select
+            them.
+        masked: Whether the environment forbids some actions. They have the Q-value ``ILLEGAL``, and
+            are never chosen.
     """
     explores, uniform = randomness
     if masked:
@@ -116,9 +124,10 @@ def epsilon_greedy_actions(
 
 
 def evaluation_actions(q_values: Tensor, sampler: torch.Generator | None, masked: bool) -> Tensor:
-    """Returns the best actions i64[B] for the values f32[B, A], which are on the CPU.
+    """Returns the actions i64[B] with the highest ``q_values`` f32[B, A], which are on the CPU.
 
-    With a ``sampler``, an action is random with the probability ``EVALUATION_EPSILON``.
+    With a ``sampler``, 5 % of the actions (``EVALUATION_EPSILON``) are random instead. If
+    ``masked`` is true, these avoid forbidden actions, whose Q-value is ``ILLEGAL``.
     """
     if sampler is None:
         return q_values.argmax(dim=-1)

@@ -23,7 +23,10 @@ _log = logging.getLogger(__name__)
 def _check_schedule(
     schedule: float | tuple[float, ...] | str, may_start_at_zero: bool = False
 ) -> float | tuple[float, ...] | str:
-    """Validates a ``Schedule`` and returns it, with an absolute path if it names a function.
+    """Validates and returns a setting that may change during a run, such as the learning rate.
+
+    It is a number, (start, end), (start, end, fraction of the run) or "file.py:function". The
+    file's path is made absolute.
 
     Raises:
         ValueError: Its form is wrong or a number is out of range. The first value must exceed 0,
@@ -50,7 +53,7 @@ def _check_schedule(
 
 
 def _check_weight(schedule: float | tuple[float, ...] | str) -> float | tuple[float, ...] | str:
-    """Validates and returns a schedule that may start at 0, such as the entropy's weight."""
+    """Validates and returns a schedule that may start at 0, such as the entropy coefficient."""
     return _check_schedule(schedule, may_start_at_zero=True)
 
 
@@ -97,14 +100,14 @@ def value_at(schedule: Schedule, progress: float) -> float:
 
 @functools.cache
 def _load_function(name: str) -> Any:
-    """Loads the user's schedule function only once, because every update calls it."""
+    """Imports and caches the user's schedule function ``name``, such as "mine.py:function"."""
     from zpala.system.user_code.imports import load
 
     return load(name)
 
 
 def schedules(settings: AlgorithmSettings) -> dict[str, Schedule]:
-    """Returns the settings that may change with the progress of the run, by name."""
+    """Returns the settings that may change during a run, such as ``lr``, by name."""
     fields = type(settings).model_fields
     return {
         name: getattr(settings, name)
@@ -114,7 +117,7 @@ def schedules(settings: AlgorithmSettings) -> dict[str, Schedule]:
 
 
 def check_functions(settings: AlgorithmSettings) -> None:
-    """Calls every schedule function in ``settings`` at 101 points of the run.
+    """Checks that the user's schedule functions give finite numbers >= 0, at 101 points of a run.
 
     Raises:
         ConfigError: A function has failed. The message names the setting.
@@ -130,9 +133,10 @@ def check_functions(settings: AlgorithmSettings) -> None:
 
 
 def warn_of_rising_functions(settings: AlgorithmSettings) -> None:
-    """Logs a warning for each schedule function that rises until the end of the run.
+    """Logs a warning if the user's function for ``lr``, ``clip_range`` or ``epsilon`` keeps rising.
 
-    A falling schedule of stable-baselines3 does that here, because its argument runs from 1 to 0.
+    It was probably written for stable-baselines3, whose argument falls from 1 to 0, whereas zpala's
+    rises from 0 to 1.
     """
     for name in ("lr", "clip_range", "epsilon"):
         schedule = getattr(settings, name, None)
@@ -207,5 +211,8 @@ class AlgorithmSettings(Section):
 
     @property
     def label(self) -> str:
-        """The algorithm's name without the folder of its file, which is equal on all machines."""
+        """The algorithm's name without any folder, such as "ppo" or "mine.py:Class".
+
+        Unlike a path, it is the same on all machines.
+        """
         return file_label(self.name)

@@ -68,14 +68,19 @@ class ReplaySettings(AlgorithmSettings):
 
     @property
     def densest_frequency(self) -> float:
-        """The number of env_steps of all nodes per optimiser step, given enough spare time."""
+        """The fewest environment steps per optimiser step that the settings allow.
+
+        A node learns this often only if it has time left while it waits for its environments. The
+        environment steps of all nodes count.
+        """
         return min(self.train_frequency, self.min_train_frequency)
 
 
 class SpareTime:
-    """Measures how many optimiser steps a node makes while it waits for its environments.
+    """Chooses a node's batch size from how often it learns while it waits for its environments.
 
-    It divides the batch size among the nodes accordingly, and logs the result.
+    A node that has time for k times the optimiser steps of a single-node run uses 1/k of the batch
+    size. k is at most the number of nodes.
     """
 
     def __init__(self, settings: ReplaySettings) -> None:
@@ -87,19 +92,21 @@ class SpareTime:
         self._logged: set[tuple[int, bool]] = set()
 
     def batch_size(self, nodes: int) -> int:
-        """Returns the size of this node's batches when ``nodes`` nodes are live.
+        """Returns the number of transitions per optimiser step on this node, one of ``nodes``.
 
-        The batch is divided only as far as the node makes more optimiser steps in return.
+        It is ``settings.batch_size`` / k if the node has had time for k times the optimiser steps
+        of a single-node run. k is at most ``nodes``, and batches don't shrink below ``BATCH_MIN``.
         """
         full_size = self._settings.batch_size
         divided_size = math.ceil(full_size / min(self._speed_up, nodes))
         return max(divided_size, min(BATCH_MIN, full_size))
 
     def count(self, env_steps: int, steps: int, nodes: int) -> None:
-        """Counts the ``env_steps`` and the optimiser ``steps`` of one update.
+        """Counts one rollout's ``env_steps`` and optimiser ``steps``, to adapt the batch size.
 
-        Every ``SPARE_TIME_WINDOW`` env_steps, it decides from their ratio how far the ``nodes``
-        live nodes divide the batch size.
+        Every ``SPARE_TIME_WINDOW`` environment steps, their ratio sets the divisor of the batch
+        size: the more optimiser steps, the smaller the batches. The divisor is at most ``nodes``,
+        the number of live nodes.
         """
         self._env_steps += env_steps
         self._steps += steps
@@ -117,10 +124,10 @@ class SpareTime:
             self._report(ratio, nodes, has_time)
 
     def _report(self, ratio: float, nodes: int, has_time: bool) -> None:
-        """Logs how many optimiser steps per env_step the node makes while its environments step.
+        """Logs that the node lacks time for the allowed optimiser steps, or how batches are split.
 
-        ``ratio`` is the measured number, and ``has_time`` says whether it is near the allowed
-        maximum. A single node with enough time logs nothing.
+        ``ratio`` is the measured number of optimiser steps per environment step, and ``has_time``
+        says whether it is near the allowed maximum. A single node with enough time logs nothing.
         """
         allowed = nodes / self._settings.densest_frequency
         if not has_time:
@@ -144,7 +151,7 @@ class SpareTime:
 
 
 class OffPolicy(Algorithm):
-    """Stores every rollout in a replay buffer, and decides when to make optimiser steps.
+    """The base class of DQN and SAC, which fills a replay buffer and decides when to learn.
 
     A subclass defines ``_learn``, which makes one optimiser step. This class calls it at least once
     per ``train_frequency`` env_steps, if possible while the environments step. If there is time
@@ -204,7 +211,7 @@ class OffPolicy(Algorithm):
     ) -> None:
         """Checks that the full replay buffer fits into memory, because it is allocated at once.
 
-        ``num_envs`` counts the columns of a rollout, one for each agent of each environment.
+        In ``num_envs``, every agent of a multi-agent environment counts as one environment.
 
         Raises:
             ConfigError: The capacity needs too much memory, or is less than one rollout.
@@ -231,11 +238,14 @@ class OffPolicy(Algorithm):
     def learn_meanwhile(
         self, env_steps: int, learning_rate: float, progress: float, time_left: Callable[[], float]
     ) -> bool:
-        """Makes optimiser steps while the environments step; returns False if one wasn't finite.
+        """Learns from the replay buffer while the environments are busy with a step.
 
-        It makes those that ``train_frequency`` requires for the rollout's ``env_steps`` so far.
-        More follow, up to the limit of ``min_train_frequency``, while ``time_left()`` seconds
-        suffice.
+        It first makes the optimiser steps that ``train_frequency`` requires for the ``env_steps``
+        collected in this rollout. More follow, up to the limit of ``min_train_frequency``, while
+        they fit into ``time_left()``, the seconds until the environments finish.
+
+        Returns:
+            False if a loss or gradient was not finite.
         """
         if self.replay is None or not self._can_learn(self.replay):
             return True
@@ -252,9 +262,10 @@ class OffPolicy(Algorithm):
                 return False
 
     def update(self, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
-        """Stores the rollout, then makes the optimiser steps that are still due.
+        """Adds the rollout to the replay buffer, and makes the optimiser steps that are still due.
 
-        No step is made before ``learning_starts``.
+        One step is due per ``train_frequency`` environment steps, once the run has collected
+        ``learning_starts`` of them.
 
         Returns:
             The means of the statistics over the optimiser steps since the last update. Without a
@@ -298,7 +309,10 @@ class OffPolicy(Algorithm):
             self.replay.interrupt()
 
     def replay_state(self) -> Mapping[str, Tensor]:
-        """Returns the replay buffer and the counters of learning, unless ``keep_replay`` is off."""
+        """Returns the replay buffer, step counters and mean losses as tensors for a checkpoint.
+
+        The result is empty if there is no buffer yet, or if the setting ``keep_replay`` is off.
+        """
         if self.replay is None or not self.settings.keep_replay:
             return {}
         progress = torch.tensor(
@@ -307,7 +321,7 @@ class OffPolicy(Algorithm):
         return {**self.replay.state(), "progress": progress}
 
     def load_replay_state(self, state: Mapping[str, Tensor]) -> None:
-        """Keeps a result of ``replay_state``, which the first update loads."""
+        """Keeps a checkpoint's replay buffer ``state`` until the first ``update`` restores it."""
         self._saved_replay = state
 
     # Methods that subclasses define or call
@@ -316,11 +330,11 @@ class OffPolicy(Algorithm):
     def _learn(
         self, replay: Replay, learning_rate: float, progress: float
     ) -> tuple[bool, list[float]]:
-        """Makes one optimiser step from one batch.
+        """Samples one batch from ``replay``, and makes one optimiser step on it.
 
         Returns:
-            Whether the loss and the gradient were finite, and the statistics that ``NUMBERS``
-                names.
+            Whether the loss and the gradient were finite, and the statistics to log, in the order
+                of the names in ``NUMBERS``.
         """
 
     def _sample_batch(self, replay: Replay, **options: Any) -> Transitions:
@@ -339,7 +353,7 @@ class OffPolicy(Algorithm):
         return 0.0
 
     def _can_learn(self, replay: Replay) -> bool:
-        """Returns whether ``learning_starts`` was reached and the buffer has a transition."""
+        """Returns whether ``learning_starts`` steps have been collected and ``replay`` has data."""
         return self._has_started and len(replay) > 0
 
     def _step_once(self, replay: Replay, learning_rate: float, progress: float) -> bool:

@@ -21,12 +21,11 @@ from zpala.rl.models.flat_parameters import FlatParameters
 
 
 class Delay(NamedTuple):
-    """Lets the first part of the parameters learn less often than the rest (SAC's policy).
+    """Tells an optimiser to update some parameters only in every Nth step, as for SAC's policy.
 
     Attributes:
         stop: The parameters before this offset in the flat vector are delayed.
-        period: They and their optimiser state change only in every Nth step, beginning with the
-            first.
+        period: The number N. The first step is one that updates them and their optimiser state.
     """
 
     stop: int = 0
@@ -73,7 +72,7 @@ class Optimizer(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class OptimizerSettings:
-    """The name and the constants of an optimiser. ``RMSprop`` and ``Adam`` use them."""
+    """The choice between RMSprop and Adam, and their hyperparameters except the learning rate."""
 
     name: Literal["rmsprop", "adam"] = "rmsprop"
     alpha: float = 0.99
@@ -85,7 +84,7 @@ class OptimizerSettings:
 
     @property
     def momentum(self) -> float:
-        """Fraction of a step that comes from earlier gradients."""
+        """The optimiser's momentum: ``beta1`` for Adam, and 0 for RMSprop."""
         return self.beta1 if self.name == "adam" else 0.0
 
 
@@ -102,11 +101,11 @@ def _whole_vector() -> Sequence[slice]:
 def _slices_to_update(
     parts: Sequence[slice], delay: Delay, steps: int
 ) -> Iterator[tuple[slice, int]]:
-    """Yields the slices of the flat parameters that the next optimiser step changes.
+    """Yields each slice of the parameter vector to update now, with its number of earlier updates.
 
     ``parts`` are the slices that are not frozen, and ``steps`` is the number of optimiser steps so
-    far. Each result comes with the number of steps that have changed it, which is smaller for the
-    parameters that ``delay`` updates less often.
+    far. Parameters before the offset ``delay.stop`` are included only once in ``delay.period``
+    steps.
     """
     for part in parts:
         if delay.period == 1 or part.start >= delay.stop:
@@ -151,6 +150,7 @@ class RMSprop:
 
     @torch.no_grad()
     def step(self, parameters: Tensor, gradients: Tensor, lr: float) -> None:
+        """Makes one RMSprop step in place. It first clips ``gradients`` if a limit is set."""
         if self.max_grad_norm is not None:
             clip_gradient_norm(gradients, self.max_grad_norm)
         alpha = self._settings.alpha
@@ -204,6 +204,7 @@ class Adam:
 
     @torch.no_grad()
     def step(self, parameters: Tensor, gradients: Tensor, lr: float) -> None:
+        """Makes one Adam step in place. It first clips ``gradients`` if a limit is set."""
         if self.max_grad_norm is not None:
             clip_gradient_norm(gradients, self.max_grad_norm)
         first, second = self.state.values()
@@ -217,7 +218,7 @@ class Adam:
 
 
 def optimizer_settings(settings: AlgorithmSettings) -> OptimizerSettings:
-    """Returns the optimiser's name and constants for the settings of an algorithm."""
+    """Extracts the choice of optimiser and its hyperparameters from an algorithm's settings."""
     like_tensorflow = settings.optimizer == "rmsprop_tf"
     return OptimizerSettings(
         name="adam" if settings.optimizer == "adam" else "rmsprop",
@@ -233,9 +234,9 @@ def build_optimizer(
     device: torch.device | str = "cpu",
     learning: TrainableSlices = _whole_vector,
 ) -> RMSprop | Adam:
-    """Creates the optimiser that ``settings`` describe, for vectors f32[numel] on ``device``.
+    """Creates RMSprop or Adam, as ``settings`` say, for a flat vector of ``numel`` parameters.
 
-    The optimiser changes only the slices of the vectors that ``learning()`` returns.
+    ``learning()`` returns the slices of that vector that are not frozen. Only they are updated.
     """
     optimizer_class = Adam if settings.name == "adam" else RMSprop
     return optimizer_class(numel, device, settings, learning)
@@ -293,7 +294,8 @@ def apply_step(
     """Makes one optimiser step with ``flat.gradients`` if the loss and the gradient are finite.
 
     Args:
-        results: The result of ``backward_and_clip``, as floats.
+        results: The loss and the gradient's norm, as ``backward_and_clip`` returns them. Further
+            numbers are ignored.
         flat: The parameters and their gradients.
         optimizer: The optimiser that makes the step.
         learning_rate: The learning rate of this step.

@@ -59,7 +59,10 @@ class PolicyGradientSettings(AlgorithmSettings):
 
 
 class ActInputs(NamedTuple):
-    """Inputs of the policy for N environments. The last two are None without an LSTM."""
+    """The tensors from which the policy samples one action for each of N environments.
+
+    ``begins`` and ``state`` are None without an LSTM.
+    """
 
     observation: Tensor  # [N, ...]
     noise: Tensor  # f32[N, ...], the random numbers with which actions are sampled
@@ -68,7 +71,9 @@ class ActInputs(NamedTuple):
 
 
 class PolicyGradient(Algorithm):
-    """Samples actions from the policy of an actor-critic network. Subclasses define ``update``.
+    """The base class of A2C and PPO, which samples actions from an actor-critic network.
+
+    Subclasses define ``update``.
 
     Attributes:
         policy: The distribution over actions, whose parameters are the network's outputs.
@@ -99,7 +104,11 @@ class PolicyGradient(Algorithm):
         self._evaluation_state: Tensor | None = None  # f32[B, S], the LSTM's state in ``choose``
 
     def per_step(self) -> dict[str, PerStep]:
-        """Asks the rollout to store the LSTM's states and the policy's samples, if needed."""
+        """Returns the shapes of the extra tensors that the rollout must store per step, by name.
+
+        They are an LSTM's states before and after the step, and a squashed policy's sample before
+        tanh. Other networks need none.
+        """
         tensors = {}
         if self.network.state_size:
             tensors[STATES] = PerStep(shape=(self.network.state_size,))
@@ -109,9 +118,10 @@ class PolicyGradient(Algorithm):
         return tensors
 
     def begin(self, rollout: Rollout, progress: float) -> None:
-        """Draws the random numbers for the whole rollout, and sets the entropy coefficient.
+        """Draws the noise for the next rollout's actions, and sets the entropy coefficient.
 
-        Drawing them at once makes the actions independent of how the environments are grouped.
+        Drawing it at once makes the actions independent of how the environments are batched.
+        ``progress`` is the completed fraction of the run.
         """
         shape = (rollout.num_steps, rollout.num_envs, *self.policy.noise_shape)
         if self._noise.shape != shape:
@@ -122,7 +132,11 @@ class PolicyGradient(Algorithm):
         self._entropy_coefficient.fill_(value_at(self.settings.entropy_coefficient, progress))
 
     def act(self, rollout: Rollout, t: int, start: int, stop: int) -> Tensor:
-        """Samples actions from the policy, and stores the tensors of ``per_step``."""
+        """Samples and returns the actions of the environments [start, stop) for step ``t``.
+
+        Data that learning needs, such as LSTM states or log-probabilities, is written to
+        ``rollout.extra``.
+        """
         cells = t, slice(start, stop)
         with self._acting(rollout, t, start, stop):
             begins = state = None
@@ -145,7 +159,10 @@ class PolicyGradient(Algorithm):
     def choose(
         self, observations: Tensor, begins: Tensor, sampler: torch.Generator | None
     ) -> Tensor:
-        """Returns the most probable actions for evaluation, or samples them with ``sampler``."""
+        """Returns the most probable actions for evaluation, or samples them with ``sampler``.
+
+        An LSTM's state is kept between calls, and reset where ``begins`` marks a new episode.
+        """
         observations = self._to_device(observations)
         if not self.network.state_size:
             return self.policy.choose(self.network.policies(observations).cpu(), sampler)
@@ -157,13 +174,13 @@ class PolicyGradient(Algorithm):
         return self.policy.choose(step.policy.cpu(), sampler)
 
     def scale_max_grad_norm(self, factor: float) -> None:
-        """Sets ``max_grad_norm`` to ``factor`` times the value in the settings."""
+        """Sets the norm to which gradients are clipped to ``factor * settings.max_grad_norm``."""
         self.max_grad_norm.fill_(factor * self.settings.max_grad_norm)
 
     def _act(self, inputs: ActInputs, fixed: Fixed) -> tuple[Tensor, ...]:
-        """Samples an action for each environment.
+        """Runs the network, and samples an action for each environment.
 
-        Returns the actions, then the tensors that ``per_step`` lists, such as values and
+        Returns the actions, then the extra tensors that the rollout stores, such as values and
         log-probabilities. ``fixed`` is unused.
         """
         results: dict[str, Tensor] = {}
@@ -182,7 +199,7 @@ class PolicyGradient(Algorithm):
         return self.policy.actions(draws), *(results[name] for name in self._stored_names)
 
     def _batch(self, rollout: Rollout) -> Batch:
-        """Returns the rollout's steps with the values from which their returns bootstrap.
+        """Returns the rollout's actions, rewards and episode ends, with values to bootstrap from.
 
         These are the critic's current values of the rollout's last observations, and of the final
         observations of truncated episodes.
@@ -209,7 +226,10 @@ class PolicyGradient(Algorithm):
 
     @torch.no_grad()
     def _values(self, inputs: tuple[Tensor, Tensor | None], fixed: Fixed) -> Tensor:
-        """Returns the critic's values f32[B] for observations [B, ...] and LSTM states [B, S]."""
+        """Returns the critic's values f32[B] for ``inputs``: observations, and LSTM states or None.
+
+        ``fixed`` is unused.
+        """
         observations, states = inputs
         if states is None:
             return self.network.values(observations)
@@ -217,7 +237,11 @@ class PolicyGradient(Algorithm):
         return self.network.step(observations, begins, states).values
 
     def _fixed(self, rollout: Rollout) -> Fixed:
-        """Returns the rollout's observations and extra tensors, at fixed device addresses."""
+        """Returns the rollout's observations and ``extra`` tensors on the device, by name.
+
+        With an LSTM, it adds a mask of the steps where the state was reset. The tensors keep their
+        addresses between updates, so that a CUDA graph can read them in place.
+        """
         fixed = {OBSERVATIONS: self._rollout_observations(rollout), **rollout.extra}
         if self.network.state_size:
             begins = _ends_sequence(rollout, slice(None)).roll(1, dims=0)
@@ -225,9 +249,9 @@ class PolicyGradient(Algorithm):
         return fixed
 
     def _forward(self, fixed: Fixed) -> Output:
-        """Returns the policy outputs f32[T * N, P] and values f32[T * N] of the whole rollout.
+        """Runs the network on the whole rollout, whose tensors ``fixed`` has by name on the device.
 
-        ``fixed`` has the rollout's tensors on the device, as ``_fixed`` returns them.
+        Returns the parameters f32[T * N, P] of the action distributions, and the values f32[T * N].
         """
         observations = fixed[OBSERVATIONS]
         with self._learning():
@@ -237,7 +261,10 @@ class PolicyGradient(Algorithm):
 
 
 def _ends_sequence(rollout: Rollout, t: int | slice) -> Tensor:
-    """Returns for each environment whether the LSTM's state is reset after step ``t``."""
+    """Returns a mask of the environments whose LSTM state is reset after step ``t``.
+
+    That happens where the episode has ended or the step is invalid.
+    """
     return rollout.terminated[t] | rollout.truncated[t] | ~rollout.valid[t]
 
 
@@ -247,7 +274,7 @@ def normalize_advantages(advantages: Tensor, weights: Tensor) -> Tensor:
     Args:
         advantages: The advantages A, f32[B]. A single advantage is returned unchanged, because it
             would become 0.
-        weights: The result f32[B] of ``mean_weights``, so that only valid steps count.
+        weights: The weights f32[B] in mean and deviation: 1/n for each of n valid steps, else 0.
     """
     if len(advantages) == 1:
         return advantages

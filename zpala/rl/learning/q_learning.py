@@ -47,7 +47,7 @@ class QLearningSettings(AlgorithmSettings):
 
 
 def q_loss(q_values: Tensor, targets: Tensor, weights: Tensor, loss: LossName) -> Tensor:
-    """Returns the weighted sum of the losses of the errors ``targets - q_values``, a f32 scalar.
+    """Returns the weighted sum of the Huber or squared losses of Q-values, as a f32 scalar.
 
     Args:
         q_values: The values f32[B] of the actions that were taken.

@@ -15,8 +15,8 @@ numbers. An observation that shares no frames with the one before is stored whol
 other environments are stacks of one frame. The ring has some spare room. If very short episodes use
 it up, the oldest steps are removed early.
 
-In the shapes, N is the number of environments, and W is the number of words in a frame. A row has
-one step of every environment, and a cell is one step of one environment.
+In the shapes, N is the number of environments, and W is the number of integers in a frame. A row
+has one step of every environment, and a cell is one step of one environment.
 """
 
 from __future__ import annotations
@@ -68,8 +68,8 @@ class Transitions(NamedTuple):
         terminated: Whether the last step terminated the episode, bool[B].
         discounts: The factors gamma^k for the values of the next observations, f32[B].
         weights: The importance sampling weights f32[B], in (0, 1]. Uniform sampling gives 1.
-        indices: The unique numbers i64[B] of the transitions. A number is the count of rows added
-            before the transition, times the number of environments, plus its environment's index.
+        indices: The serial numbers i64[B] of the transitions, for ``Replay.update_priorities``. The
+            t-th stored step of environment n has the number t * num_envs + n.
     """
 
     observations: Tensor
@@ -83,7 +83,7 @@ class Transitions(NamedTuple):
 
 
 class Replay:
-    """Stores the last ``capacity`` env_steps of a node, and samples transitions from them.
+    """A replay buffer that keeps the last ``capacity`` environment steps, and samples transitions.
 
     Only one thread may use it. All memory is allocated at the start.
 
@@ -158,7 +158,7 @@ class Replay:
         only_truncated = arrays["truncated"] & ~arrays["terminated"]
         previous_oldest = self._oldest
         previous_newest = self._newest
-        stacks = self._first_stacks(observations[0])
+        stacks = self._store_first_observations(observations[0])
         for t in range(rollout.num_steps):
             if self._newest - self._oldest == self._layout.rows:
                 self._drop_oldest()
@@ -226,12 +226,12 @@ class Replay:
             next_observations=self._observations(self._next_stacks, last),
             terminated=self._as_tensor(self._terminated.reshape(-1)[last]),
             discounts=self._as_tensor((gamma**steps).astype(np.float32)),
-            weights=self._as_tensor(self._weights(cells, beta)),
+            weights=self._as_tensor(self._importance_weights(cells, beta)),
             indices=torch.from_numpy(rows * self.num_envs + environments),
         )
 
     def update_priorities(self, indices: Tensor, errors: Tensor) -> None:
-        """Sets the priorities of transitions from their errors.
+        """Sets the sampling priorities of transitions from their temporal-difference errors.
 
         It ignores transitions that were removed, and does nothing with uniform sampling.
 
@@ -249,7 +249,10 @@ class Replay:
         self._largest_priority = max(self._largest_priority, float(priorities.max(initial=0.0)))
 
     def interrupt(self) -> None:
-        """Marks the newest steps as truncated, because the environments have restarted."""
+        """Marks each environment's newest step as the end of its episode, after a restart.
+
+        No n-step transition then continues into the steps that are added later.
+        """
         self._ended |= self._following < 0
         self._head = None
 
@@ -266,17 +269,17 @@ class Replay:
         return {name: torch.from_numpy(array) for name, array in arrays.items()}
 
     def load_state(self, state: Mapping[str, Tensor]) -> None:
-        """Loads a result of ``state`` into an empty buffer, and calls ``interrupt``.
+        """Restores a checkpoint from ``state()`` into an empty buffer, and ends its open episodes.
 
         If the capacity or the number of environments has changed, it keeps the newest transitions
-        that fill whole rows.
+        that fit, in a multiple of ``num_envs``.
         """
         saved = {name: tensor.numpy() for name, tensor in state.items()}
         self._frame_count, self._oldest, self._newest, self._size = saved["counters"].tolist()
         self._largest_priority = float(saved["largest"])
         self._load_frames(saved["frames"].view(self._layout.word))
         if saved["layout"].tolist() != [self._layout.rows, self.num_envs, self._layout.frames]:
-            saved = self._rearranged(saved)
+            saved = self._fit_saved_steps(saved)
             self._oldest = 0
             self._newest = len(saved["valid"])
             self._size = saved["valid"].size
@@ -291,17 +294,21 @@ class Replay:
         self.interrupt()
 
     def _load_frames(self, ring: NDArray[Any]) -> None:
-        """Copies the newest frames from a saved ``ring`` of any length, keeping their numbers."""
+        """Copies the newest observation frames from a checkpoint's ``ring`` buffer into this one.
+
+        The two may differ in length. Every frame keeps its serial number, by which steps find it.
+        """
         first = self._frame_count - min(len(ring), self._layout.frames)
         frames_per_piece = max(1, _COPIED_BYTES // self._layout.frame_bytes)
         for start in range(first, self._frame_count, frames_per_piece):
             numbers = np.arange(start, min(start + frames_per_piece, self._frame_count))
             self._frames[numbers % self._layout.frames] = ring[numbers % len(ring)]
 
-    def _rearranged(self, saved: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
-        """Converts a saved state with another layout to the layout of this buffer.
+    def _fit_saved_steps(self, saved: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
+        """Converts a checkpoint's arrays to this buffer's capacity and number of environments.
 
-        The result has the newest valid steps, in rows that begin with row 0.
+        The result has the newest valid steps that fit, oldest first, as arrays [rows, num_envs,
+        ...] by name.
         """
         _, oldest, newest, _ = saved["counters"]
         rows, num_envs, _ = saved["layout"]
@@ -310,7 +317,7 @@ class Replay:
         first_frames = steps["stacks"].min(axis=1)
         has_all_frames = first_frames[cells] >= self._frame_count - self._layout.frames
         cells = cells[steps["valid"][cells] & has_all_frames]
-        # ``_store`` expects the oldest frames in the oldest row.
+        # ``_store_frames`` expects the oldest frames in the oldest row.
         cells = cells[np.argsort(first_frames[cells], kind="stable")]
         new_rows = min(len(cells) // self.num_envs, self._layout.rows)
         cells = cells[len(cells) - new_rows * self.num_envs :]
@@ -333,16 +340,20 @@ class Replay:
     # Writing
 
     def _as_frames(self, observations: NDArray[Any]) -> NDArray[Any]:
-        """Returns observations [T, N, ...] as a view [T, N, C, W]: C frames of W integers each."""
+        """Views observations [T, N, ...] as [T, N, C, W], to copy and compare their frames quickly.
+
+        C is the size of Atari's frame stack, and otherwise 1. A frame's bytes become W integers.
+        """
         words = observations.view(np.uint8).reshape(
             *observations.shape[:2], self._layout.stack, self._layout.frame_bytes
         )
         return words.view(self._layout.word)
 
-    def _first_stacks(self, first: NDArray[Any]) -> NDArray[np.int64]:
-        """Returns the frame numbers i64[N, C] of ``first``, the rollout's first observations.
+    def _store_first_observations(self, first: NDArray[Any]) -> NDArray[np.int64]:
+        """Stores a rollout's ``first`` observations, and returns their frames' serial numbers.
 
-        It stores those observations with which the previous rollout didn't end.
+        An observation with which the previous rollout ended is not stored again. The result is
+        i64[N, C], for N environments and C stacked frames.
         """
         if self._head is None:
             return np.stack([self._store_whole(first[n]) for n in range(self.num_envs)])
@@ -353,11 +364,12 @@ class Replay:
         return stacks
 
     def _link(self, predecessors: NDArray[np.int64], first: int) -> None:
-        """Records each new step as the successor of its environment's previous step.
+        """Links each environment's previous step to its new one, so that n-step returns can follow.
 
         Args:
-            predecessors: ``Rollout.predecessors`` of the new steps, flattened to i64[T * N].
-            first: The number of the first new step.
+            predecessors: For each new step, the serial number of its environment's previous step
+                minus ``first``, i64[T * N].
+            first: The serial number of the first new step.
         """
         following = self._following.reshape(-1)
         numbers = first + np.arange(len(predecessors))
@@ -370,41 +382,43 @@ class Replay:
     def _store_next(
         self, stacks: NDArray[np.int64], before: NDArray[Any], after: NDArray[Any]
     ) -> NDArray[np.int64]:
-        """Stores the frames of the observations ``after`` that ``before`` doesn't have.
+        """Stores the next observations of n environments, without repeating stacked frames.
+
+        If an observation is the previous one shifted by a frame, only its newest frame is stored.
 
         Args:
-            stacks: The frame numbers i64[n, C] of ``before``.
-            before: The observations [n, C, W] before a step.
+            stacks: The serial numbers i64[n, C] under which the frames of ``before`` are stored.
+            before: The observations [n, C, W] before a step, each with C frames.
             after: The observations [n, C, W] after that step.
 
         Returns:
-            The frame numbers i64[n, C] of ``after``.
+            The serial numbers i64[n, C] of the frames of ``after``.
         """
         new_stacks = np.empty_like(stacks)
         is_shifted = (after[:, :-1] == before[:, 1:]).all(axis=(1, 2))
         new_stacks[:, :-1] = stacks[:, 1:]
         if is_shifted.all():
-            new_stacks[:, -1] = self._store(after[:, -1])
+            new_stacks[:, -1] = self._store_frames(after[:, -1])
             return new_stacks
-        new_stacks[is_shifted, -1] = self._store(after[is_shifted, -1])
+        new_stacks[is_shifted, -1] = self._store_frames(after[is_shifted, -1])
         for n in np.flatnonzero(~is_shifted):
             new_stacks[n] = self._store_whole(after[n])
         return new_stacks
 
     def _store_whole(self, frames: NDArray[Any]) -> NDArray[np.int64]:
-        """Stores all frames [C, W] of an observation, and returns their numbers i64[C].
+        """Stores all C stacked ``frames`` of one observation; returns their serial numbers i64[C].
 
         Consecutive frames that are equal are stored once.
         """
         is_new = np.ones(len(frames), dtype=np.bool_)
         is_new[1:] = (frames[1:] != frames[:-1]).any(axis=1)
-        numbers: NDArray[np.int64] = self._store(frames[is_new])[np.cumsum(is_new) - 1]
+        numbers: NDArray[np.int64] = self._store_frames(frames[is_new])[np.cumsum(is_new) - 1]
         return numbers
 
-    def _store(self, frames: NDArray[Any]) -> NDArray[np.int64]:
-        """Writes ``frames`` [k, W] into the ring buffer; returns their running numbers i64[k].
+    def _store_frames(self, frames: NDArray[Any]) -> NDArray[np.int64]:
+        """Appends k observation ``frames`` to the ring buffer; returns their serial numbers i64[k].
 
-        Steps whose frames are overwritten are removed from the buffer.
+        Old steps whose frames are overwritten are removed from the replay buffer.
         """
         numbers = np.arange(self._frame_count, self._frame_count + len(frames))
         self._frames[numbers % self._layout.frames] = frames
@@ -418,18 +432,24 @@ class Replay:
         return numbers
 
     def _drop_oldest(self) -> None:
-        """Removes the oldest row from the buffer, which is one step of every environment."""
+        """Removes the oldest step of every environment from the buffer."""
         self._size -= int(np.count_nonzero(self._valid[self._oldest % self._layout.rows]))
         self._oldest += 1
 
     # Reading
 
     def _cells(self, first_row: int, last_row: int) -> NDArray[np.int64]:
-        """Returns the flat indices of all steps in the rows [first_row, last_row)."""
+        """Returns the indices in the flattened buffer of all steps in rows [first_row, last_row).
+
+        Row r has the r-th step that each environment has added. The indices wrap around.
+        """
         return np.arange(first_row * self.num_envs, last_row * self.num_envs) % self.capacity
 
     def _draw_uniformly(self, count: int, generator: torch.Generator) -> NDArray[np.int64]:
-        """Returns the flat indices of ``count`` random valid steps."""
+        """Samples ``count`` steps with replacement; returns their indices in the flattened buffer.
+
+        Invalid steps, such as those that only reset an environment, are never drawn.
+        """
         first = self._oldest * self.num_envs
         num_cells = (self._newest - self._oldest) * self.num_envs
         drawn = np.empty(0, dtype=np.int64)
@@ -442,11 +462,13 @@ class Replay:
     def _sum_rewards(
         self, cells: NDArray[np.int64], n_steps: int, gamma: float
     ) -> tuple[NDArray[np.float32], NDArray[np.int64], NDArray[np.float64]]:
-        """Sums up to ``n_steps`` discounted rewards from each step in ``cells`` (flat indices).
+        """Sums the discounted rewards of the n-step transitions that begin at the steps ``cells``.
+
+        ``cells`` are indices in the flattened buffer. A transition has fewer than ``n_steps`` steps
+        if its episode or the stored data ends.
 
         Returns:
-            For each transition, the discounted sum of its rewards, the cell of its last step, and
-                its number of steps.
+            For each transition, the sum, the index of its last step, and its number of steps.
         """
         ended = self._ended.reshape(-1)
         valid = self._valid.reshape(-1)
@@ -469,11 +491,11 @@ class Replay:
             steps[growing] += 1.0
         return sums.astype(np.float32), last, steps
 
-    def _weights(self, cells: NDArray[np.int64], beta: float) -> NDArray[np.float32]:
-        """Returns the importance sampling weights of the steps at the flat indices ``cells``.
+    def _importance_weights(self, cells: NDArray[np.int64], beta: float) -> NDArray[np.float32]:
+        """Returns prioritised replay's importance weights for the steps at the indices ``cells``.
 
-        They are divided by the largest one, which is kept in ``largest_weight``. ``beta`` is their
-        exponent. Uniform sampling gives 1.
+        A weight is (buffer size * sampling probability)^-beta, divided by the largest in the batch,
+        which is kept in ``largest_weight``. Uniform sampling gives 1.
         """
         if self._priorities is None:
             return np.ones(len(cells), dtype=np.float32)
@@ -482,9 +504,10 @@ class Replay:
         return np.asarray(weights / self.largest_weight, dtype=np.float32)
 
     def _observations(self, stacks: NDArray[np.int64], cells: NDArray[np.int64]) -> Tensor:
-        """Assembles a batch of observations for the steps at the flat indices ``cells``.
+        """Assembles observations [B, ...] from stored frames, for the steps at indices ``cells``.
 
-        ``stacks`` has the frame numbers of every step's observation, or of its next observation.
+        ``stacks`` lists, for every step in the buffer, the serial numbers of the frames to use:
+        those of its observation, or those of its next observation.
         """
         positions = stacks.reshape(self.capacity, -1)[cells] % self._layout.frames
         batch = torch.empty((len(cells), *self._shape), dtype=self._dtype, pin_memory=self._pinned)
@@ -502,7 +525,10 @@ class Replay:
 def bytes_needed(
     spec: EnvironmentSpec, capacity: int, num_envs: int, *, priority_alpha: float = 0.0
 ) -> int:
-    """Returns the bytes of memory that ``Replay`` needs with these arguments."""
+    """Returns the bytes of memory that a replay buffer of ``capacity`` steps allocates.
+
+    A ``priority_alpha`` above 0 adds the memory for prioritised sampling.
+    """
     layout = _layout(spec, capacity, num_envs)
     cells = layout.rows * num_envs
     stack_bytes = 2 * 8 * layout.stack  # ``stacks`` and ``next_stacks``
@@ -519,7 +545,7 @@ def _action_dtype(spec: EnvironmentSpec) -> np.dtype[Any]:
 
 
 class _Layout(NamedTuple):
-    """The sizes of a replay buffer's arrays."""
+    """The sizes of a replay buffer's arrays: how many steps and observation frames they hold."""
 
     rows: int  # number of steps that are stored per environment
     frames: int  # number of frames that the ring holds
@@ -529,7 +555,10 @@ class _Layout(NamedTuple):
 
 
 def _layout(spec: EnvironmentSpec, capacity: int, num_envs: int) -> _Layout:
-    """Computes the sizes of a replay buffer's arrays, including spare room for frames."""
+    """Computes how many steps and observation frames a replay buffer's arrays must hold.
+
+    There is room for one frame per step, and spare room for the extra frames of new episodes.
+    """
     rows = capacity // num_envs
     stack = spec.observation_shape[0] if spec.atari else 1
     frame_size = math.prod(spec.observation_shape) // stack

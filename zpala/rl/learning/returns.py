@@ -19,7 +19,10 @@ from zpala.rl.rollout import Rollout
 
 
 class Batch(NamedTuple):
-    """A rollout's steps without their observations. An ``Executor`` moves them to the device."""
+    """A rollout's actions, rewards and episode ends, with the values that returns bootstrap from.
+
+    The observations are passed separately. T is the number of steps, and N that of environments.
+    """
 
     actions: Tensor  # [T, N, ...]; a squashed policy stores them before the tanh
     rewards: Tensor  # f32[T, N]
@@ -31,7 +34,10 @@ class Batch(NamedTuple):
 
 
 class Discounts(NamedTuple):
-    """The two discount factors of every step, both f32[T, N] in [0, gamma]."""
+    """Two discount factors f32[T, N] for computing a rollout's returns, each in [0, gamma].
+
+    ``through`` applies while the episode continues, and ``final`` where it was truncated.
+    """
 
     through: Tensor  # multiplies the return of the next step; 0 where the episode ended
     final: Tensor  # multiplies the final observation's value; 0 unless the episode was truncated
@@ -47,7 +53,10 @@ def mean_weights(valid: Tensor) -> Tensor:
 
 
 def discounts(terminated: Tensor, truncated: Tensor, gamma: float) -> Discounts:
-    """Turns the ends of episodes into discounts. A step with both flags counts as terminated.
+    """Returns two discounts for every step: for the next step's return, and for a truncation.
+
+    ``through`` is gamma where the episode continues. ``final`` is gamma where it was truncated but
+    didn't terminate, and multiplies the final observation's value. Elsewhere both are 0.
 
     Args:
         terminated: Where an episode has terminated, bool[T, N].
@@ -142,13 +151,17 @@ def lambda_returns(
 def truncated_values(
     rollout: Rollout, device: torch.device, values: Callable[[Tensor, tuple[Tensor, ...]], Tensor]
 ) -> tuple[Tensor, Tensor]:
-    """Computes ``final_values`` and ``bootstrap_values`` of a ``Batch`` in one forward pass.
+    """Computes the values that a rollout's returns bootstrap from, if episodes were truncated.
 
     Args:
-        rollout: A rollout in which K episodes were truncated.
+        rollout: A rollout of T steps and N environments, in which K episodes were truncated.
         device: The device of the network.
         values: Returns the values f32[N + K] of a batch of observations: those after the last step,
             then the K final ones. Its second argument is the indices (t, n) of the final ones.
+
+    Returns:
+        The values f32[T, N] of the truncated episodes' final observations, with 0 at other steps,
+            and the values f32[N] of the observations after the last step.
     """
     # The cells are found on the CPU, because their number determines a shape.
     cells = rollout.truncated.nonzero(as_tuple=True)

@@ -10,14 +10,15 @@ from numpy.typing import NDArray
 
 
 def tree_bytes(size: int) -> int:
-    """Returns the bytes of memory that ``Priorities(size)`` needs."""
+    """Returns the bytes of memory that a sum tree for ``size`` priorities needs."""
     return 2 * _leaf_count(size) * np.dtype(np.float64).itemsize
 
 
 class Priorities:
-    """Stores a priority of 0 or more for each of ``size`` slots, and samples slots by priority.
+    """A sum tree for prioritised replay, which samples indices in proportion to their priorities.
 
-    All priorities are 0 at first. A slot with the priority 0 is never drawn.
+    Each of the ``size`` indices, called slots, starts with the priority 0. A slot with the priority
+    0 is never drawn.
     """
 
     def __init__(self, size: int) -> None:
@@ -31,12 +32,12 @@ class Priorities:
         return float(self._sums[1])
 
     def get(self, slots: NDArray[np.int64]) -> NDArray[np.float64]:
-        """Returns the priorities of ``slots``."""
+        """Returns the priorities at the indices ``slots``."""
         priorities: NDArray[np.float64] = self._sums[self._leaves + slots]
         return priorities
 
     def set(self, slots: NDArray[np.int64], priorities: NDArray[Any] | float) -> None:
-        """Sets the priorities of ``slots``. If a slot occurs twice, its last priority counts."""
+        """Sets the priorities at the indices ``slots``. For a repeated index, the last counts."""
         nodes = self._leaves + slots
         self._sums[nodes] = priorities
         while nodes.size and nodes[0] > 1:
@@ -44,18 +45,19 @@ class Priorities:
             self._sums[nodes] = self._sums[2 * nodes] + self._sums[2 * nodes + 1]
 
     def draw(self, count: int, generator: torch.Generator) -> NDArray[np.int64]:
-        """Draws ``count`` slots, one from each of ``count`` equal parts of the total priority.
+        """Samples ``count`` indices in proportion to their priorities, with stratified sampling.
 
-        The source is Schaul et al. 2016 (arXiv 1511.05952, appendix B.2.1).
+        One comes from each of ``count`` equal parts of the total priority (Schaul et al. 2016,
+        arXiv 1511.05952, appendix B.2.1).
         """
         uniform = torch.rand(count, generator=generator, dtype=torch.float64).numpy()
         return self.find((np.arange(count) + uniform) * (self.total / count))
 
     def find(self, points: NDArray[np.float64]) -> NDArray[np.int64]:
-        """Returns the slot for each of the ``points`` in [0, total).
+        """Returns for each point the first index at which the cumulative priority exceeds it.
 
-        The slots divide [0, total) into consecutive intervals that are as long as their priorities.
-        A point that exceeds the total by rounding gets the last slot with a priority above 0.
+        The ``points`` are in [0, total). One that is larger by rounding gets the last index with a
+        priority above 0.
         """
         remaining = points.copy()
         nodes = np.ones(len(points), dtype=np.int64)

@@ -12,10 +12,10 @@ from zpala.rl.models.flat_parameters import FlatParameters
 
 
 class TargetNetwork:
-    """Runs a network with an older copy of its parameters, which nodes don't average.
+    """A target network for Q-learning, which runs ``network`` with a lagging copy of its weights.
 
-    Frozen parameters and the statistics that normalise observations always have their current
-    values.
+    Each node has its own copy. Frozen parameters and the statistics that normalise observations
+    always have their current values.
 
     Args:
         network: The whole network or a submodule.
@@ -61,15 +61,18 @@ class TargetNetwork:
             self.vector.lerp_(self._online_vector, self._update_weight)
 
     def copy(self) -> None:
-        """Copies the online network's parameters now, and restarts the count of steps."""
+        """Copies the online network to the target network now, and restarts the update interval."""
         self._steps_since_update = 0
         self.vector.copy_(self._online_vector)
 
     def state(self) -> dict[str, Tensor]:
-        """Returns the parameters (not a copy) and the count of steps, for a checkpoint."""
+        """Returns the target's parameters, uncopied, and the steps since their last update."""
         return {"target": self.vector, "target_steps": torch.tensor(self._steps_since_update)}
 
     def load_state(self, state: Mapping[str, Tensor]) -> None:
-        """Loads a result of ``state``. Other entries are ignored."""
+        """Restores the target parameters and the steps since their update from a checkpoint.
+
+        Other entries of ``state`` are ignored.
+        """
         self.vector.copy_(state["target"])
         self._steps_since_update = int(state["target_steps"])

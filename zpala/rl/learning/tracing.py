@@ -42,7 +42,7 @@ Function = Callable[[Any, Fixed], Any]
 
 
 class Layout(NamedTuple):
-    """The shape, strides and type that a compiled library expects of one argument."""
+    """The shape, strides and dtype that a compiled function expects of one tensor argument."""
 
     shape: tuple[int, ...]
     strides: tuple[int, ...]
@@ -50,24 +50,28 @@ class Layout(NamedTuple):
 
 
 class Program(NamedTuple):
-    """The operations of a function, and the layouts of their arguments. It can be pickled."""
+    """A function's recorded tensor operations as an FX graph, ready to be pickled and compiled.
+
+    ``layouts`` has the shape, strides and dtype of each argument of the graph.
+    """
 
     graph: torch.fx.GraphModule
     layouts: tuple[Layout, ...]
 
 
 class Trace:
-    """Calls ``function(inputs, fixed)`` once on the CPU, and records its operations.
+    """Calls ``function(inputs, fixed)`` once on the CPU, and records its operations to compile.
 
     Args:
         function: The function to record. It must return a tensor or a tuple of tensors.
-        inputs: An example of the function's first argument.
-        fixed: An example of the function's second argument.
-        flat: The parameters whose gradient the function may set. It must write no other tensor.
+        inputs: An example of its first argument, a tuple of tensors.
+        fixed: An example of its second argument, tensors by name.
+        flat: The network's parameters. The function may set their gradient, but must write no other
+            tensor.
 
     Attributes:
-        program: The recorded operations. Their arguments are the inputs, the fixed tensors, and all
-            other tensors that the function has used.
+        program: The recorded operations. Their arguments are ``inputs``, ``fixed`` and all other
+            tensors that the function has used.
 
     Raises:
         ValueError: The function reads the value of a tensor, draws random numbers, or has more than
@@ -81,7 +85,7 @@ class Trace:
         copies = [None if tensor is None else _copy(tensor) for tensor in inputs]
         inputs = same_tuple_type(inputs, copies)
         fixed = {name: _copy(tensor) for name, tensor in fixed.items()}
-        explicit_arguments = _arguments(inputs, fixed)
+        explicit_arguments = _flatten_arguments(inputs, fixed)
         recorder = _Recorder(explicit_arguments)
         with torch.inference_mode(False), flat.traced(), recorder:
             outputs = function(inputs, fixed)
@@ -92,9 +96,10 @@ class Trace:
         ]
 
     def digest(self, processor: str) -> str:
-        """Returns a hash of everything that the compiled library depends on, for the cache.
+        """Returns the hash that names this function's compiled library in the cache on disk.
 
-        ``processor`` is the model name of the CPU.
+        It covers the recorded operations, the arguments' shapes, the compiler's options, PyTorch's
+        version, and the CPU, whose model name is ``processor``.
         """
         instructions = torch.backends.cpu.get_cpu_capability()
         description = repr(
@@ -110,7 +115,9 @@ class Trace:
         return hashlib.sha256(description.encode()).hexdigest()[:32]
 
     def load(self, library: Path) -> Function:
-        """Returns the function in compiled form, for arguments of the traced shapes.
+        """Loads the compiled shared ``library``, and returns a replacement for the traced function.
+
+        The replacement works only for arguments of the traced shapes.
 
         Raises:
             RuntimeError: The library can't be loaded.
@@ -120,21 +127,22 @@ class Trace:
         return self.bind(runner.run)
 
     def bind(self, run: Callable[[list[Tensor]], Sequence[Tensor]]) -> Function:
-        """Wraps ``run`` so that it has the signature of the traced function.
+        """Wraps the compiled code ``run`` so that it can be called like the traced function.
 
-        ``run`` takes the arguments of ``program`` as one list, and returns a sequence of tensors.
+        ``run`` takes one list of tensors and returns a sequence. The wrapper fills that list with
+        its own arguments, then with the other tensors that the function uses, such as parameters.
         """
 
         def function(inputs: Arguments, fixed: Fixed) -> Any:
             """Calls ``run`` with the given tensors and the others that the traced function used."""
-            outputs = run(_arguments(inputs, fixed) + self._captured)
+            outputs = run(_flatten_arguments(inputs, fixed) + self._captured)
             return tuple(outputs) if self._returns_tuple else outputs[0]
 
         return function
 
 
 def build_library(program: Program, path: Path) -> None:
-    """Compiles ``program`` for this machine's CPU into the file ``path``.
+    """Compiles recorded tensor operations for this CPU into the shared library ``path``.
 
     The file appears only when it is complete.
 
@@ -151,8 +159,11 @@ def build_library(program: Program, path: Path) -> None:
     Path(shutil.move(built_path, path.with_suffix(".part"))).replace(path)
 
 
-def _arguments(inputs: Arguments, fixed: Fixed) -> list[Tensor]:
-    """Lists the tensors of ``inputs``, then of ``fixed``, made contiguous and without None."""
+def _flatten_arguments(inputs: Arguments, fixed: Fixed) -> list[Tensor]:
+    """Flattens a traced function's two arguments into the list that its compiled code takes.
+
+    The list has the tensors of ``inputs`` without None, then those of ``fixed``, all contiguous.
+    """
     return [tensor.contiguous() for tensor in (*inputs, *fixed.values()) if tensor is not None]
 
 
@@ -163,11 +174,11 @@ def _copy(tensor: Tensor) -> Tensor:
 
 
 class _Recorder(TorchDispatchMode):
-    """Writes the tensor operations of this thread into a graph.
+    """Records the tensor operations of this thread in an FX graph, within a ``with`` block.
 
-    Every tensor that no operation has returned becomes an argument of the graph.
+    Every tensor that no recorded operation has returned becomes an argument of the graph.
 
-    PyTorch's ``make_fx`` is not used. It would import the compiler, which stops the learner for
+    PyTorch's ``make_fx`` is not used. It would import the compiler, which stops training for
     seconds, and would patch ``nn.Module`` for all threads.
     """
 
@@ -182,7 +193,7 @@ class _Recorder(TorchDispatchMode):
 
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
-        """Tells PyTorch not to wrap this mode for Dynamo, which would import the compiler."""
+        """Returns False, so that PyTorch doesn't import its slow-loading compiler for this mode."""
         return False  # otherwise PyTorch imports Dynamo
 
     def __torch_dispatch__(
@@ -209,7 +220,10 @@ class _Recorder(TorchDispatchMode):
         return result
 
     def program(self, outputs: Sequence[Tensor]) -> Program:
-        """Ends the graph with ``outputs``, and returns it with the layouts of its arguments."""
+        """Ends the recording, and returns the graph with its arguments' shapes, strides and dtypes.
+
+        ``outputs`` are the tensors that the graph will return.
+        """
         self._graph.output([self._node_of(tensor) for tensor in outputs])
         layouts = tuple(
             Layout(tuple(tensor.shape), tensor.stride(), tensor.dtype) for tensor in self.arguments

@@ -23,7 +23,8 @@ from torch.autograd.function import once_differentiable
 class Scaling(nn.Module):
     """Converts images [B, channels, height, width] to float32, and scales bytes to [0, 1].
 
-    The result has the chosen memory layout. An ``Activations`` object can cache it.
+    With ``channels_last``, the result has that memory layout. It can be cached while actions are
+    chosen, and reused in learning.
     """
 
     activations: Activations | None = None
@@ -33,7 +34,10 @@ class Scaling(nn.Module):
         self._channels_last = channels_last
 
     def forward(self, images: Tensor) -> Tensor:
-        """Returns ``images`` as scaled floats, and writes or reads the cache if it is active."""
+        """Returns ``images`` as float32, with bytes scaled to [0, 1].
+
+        If the cache is on, acting stores the result, and learning gets it back without computing.
+        """
         cache = self.activations
         if cache is not None and cache.mode == "recall":
             return cache.recall(self)
@@ -47,14 +51,17 @@ class Scaling(nn.Module):
 
 
 class _Layer(nn.Module):
-    """A mixin for PyTorch layers that lets an ``Activations`` object cache their outputs."""
+    """A mixin that lets a layer cache its outputs during acting, and reuse them in learning."""
 
     activations: Activations | None = None
     weight: Tensor
     bias: Any
 
     def forward(self, x: Tensor) -> Tensor:
-        """Computes the output and caches it in the mode "keep"; "recall" reuses the cached one."""
+        """Returns the layer's output for ``x``, from the cache if its mode is "recall" (learning).
+
+        Otherwise the output is computed. In the mode "keep" (acting), it is also cached.
+        """
         cache = self.activations
         if cache is not None and cache.mode == "recall":
             y: Tensor = _Recalled.apply(x, self.weight, self.bias, self, cache)  # type: ignore[no-untyped-call]
@@ -68,7 +75,7 @@ class _Layer(nn.Module):
     def gradients(
         self, gradient: Tensor, x: Tensor, x_needs_gradient: bool
     ) -> tuple[Tensor | None, Tensor, Tensor]:
-        """Returns the gradients of the input ``x``, the weight and the bias.
+        """Runs the layer's backward pass; returns the gradients of input, weight and bias.
 
         Args:
             gradient: The gradient of the layer's outputs.
@@ -78,11 +85,12 @@ class _Layer(nn.Module):
 
 
 class Convolution(_Layer, nn.Conv2d):
-    """An ``nn.Conv2d`` whose outputs can be cached."""
+    """An ``nn.Conv2d`` that can cache its outputs during acting, and reuse them in learning."""
 
     def gradients(
         self, gradient: Tensor, x: Tensor, x_needs_gradient: bool
     ) -> tuple[Tensor | None, Tensor, Tensor]:
+        """Backpropagates ``gradient`` to the input ``x`` (if needed), the weight and the bias."""
         geometry = (self.stride, self.padding, self.dilation, False, (0, 0), self.groups)
         gradients: tuple[Tensor | None, Tensor, Tensor] = torch.ops.aten.convolution_backward(
             gradient, x, self.weight, [len(self.weight)], *geometry, (x_needs_gradient, True, True)
@@ -91,11 +99,12 @@ class Convolution(_Layer, nn.Conv2d):
 
 
 class Linear(_Layer, nn.Linear):
-    """An ``nn.Linear`` whose outputs can be cached."""
+    """An ``nn.Linear`` that can cache its outputs during acting, and reuse them in learning."""
 
     def gradients(
         self, gradient: Tensor, x: Tensor, x_needs_gradient: bool
     ) -> tuple[Tensor | None, Tensor, Tensor]:
+        """Backpropagates ``gradient`` to the input ``x`` (if needed), the weight and the bias."""
         x_gradient = gradient @ self.weight if x_needs_gradient else None
         weight_gradient = gradient.t() @ x
         bias_gradient = gradient.sum(0)
@@ -103,7 +112,9 @@ class Linear(_Layer, nn.Linear):
 
 
 class Activations:
-    """The cached outputs of all ``Scaling``, ``Convolution`` and ``Linear`` layers of ``trunk``.
+    """Caches an image encoder's layer outputs during acting, to spare learning a forward pass.
+
+    It covers the ``Scaling``, ``Convolution`` and ``Linear`` layers of the encoder ``trunk``.
 
     Attributes:
         possible: Whether the trunk has such layers. Other layers are too cheap to gain from a
@@ -126,8 +137,8 @@ class Activations:
         """Caches the layer outputs of a forward pass within the block, and disables gradients.
 
         Args:
-            first: The index in the rollout of the batch's first sample.
-            samples: The number of samples in the whole rollout, T * N.
+            first: The position of the batch's first observation in the flattened rollout.
+            samples: The number of observations in the whole rollout, steps times environments.
         """
         self.mode = "keep"
         self._first = first
@@ -140,10 +151,9 @@ class Activations:
 
     @contextmanager
     def recalling(self) -> Iterator[None]:
-        """Makes layers return their outputs cached in acting, instead of computing them again.
+        """Within the block, layers return the outputs that they cached while actions were chosen.
 
-        The forward pass within the block must cover the whole rollout in order. Gradients still
-        work.
+        The forward pass must cover the whole rollout in order. Gradients still work.
         """
         self.mode = "recall"
         try:
@@ -152,9 +162,10 @@ class Activations:
             self.mode = "off"
 
     def rows(self, layer: nn.Module, like: Tensor, dtype: torch.dtype) -> Tensor:
-        """Returns the cache's memory for the outputs of ``layer`` for the current batch.
+        """Returns the slice of the cache into which ``layer`` writes the current batch's outputs.
 
-        The memory has the shape and the layout of ``like``.
+        The slice has the shape and the memory layout of ``like``. The first call allocates the
+        layer's cache for the whole rollout.
         """
         kept = self._kept.get(id(layer))
         if kept is None or len(kept) != self._samples:
@@ -170,12 +181,12 @@ class Activations:
         return kept[self._first : self._first + len(like)]
 
     def recall(self, layer: nn.Module) -> Tensor:
-        """Returns the cached outputs of ``layer`` for all samples."""
+        """Returns the outputs that ``layer`` has cached during acting, for the whole rollout."""
         return self._kept[id(layer)].detach()
 
 
 class _Recalled(torch.autograd.Function):
-    """Returns a layer's cached outputs in the forward pass, and its gradients in the backward."""
+    """Replaces a layer's forward pass by its cached outputs, but keeps its real backward pass."""
 
     @staticmethod
     def forward(

@@ -18,7 +18,7 @@ from zpala.rl.models.trunks import ACTIVATIONS, Activation, Trunk
 
 
 class TwinLinear(nn.Module):
-    """Two independent linear layers: f32[2, B, inputs] -> f32[2, B, outputs]."""
+    """One linear layer for each of SAC's two critics: f32[2, B, inputs] -> f32[2, B, outputs]."""
 
     def __init__(self, inputs: int, outputs: int) -> None:
         super().__init__()
@@ -26,6 +26,7 @@ class TwinLinear(nn.Module):
         self.bias = nn.Parameter(torch.zeros(2, 1, outputs, dtype=torch.float32))
 
     def forward(self, x: Tensor) -> Tensor:
+        """Applies each critic's layer to its own half of ``x`` f32[2, B, inputs]."""
         if self.weight.shape[-1] == 1:  # On a CPU, batched products with one column are slow.
             return (x * self.weight.mT).sum(-1, keepdim=True) + self.bias
         # baddbmm would first copy the bias into every row, which takes as long as the product.
@@ -33,7 +34,7 @@ class TwinLinear(nn.Module):
 
 
 class TwinMLP(nn.Module):
-    """Two independent MLPs with one output each.
+    """The MLPs of SAC's two critics, which each map features and an action to a Q-value.
 
     A hidden layer consists of a linear layer, dropout, layer normalisation and the activation
     function, as in DroQ.
@@ -57,10 +58,10 @@ class TwinMLP(nn.Module):
         self.value = TwinLinear(hidden_sizes[-1], 1)
 
     def forward(self, features: Tensor, actions: Tensor, dropout: Tensor | None = None) -> Tensor:
-        """Returns the values f32[2, B] of both critics.
+        """Returns the Q-values f32[2, B] of both critics.
 
         Args:
-            features: f32[2, B, F], the result of ``Critics.features``.
+            features: f32[2, B, F], each critic's encoding of the observations.
             actions: f32[B, D], the actions scaled to -1 .. 1.
             dropout: f32[2, B, sum(hidden_sizes)], a factor for every hidden unit, or None for no
                 dropout.
@@ -78,7 +79,7 @@ class TwinMLP(nn.Module):
         return values.squeeze(-1)
 
     def initialise(self, generator: torch.Generator) -> None:
-        """Draws orthogonal weights, with the gain sqrt 2 in hidden layers."""
+        """Sets the weights to random orthogonal matrices, with the gain sqrt 2 in hidden layers."""
         for layer in self.modules():
             if isinstance(layer, TwinLinear):
                 gain = 1.0 if layer is self.value else math.sqrt(2.0)
@@ -92,7 +93,7 @@ class TwinMLP(nn.Module):
 
 
 class Critics(nn.Module):
-    """Two critics, each with its own trunk for every image and its own MLP.
+    """SAC's two Q-networks, each with its own MLP and its own encoder (trunk) for every image.
 
     The MLP gets the vector part of the observation, the trunks' features and the action.
 
@@ -113,17 +114,17 @@ class Critics(nn.Module):
     ) -> Tensor:
         """Returns both critics' Q-values f32[2, B] for ``actions`` f32[B, D] in -1 .. 1.
 
-        ``parts`` is the observation: a vector, then each trunk's input. ``dropout`` has a factor
-        for every hidden unit, or is None.
+        ``parts`` is the observation: its vector part f32[B, V], then its images. ``dropout`` has a
+        factor for every hidden unit, or is None.
         """
         values: Tensor = self.mlp(self.features(parts), actions, dropout)
         return values
 
     def features(self, parts: Sequence[Tensor]) -> Tensor:
-        """Returns each critic's features f32[2, B, F].
+        """Encodes observations for both critics, and returns the features f32[2, B, F].
 
-        Args:
-            parts: A vector f32[B, V], followed by the input of each trunk.
+        ``parts`` is the observation's vector part f32[B, V], then its images. Each critic encodes
+        the images with its own layers, and appends the results to the vector.
         """
         vector, *images = parts
         features = [vector.expand(2, -1, -1)]
@@ -132,7 +133,7 @@ class Critics(nn.Module):
         return torch.cat(features, dim=-1)
 
     def describe_layers(self) -> str:
-        """Returns a short description of one critic."""
+        """Returns one critic's layer sizes and activations, such as "14-256-256 relu"."""
         return ", ".join(
             [*(trunk.describe_layers() for trunk in self._trunks[0]), self.mlp.describe_layers()]
         )

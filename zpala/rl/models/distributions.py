@@ -37,7 +37,7 @@ class Evaluated(NamedTuple):
 
 
 class Distribution(ABC):
-    """Interprets each row of a policy head's outputs as a distribution over actions.
+    """The base class of action distributions, whose parameters are the policy network's outputs.
 
     A draw is a sample of the distribution. It is the action itself, unless ``latent`` is True.
 
@@ -54,13 +54,14 @@ class Distribution(ABC):
 
     @abstractmethod
     def fill(self, noise: Tensor, generator: torch.Generator) -> None:
-        """Fills ``noise`` f32[..., *noise_shape] with random numbers for ``draw``."""
+        """Fills ``noise`` f32[..., *noise_shape] with the random numbers for sampling actions."""
 
     @abstractmethod
     def draw(self, outputs: Tensor, noise: Tensor) -> Tensor:
-        """Returns a sample [B, ...] for each row of the policy's ``outputs``.
+        """Samples [B, ...] from the distributions that the policy's ``outputs`` f32[B, P] describe.
 
-        ``noise`` comes from ``fill``. The method ``actions`` converts the samples to actions.
+        All randomness is in ``noise``, which comes from ``fill``. A squashed policy's samples still
+        need the method ``actions`` to become actions.
         """
 
     @abstractmethod
@@ -75,13 +76,16 @@ class Distribution(ABC):
         """
 
     def actions(self, draws: Tensor) -> Tensor:
-        """Converts samples from ``draw`` or ``mode`` to actions. By default, they are the same."""
+        """Converts the distribution's samples ``draws`` to actions for the environment.
+
+        By default, it returns them unchanged. A squashed Gaussian applies tanh and scales them.
+        """
         return draws
 
     def choose(self, outputs: Tensor, sampler: torch.Generator | None) -> Tensor:
-        """Returns actions [B, ...] for ``outputs``, which must be on the CPU.
+        """Samples actions [B, ...] with ``sampler``, or returns the most probable ones for None.
 
-        The actions are drawn with ``sampler``. If it is None, they are the most probable ones.
+        ``outputs`` f32[B, P] are the policy's logits or Gaussian parameters, on the CPU.
         """
         if sampler is None:
             return self.actions(self.mode(outputs))
@@ -91,7 +95,10 @@ class Distribution(ABC):
 
     @abstractmethod
     def describe(self) -> str:
-        """Returns a short description. Nodes can only average if their descriptions are equal."""
+        """Returns the distribution's type and size as a string, such as "gaussian 6".
+
+        Nodes can only average their parameters if these strings are equal.
+        """
 
 
 class Categorical(Distribution):
@@ -102,7 +109,7 @@ class Categorical(Distribution):
         self.noise_shape = (n,)
 
     def fill(self, noise: Tensor, generator: torch.Generator) -> None:
-        """Fills ``noise`` in place with Gumbel noise for ``draw``."""
+        """Fills ``noise`` with Gumbel noise, which is added to the logits to sample actions."""
         # The argmax of logits plus Gumbel noise is a sample of their softmax. Gumbel noise is the
         # negative logarithm of exponential noise.
         noise.exponential_(generator=generator)
@@ -114,9 +121,11 @@ class Categorical(Distribution):
         return torch.argmax(outputs + noise, dim=-1)
 
     def mode(self, outputs: Tensor) -> Tensor:
+        """Returns the actions i64[B] with the largest logits in ``outputs``."""
         return outputs.argmax(dim=-1)
 
     def evaluate(self, outputs: Tensor, draws: Tensor) -> Evaluated:
+        """Returns log-probabilities of the actions ``draws``, and entropies, from logits."""
         log_policy = torch.log_softmax(outputs, dim=-1)
         chosen = log_policy.gather(-1, draws.unsqueeze(-1)).squeeze(-1)
         return Evaluated(chosen, -(log_policy.exp() * log_policy).sum(-1))
@@ -136,7 +145,7 @@ class MultiCategorical(Distribution):
         self.noise_shape = (self.outputs,)
 
     def fill(self, noise: Tensor, generator: torch.Generator) -> None:
-        """Fills ``noise`` in place with Gumbel noise for ``draw``."""
+        """Fills ``noise`` with Gumbel noise, which is added to the logits to sample actions."""
         self._parts[0].fill(noise, generator)  # All choices need the same type of noise.
 
     def draw(self, outputs: Tensor, noise: Tensor) -> Tensor:
@@ -144,11 +153,15 @@ class MultiCategorical(Distribution):
         return self.mode(outputs + noise)
 
     def mode(self, outputs: Tensor) -> Tensor:
+        """Returns the most probable actions i64[B, K] for the concatenated logits ``outputs``."""
         logits = torch.split(outputs, self._sizes, dim=-1)
         return torch.stack([part.argmax(dim=-1) for part in logits], dim=-1)
 
     def evaluate(self, outputs: Tensor, draws: Tensor) -> Evaluated:
-        """Returns the log-probabilities of the actions ``draws`` and entropies, summed over K."""
+        """Returns the log-probabilities of the actions ``draws`` i64[B, K], and the entropies.
+
+        ``outputs`` are the concatenated logits. Both results are sums over the K components.
+        """
         logits = torch.split(outputs, self._sizes, dim=-1)
         parts = [
             part.evaluate(part_logits, draw)
@@ -160,12 +173,12 @@ class MultiCategorical(Distribution):
         )
 
     def describe(self) -> str:
-        """Returns the sizes of the choices as a string, such as "3+2"."""
+        """Returns the number of options in each component of an action, such as "3+2"."""
         return "+".join(map(str, self._sizes))
 
 
 class Interval:
-    """A linear map between -1 .. 1 and the interval ``middle`` +- ``half``.
+    """Rescales actions linearly between -1 .. 1 and the range ``middle`` +- ``half``.
 
     ``middle`` and ``half`` are f32[D]. They are copied to the device of the arguments when needed.
     """
@@ -174,12 +187,12 @@ class Interval:
         self._by_device = {middle.device: (middle, half)}
 
     def stretched(self, units: Tensor) -> Tensor:
-        """Maps values from -1 .. 1 to the interval."""
+        """Rescales ``units`` from -1 .. 1 to the action range: middle + half width * x."""
         middle, half = self._on(units.device)
         return torch.addcmul(middle, half, units)
 
     def in_units(self, numbers: Tensor) -> Tensor:
-        """Maps values from the interval to -1 .. 1."""
+        """Rescales ``numbers`` from the action range to -1 .. 1: (x - middle) / half width."""
         middle, half = self._on(numbers.device)
         return (numbers - middle) / half
 
@@ -192,11 +205,11 @@ class Interval:
 
 
 def unusual_interval(low: Sequence[float], high: Sequence[float]) -> Interval | None:
-    """Returns the interval to which a Gaussian policy must be scaled, or None if it needs none.
+    """Returns a rescaling for action bounds that don't suit a standard Gaussian, or None if all do.
 
     A policy starts with mean 0 and standard deviation 1. That suits infinite bounds, and bounds
     around 0 that are 0.2 to 20 apart. Between 0 and 1000 it would only try the lowest thousandth.
-    So for such dimensions, 0 means the middle of the bounds, and the unit is half their width.
+    So in such dimensions, the result maps -1 .. 1 to ``low`` .. ``high``.
     """
     ends = torch.tensor([low, high], dtype=torch.float64)
     middle = ends.mean(0)
@@ -226,22 +239,33 @@ class Gaussian(Distribution):
         self.noise_shape = (dimensions,)
 
     def fill(self, noise: Tensor, generator: torch.Generator) -> None:
-        """Fills ``noise`` in place with standard normal numbers for ``draw``."""
+        """Fills ``noise`` with standard normal numbers, from which ``draw`` samples actions."""
         noise.normal_(generator=generator)
 
     def draw(self, outputs: Tensor, noise: Tensor) -> Tensor:
-        """Returns the samples mean + std * ``noise`` f32[B, D], scaled to the interval if any."""
+        """Returns the samples mean + std * ``noise`` f32[B, D], rescaled to any ``interval``.
+
+        ``outputs`` has D means, then D log standard deviations. The constructor's ``interval`` is
+        the action range that -1 .. 1 stands for.
+        """
         mean, log_std = outputs.chunk(2, dim=-1)
         drawn = torch.addcmul(mean, log_std.exp(), noise)
         return drawn if self._interval is None else self._interval.stretched(drawn)
 
     def mode(self, outputs: Tensor) -> Tensor:
-        """Returns the means f32[B, D], scaled to the interval if there is one."""
+        """Returns the most probable actions f32[B, D]: the means in the first half of ``outputs``.
+
+        If the constructor got an ``interval``, they are rescaled from -1 .. 1 to that range.
+        """
         mean = outputs[..., : self._dimensions]
         return mean if self._interval is None else self._interval.stretched(mean)
 
     def evaluate(self, outputs: Tensor, draws: Tensor) -> Evaluated:
-        """Returns the log-densities of the samples ``draws``, and the entropies, both unscaled."""
+        """Returns the log-densities of the actions ``draws``, and the entropies, both f32[B].
+
+        ``outputs`` has the means, then the log standard deviations. If actions are rescaled to the
+        action range, both results refer to the Gaussian before that rescaling.
+        """
         mean, log_std = outputs.chunk(2, dim=-1)
         if self._interval is not None:
             draws = self._interval.in_units(draws)
@@ -251,6 +275,7 @@ class Gaussian(Distribution):
         return Evaluated(log_probabilities, entropies)
 
     def describe(self) -> str:
+        """Returns "gaussian D" for D action dimensions, or "scaled gaussian D" with rescaling."""
         if self._interval is None:
             return f"gaussian {self._dimensions}"
         return f"scaled gaussian {self._dimensions}"
@@ -296,42 +321,45 @@ class SquashedGaussian(Gaussian):
         mean, log_std = outputs.chunk(2, dim=-1)
         noise = ((draws - mean) * torch.exp(-log_std)).detach()
         reparameterised = torch.addcmul(mean, log_std.exp(), noise)
-        log_probabilities = gaussian.log_probabilities - _log_slope(draws)
-        entropies = gaussian.entropies + _log_slope(reparameterised)
+        log_probabilities = gaussian.log_probabilities - _log_tanh_derivative(draws)
+        entropies = gaussian.entropies + _log_tanh_derivative(reparameterised)
         return Evaluated(log_probabilities, entropies)
 
     def sample_in_units(self, outputs: Tensor, noise: Tensor) -> tuple[Tensor, Tensor]:
-        """Returns actions f32[B, D] in -1 .. 1 and their log-densities f32[B].
+        """Samples actions f32[B, D] in -1 .. 1, and returns them with their log-densities f32[B].
 
-        Gradients pass through the draw (the reparameterisation trick).
+        An action is tanh(mean + std * ``noise``), where ``outputs`` has the means, then the log
+        standard deviations. Gradients pass through it (the reparameterisation trick).
         """
         draws = self.draw(outputs, noise)
         log_std = outputs[..., self._dimensions :]
         gaussian_log_density = self._log_density(noise, log_std)
-        return draws.tanh(), gaussian_log_density - _log_slope(draws)
+        return draws.tanh(), gaussian_log_density - _log_tanh_derivative(draws)
 
     def actions(self, draws: Tensor) -> Tensor:
         """Applies tanh to the Gaussian samples ``draws``, and scales them to [low, high]."""
         return self.bounds.stretched(draws.tanh())
 
     def describe(self) -> str:
+        """Returns "squashed gaussian D" for D action dimensions."""
         return f"squashed {super().describe()}"
 
 
-def _log_slope(draws: Tensor) -> Tensor:
-    """Returns the sum of log(1 - tanh(u)^2) over the last axis of the draws u.
+def _log_tanh_derivative(draws: Tensor) -> Tensor:
+    """Returns tanh's correction to a log-density: log(1 - tanh(u)^2), summed over the last axis.
 
-    It uses the equal form 2 (log 2 - u - softplus(-2 u)), which stays exact where tanh rounds to 1.
+    ``draws`` are the Gaussian samples u. The equal form 2 (log 2 - u - softplus(-2 u)) stays exact
+    where tanh rounds to 1.
     """
     return 2.0 * (math.log(2.0) - draws - functional.softplus(-2.0 * draws)).sum(-1)
 
 
 def distribution_for(space: ActionSpace, *, squash: bool = False) -> Distribution:
-    """Returns the distribution for an action space.
+    """Returns the policy's distribution for an action space: categorical or Gaussian.
 
     Args:
         space: The action space.
-        squash: Whether a Box gets a ``SquashedGaussian``. Other spaces ignore it.
+        squash: Whether tanh keeps continuous actions within their bounds. Other spaces ignore it.
     """
     match space:
         case Discrete(n):

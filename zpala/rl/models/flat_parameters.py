@@ -20,10 +20,10 @@ from zpala.rl.models.normalizer import STATISTICS
 
 
 def matching(names: Sequence[str], patterns: Sequence[str]) -> list[str]:
-    """Returns the parameter names that match at least one pattern.
+    """Returns the parameter names that match at least one glob pattern.
 
-    The running statistics of observations only work together. They are returned only if all of them
-    match, so "*.weight" doesn't select the normaliser's ``weight``.
+    The observation normaliser's statistics are returned only if all of them match, because they
+    only work together. So "*.weight" doesn't select the normaliser's ``weight``.
 
     Args:
         names: The names of all parameters.
@@ -154,18 +154,21 @@ class FlatParameters(FlatVector):
         return views
 
     def learning(self) -> list[slice]:
-        """Returns the slices that the optimiser changes: all parameters with ``requires_grad``."""
-        return self._parts([parameter.requires_grad for parameter in self._module_parameters])
+        """Returns the slices of the flat vector that hold parameters with ``requires_grad``."""
+        return self._slices_of([parameter.requires_grad for parameter in self._module_parameters])
 
     def averaged(self) -> list[slice]:
-        """Returns the slices that averaging changes: trainable parameters and statistics."""
+        """Returns the slices of the flat vector that are averaged with other nodes.
+
+        They hold the trainable parameters and the observation normaliser's statistics.
+        """
         is_averaged = [
             parameter.requires_grad or entry.name.startswith(STATISTICS)
             for parameter, entry in zip(self._module_parameters, self.entries, strict=True)
         ]
-        return self._parts(is_averaged)
+        return self._slices_of(is_averaged)
 
-    def _parts(self, chosen: list[bool]) -> list[slice]:
+    def _slices_of(self, chosen: list[bool]) -> list[slice]:
         """Returns the flat vector's slices for the parameters whose flag in ``chosen`` is True.
 
         The slices include padding, and adjacent ones are merged.
@@ -203,10 +206,10 @@ class FlatParameters(FlatVector):
 
     @contextmanager
     def traced(self) -> Iterator[None]:
-        """Makes ``set_gradients`` write the whole vector at once within the block.
+        """Within the block, makes ``set_gradients`` compute gradients in a form that can compile.
 
-        Use it while the compiler traces an update. The compiler assumes that the tensors that it
-        writes don't overlap, but the gradients are views of one vector.
+        It then writes the whole vector at once, instead of each parameter's ``grad``. Those are
+        views of one vector, but the compiler assumes that written tensors don't overlap.
         """
         self._traced = True
         try:

@@ -41,12 +41,12 @@ class LSTM(nn.Module):
         return torch.cat(self.cell(x, (hidden, cell)), dim=-1)
 
     def forward(self, x: Tensor, begins: Tensor, states: Tensor) -> Tensor:
-        """Returns the outputs of T consecutive calls of ``step`` for N environments.
+        """Runs the LSTM over T steps of N environments, and returns its outputs.
 
-        It uses PyTorch's kernel for whole sequences. Every part of an episode in a column is one
-        sequence, padded to the length of the longest. If the padding would add too many steps, the
-        outputs are computed step by step instead. On CUDA they always are, because cuDNN's kernel
-        uses TF32, and the outputs in learning would differ from those in acting.
+        It uses PyTorch's kernel for whole sequences. Each environment's steps are cut into
+        sequences at ``begins``, and padded to the longest. If the padding would add too many steps,
+        the outputs are computed step by step instead. On CUDA they always are, because cuDNN's
+        kernel uses TF32, and the outputs in learning would differ from those in acting.
 
         Args:
             x: f32[T, N, inputs], the inputs.
@@ -90,7 +90,10 @@ class LSTM(nn.Module):
         return outputs[position, sequence].view(envs, steps, self.size).transpose(0, 1)
 
     def _step_by_step(self, x: Tensor, begins: Tensor, states: Tensor) -> Tensor:
-        """Computes the same outputs as ``forward``, with a Python loop over the T steps."""
+        """Runs the LSTM over ``x`` f32[T, N, inputs] in a Python loop; returns f32[T, N, size].
+
+        In row 0 and where ``begins`` bool[T, N] is true, the state is taken from ``states``.
+        """
         outputs = []
         state = states[0]
         rows = zip(x.unbind(0), begins.unbind(0), states.unbind(0), strict=True)
@@ -102,7 +105,7 @@ class LSTM(nn.Module):
 
     @torch.no_grad()
     def initialise(self, generator: torch.Generator) -> None:
-        """Draws an orthogonal weight matrix for each gate, and sets the biases."""
+        """Sets random orthogonal weights for each gate, and biases of 0 (1 for the forget gate)."""
         for weight in (self.cell.weight_ih, self.cell.weight_hh):
             for gate in weight.chunk(4):
                 nn.init.orthogonal_(gate, generator=generator)

@@ -42,8 +42,8 @@ from zpala.rl.models.trunks import (
 )
 from zpala.rl.models.user_network import UserTrunk
 
-# The logit or value of a masked action. It is finite, because entropies and targets multiply it by
-# 0.
+# The logit or value of a forbidden action. It is finite, because entropies and targets multiply
+# it by 0.
 ILLEGAL = -1e30
 
 Core = Literal["none", "lstm"]
@@ -60,11 +60,12 @@ Prepared = Tensor | tuple[Tensor, ...]
 
 
 class Inputs(nn.Module):
-    """Converts observations [B, ...] from the rollout's format to the input of a trunk.
+    """Preprocesses observations: removes action masks, unpacks Dicts, and normalises vectors.
 
     Args:
-        parts: The parts of a packed observation. It is empty if an observation is one array.
-        images: The names of the parts that stay images. All other parts are concatenated to one
+        parts: The entries of a Dict or Tuple observation, which the rollout packs into one row of
+            bytes. It is empty if an observation is one array.
+        images: The names of the entries that stay images. All others are concatenated to one
             vector, with bytes scaled to [0, 1].
         normalizer: The normaliser for that vector, or None.
         masked: The positions of observation and action mask in a row, or None without masks.
@@ -95,20 +96,23 @@ class Inputs(nn.Module):
         return (vector, *images) if self._packed else vector
 
     def start(self, observation: Tensor) -> None:
-        """Sets the normaliser's origin, if there is one, from a run's first observations.
+        """Centres the observation normaliser, if there is one, on a run's first observations.
 
-        The origin is their median, which is subtracted from all observations for precision.
+        Their median is subtracted from all later observations, to keep float32 sums precise.
         """
         if self.normalizer is not None:
             self.normalizer.start(self._split(self._without_masks(observation))[0])
 
     def observe(self, observation: Tensor, valid: Tensor) -> None:
-        """Adds the observations [B, ...] where ``valid`` bool[B] to the normaliser, if any."""
+        """Updates the normaliser's running mean and variance, if there is a normaliser.
+
+        Only the observations [B, ...] where ``valid`` bool[B] is true count.
+        """
         if self.normalizer is not None:
             self.normalizer.observe(self._split(self._without_masks(observation))[0], valid)
 
     def legal(self, outputs: Tensor, observation: Tensor) -> Tensor:
-        """Replaces the outputs for illegal actions by ``ILLEGAL``.
+        """Returns ``outputs`` with -1e30 (``ILLEGAL``) for actions that the action masks forbid.
 
         Args:
             outputs: f32[B, A], a logit or a value for each action.
@@ -120,7 +124,7 @@ class Inputs(nn.Module):
         return torch.where(mask != 0, outputs, ILLEGAL)
 
     def describe(self) -> str:
-        """Returns the prefix "normalized " for the network's description, or an empty string."""
+        """Returns "normalized " if observations are normalised, else "", to prefix a summary."""
         return "" if self.normalizer is None else "normalized "
 
     def _without_masks(self, observation: Tensor) -> Tensor:
@@ -131,7 +135,7 @@ class Inputs(nn.Module):
         return part_of(observation, part).reshape(-1, *part.shape)
 
     def _split(self, observation: Tensor) -> tuple[Tensor, ...]:
-        """Returns all vector parts as one f32[B, D], followed by the images."""
+        """Splits observations into one vector f32[B, D] of the non-image entries, then images."""
         if not self._packed:
             return (observation.flatten(1).to(torch.float32),)
         numbers = [as_numbers(part_of(observation, part)) for part in self._vectors]
@@ -165,10 +169,12 @@ class Network(nn.Module, ABC):
 
     @abstractmethod
     def describe(self) -> str:
-        """Returns the layers and sizes in one line. Nodes must not average if theirs differ."""
+        """Returns the architecture in one line. Nodes compare it before they average parameters."""
 
     def freeze(self, patterns: Sequence[str]) -> None:
-        """Freezes the matching parameters, which may include the statistics of observations.
+        """Stops training the parameters that match ``patterns``.
+
+        If the patterns match the observation normaliser, its statistics stop changing too.
 
         Args:
             patterns: Globs for the name of a parameter, or of a module that contains it, such as
@@ -213,14 +219,14 @@ class Network(nn.Module, ABC):
 
 
 class Output(NamedTuple):
-    """The outputs of an ``ActorCritic`` for a batch of B observations."""
+    """An actor-critic's outputs for B observations: action distribution parameters and values."""
 
     policy: Tensor  # f32[B, P], which ``ActorCritic.distribution`` interprets.
     values: Tensor  # f32[B]
 
 
 class Step(NamedTuple):
-    """The outputs and the new LSTM state of an ``ActorCritic``, for one step of N environments."""
+    """A recurrent actor-critic's policy outputs, values and new LSTM state after one step."""
 
     policy: Tensor  # f32[N, P]
     values: Tensor  # f32[N]
@@ -230,19 +236,19 @@ class Step(NamedTuple):
 class ActorCritic(Network):
     """A network with a policy head and a value head, as A2C and PPO use it.
 
-    The heads share one trunk or have a trunk each. An LSTM, called the core, can follow each trunk.
-    With a core, call ``step`` or ``unroll`` instead of ``forward``, ``policies`` and ``values``.
+    The heads share one feature extractor (trunk) or have one each. An LSTM can follow each trunk.
+    Then call ``step`` or ``unroll`` instead of ``forward``, ``policies`` and ``values``.
 
     Args:
         inputs: The module that converts observations to the input of the trunks.
         trunk: The trunk of the policy.
         distribution: The distribution over actions that the policy head describes.
         critic: The trunk of the value head, or None to share the policy's trunk.
-        core_size: The number of LSTM units after each trunk, or 0 for no core.
+        core_size: The number of LSTM units after each trunk, or 0 for no LSTM.
 
     Attributes:
         distribution: The object that turns policy outputs into actions and log-probabilities.
-        state_size: The number S of floats in one environment's LSTM state, or 0 without a core.
+        state_size: The number S of floats in one environment's LSTM state, or 0 without an LSTM.
 
     Example:
         ```python
@@ -282,7 +288,7 @@ class ActorCritic(Network):
         self.state_size = sum(core.state_size for core in self._cores)
 
     def forward(self, observation: Tensor) -> Output:
-        """Returns the policy outputs f32[B, P] and values f32[B] for observations [B, ...]."""
+        """Returns the action distribution's parameters f32[B, P], and the state values f32[B]."""
         x = self.inputs(observation)
         features = self.trunk(x)
         policy = self._policy(features, observation)
@@ -290,11 +296,11 @@ class ActorCritic(Network):
         return Output(policy, self.value(value_features).squeeze(-1))
 
     def policies(self, observation: Tensor) -> Tensor:
-        """Returns only the policy outputs f32[B, P] for observations [B, ...]."""
+        """Returns the policy's logits, or its means and log standard deviations, as f32[B, P]."""
         return self._policy(self.trunk(self.inputs(observation)), observation)
 
     def values(self, observation: Tensor) -> Tensor:
-        """Returns only the values f32[B] for observations [B, ...]."""
+        """Returns only the critic's state values f32[B] for observations [B, ...]."""
         trunk = self.trunk if self.critic is None else self.critic
         values: Tensor = self.value(trunk(self.inputs(observation)))
         return values.squeeze(-1)
@@ -343,20 +349,25 @@ class ActorCritic(Network):
         return Output(self._policy(features[0], flat), self.value(features[-1]).squeeze(-1))
 
     def describe(self) -> str:
+        """Returns the architecture, such as "mlp 2 x 4-64-64 tanh, policy 2, value 1"."""
         twice = "" if self.critic is None else "2 x "
         core = f", lstm {self.core.size}" if self.core is not None else ""
         trunk = f"{self.inputs.describe()}{self.trunk.name} {twice}{self.trunk.describe_layers()}"
         return f"{trunk}{core}, policy {self.distribution.describe()}, value 1"
 
     def _cores_with_inputs(self, state: Tensor) -> Iterator[tuple[LSTM, Trunk, Tensor]]:
-        """Returns each LSTM together with the trunk before it and its part of ``state``."""
+        """Returns (LSTM, its feature extractor, its part of ``state``) for each of the LSTMs.
+
+        The policy's comes first. A second follows if the critic has its own.
+        """
         trunks = [self.trunk] if self.critic is None else [self.trunk, self.critic]
         return zip(self._cores, trunks, state.chunk(len(self._cores), dim=-1), strict=True)
 
     def _policy(self, features: Tensor, observation: Tensor) -> Tensor:
-        """Applies the policy head, then appends a Gaussian's log std or masks illegal actions.
+        """Returns the action distribution's parameters f32[B, P] for the policy's ``features``.
 
-        ``observation`` is needed only for its action masks.
+        They are a Gaussian's means and log standard deviations, or logits. Actions that a mask in
+        ``observation`` forbids get the logit ``ILLEGAL``.
         """
         outputs: Tensor = self.policy(features)
         if self.log_std is not None:
@@ -388,7 +399,7 @@ class ActionValues(Network):
         self.value = linear(trunk.size, 1) if dueling else None
 
     def forward(self, observation: Tensor) -> Tensor:
-        """Returns the values f32[B, A] for observations [B, ...]. Illegal actions get -1e30."""
+        """Returns the Q-values f32[B, A] for observations [B, ...]. Forbidden actions get -1e30."""
         features = self.trunk(self.inputs(observation))
         advantages: Tensor = self.advantage(features)
         if self.value is not None:
@@ -396,6 +407,7 @@ class ActionValues(Network):
         return self.inputs.legal(advantages, observation)
 
     def describe(self) -> str:
+        """Returns the architecture, such as "mlp 4-64-64 tanh, dueling values 2"."""
         dueling = "" if self.value is None else "dueling "
         trunk = f"{self.inputs.describe()}{self.trunk.name} {self.trunk.describe_layers()}"
         return f"{trunk}, {dueling}values {self.advantage.out_features}"
@@ -434,7 +446,7 @@ class TwinCritics(Network):
         self.log_temperature = nn.Parameter(torch.zeros(1, dtype=torch.float32))
 
     def forward(self, observation: Tensor, actions: Tensor) -> Tensor:
-        """Returns each critic's values f32[2, B].
+        """Returns both critics' Q-values f32[2, B].
 
         Args:
             observation: The observations [B, ...].
@@ -444,7 +456,11 @@ class TwinCritics(Network):
         return values
 
     def critic_inputs(self, observation: Tensor) -> tuple[Tensor, ...]:
-        """Converts observations [B, ...] to a vector f32[B, V], then each critic trunk's input."""
+        """Preprocesses observations [B, ...] into the tuple (vector, *images) that critics take.
+
+        The vector f32[B, V] has all entries that aren't images, and may be empty. With a user's
+        network, the whole observation takes the place of an image.
+        """
         x = self.inputs(observation)
         if isinstance(x, tuple):
             return x
@@ -458,6 +474,7 @@ class TwinCritics(Network):
         return torch.cat([mean, log_std.clamp(*LOG_STD)], dim=-1)
 
     def describe(self) -> str:
+        """Returns the layer sizes of the policy and of the critics in one line."""
         policy = self.distribution.describe()
         trunk = f"{self.inputs.describe()}{self.trunk.name} {self.trunk.describe_layers()}"
         return f"{trunk}, policy {policy}, 2 critics {self.critics.describe_layers()}"
@@ -498,7 +515,7 @@ def build_network(
         heads: The type of network: ``ActorCritic``, ``ActionValues`` or ``TwinCritics``.
         contrast: Whether image trunks start with the weights that ``Convolutions`` describes.
         separate_critic: Whether an ``ActorCritic`` has a separate trunk for the value. "auto" means
-            only for an MLP without a core. In a shared trunk for small observations, the value's
+            only for an MLP without LSTM. In a shared trunk for small observations, the value's
             gradient, which is large while returns grow, disturbs the policy's features.
         core: "lstm" gives an ``ActorCritic`` an LSTM between trunk and heads.
         core_size: The number of units of that LSTM.

@@ -75,9 +75,10 @@ class Normalizer(nn.Module):
         return ((x - self.origin - mean) * scale).clamp(-limit, limit)
 
     def statistics(self) -> tuple[Tensor, Tensor]:
-        """Returns the mean of x - origin and the scale 1 / std, each f32[D].
+        """Returns the observations' running mean minus ``origin``, and 1 / std, each f32[D].
 
-        Before the first observation, they are 0 and 1. The scale is 0 for elements that never vary.
+        ``origin`` is a constant offset that keeps float32 precise. Before the first observation,
+        the results are 0 and 1. The second is 0 for elements that never vary.
         """
         seen = self.weight > 0.0
         weight = torch.where(seen, self.weight, 1.0)
@@ -91,15 +92,18 @@ class Normalizer(nn.Module):
 
     @torch.no_grad()
     def start(self, x: Tensor) -> None:
-        """Sets the origin to the median of a run's first observations ``x`` f32[B, D].
+        """Sets ``origin`` to the median of a run's first observations ``x`` f32[B, D].
 
-        Later observations are expected to be reasonably close to it.
+        It is subtracted from all later observations, so that their sums stay precise in float32.
         """
         self.origin.copy_(x.median(0).values)
 
     @torch.no_grad()
     def observe(self, x: Tensor, valid: Tensor) -> None:
-        """Adds the rows of ``x`` f32[B, D] where ``valid`` bool[B] is True to the statistics."""
+        """Adds the observations ``x`` f32[B, D] where ``valid`` to the running mean and variance.
+
+        Small batches are collected first, and take effect later. Frozen statistics don't change.
+        """
         if self.fixed:
             return
         x = torch.where(valid.unsqueeze(-1), x.double() - self.origin.double(), 0.0)
@@ -120,12 +124,18 @@ class Normalizer(nn.Module):
         self._collected_count = 0
 
     def state(self) -> Tensor:
-        """Returns the sums that aren't in the parameters yet, and both counters: f64[3 + 2 D]."""
+        """Returns the observation sums that aren't in the running statistics yet, to checkpoint.
+
+        The result f64[3 + 2 D] ends with the numbers of merged and of pending observations.
+        """
         counts = torch.tensor([self._added_count, self._collected_count], dtype=torch.float64)
         return torch.cat([self._collected.cpu(), counts])
 
     def load_state(self, state: Tensor) -> None:
-        """Restores the pending sums and the counters from a result of the method ``state``."""
+        """Restores the observation sums that hadn't reached the running statistics at a checkpoint.
+
+        ``state`` comes from the method ``state``, and also has the counts of observations.
+        """
         self._collected.copy_(state[:-2])
         self._added_count = int(state[-2])
         self._collected_count = int(state[-1])

@@ -39,9 +39,10 @@ def as_numbers(x: Tensor) -> Tensor:
 
 
 def part_of(rows: Tensor | Mapping[str, Tensor], part: ObservationPart) -> Tensor:
-    """Returns one array of a batch of Dict, Tuple or masked observations, as [B, size].
+    """Extracts one entry from a batch of Dict, Tuple or masked observations, as [B, size].
 
-    ``rows`` is either packed, u8[B, row_bytes], or maps names to tensors, as in ``zpala export``.
+    ``rows`` is either u8[B, row_bytes], with each observation's entries packed into one row of
+    bytes, or maps their names to tensors. ``part`` has the entry's name, byte offset and dtype.
     """
     if isinstance(rows, Mapping):
         return rows[part.name].flatten(1)
@@ -50,7 +51,7 @@ def part_of(rows: Tensor | Mapping[str, Tensor], part: ObservationPart) -> Tenso
 
 
 class Trunk(nn.Module, ABC):
-    """The base class of modules that compute features from the output of ``networks.Inputs``.
+    """The base class of feature extractors, the layers between observations and a network's heads.
 
     Attributes:
         name: The trunk's name, as in the setting ``network.name``.
@@ -62,14 +63,14 @@ class Trunk(nn.Module, ABC):
 
     @abstractmethod
     def forward(self, observation: Any) -> Tensor:
-        """Returns features f32[B, size] for observations [B, ...]. ``Combined`` takes a tuple."""
+        """Returns features f32[B, size] for B observations: a tensor, or (vector, *images)."""
 
     @abstractmethod
     def describe_layers(self) -> str:
         """Returns a short description: the layer sizes, input first, and the activation."""
 
     def adjust_initial_weights(self) -> None:
-        """Adjusts the initial weights after all have been drawn. By default it does nothing."""
+        """A hook for changing the weights after orthogonal initialisation. It is empty here."""
 
 
 class MLP(Trunk):
@@ -94,17 +95,19 @@ class MLP(Trunk):
         self.hidden = nn.ModuleList(linear(a, b) for a, b in itertools.pairwise(self._sizes))
 
     def forward(self, observation: Tensor) -> Tensor:
+        """Returns the last hidden layer's activations f32[B, size] for observations [B, ...]."""
         x = as_numbers(observation.flatten(1))
         for layer in self.hidden:
             x = self._activation(layer(x))
         return x
 
     def describe_layers(self) -> str:
+        """Returns the layer sizes, input first, and the activation, such as "4-64-64 tanh"."""
         return f"{'-'.join(map(str, self._sizes))} {self._activation_name}"
 
 
 class ImageTrunk(Trunk):
-    """The base class of trunks for images of the shape (channels, height, width).
+    """The base class of feature extractors for images of the shape (channels, height, width).
 
     Args:
         channels_last: Whether activations use the channels-last memory layout. Parameters stay
@@ -122,7 +125,7 @@ class ImageTrunk(Trunk):
 
 
 class Convolutions(ImageTrunk):
-    """A trunk of convolutions without padding and one linear layer, all with ReLU.
+    """A feature extractor of convolutions without padding and one linear layer, all with ReLU.
 
     Frames of a game differ in few pixels; the other pixels only add noise to the policy's gradient.
     With ``contrast``, the weights of every hidden unit start with mean 0, so that a uniform
@@ -169,13 +172,14 @@ class Convolutions(ImageTrunk):
 
     @classmethod
     def layout(cls, side: int) -> tuple[tuple[tuple[int, int, int], ...], int]:
-        """Returns (channels, kernel size, stride) of each convolution, and the linear width.
+        """Returns each convolution's (channels, kernel size, stride), and the linear layer's width.
 
-        ``side`` is the length of the image's shorter side, in pixels.
+        Subclasses may adapt them to ``side``, the length of the image's shorter side in pixels.
         """
         return cls.CONVOLUTIONS, cls.UNITS
 
     def forward(self, observation: Tensor) -> Tensor:
+        """Returns features f32[B, size] for images [B, channels, height, width]."""
         x = self.scaled(observation)
         for convolution in self._convolutions[:-1]:
             x = functional.relu(convolution(x), inplace=True)
@@ -183,7 +187,10 @@ class Convolutions(ImageTrunk):
         return functional.relu(self.hidden(x), inplace=True)
 
     def adjust_initial_weights(self) -> None:
-        """With ``contrast``, centres each unit's weights, and enlarges those of the first layer."""
+        """Shifts each unit's weights to mean 0, and multiplies those of the first layer by 10.
+
+        A uniform background then gives 0. It does nothing unless the option ``contrast`` is on.
+        """
         if self.contrast:
             layers: list[nn.Conv2d | nn.Linear] = [*self._convolutions, self.hidden]
             for layer in layers:
@@ -191,6 +198,7 @@ class Convolutions(ImageTrunk):
             self.convolution1.weight *= CONTRAST
 
     def describe_layers(self) -> str:
+        """Returns the channels, then the linear layer's sizes, such as "4-16-32-2592-256 relu"."""
         return f"{'-'.join(map(str, self._channels))}-{self.hidden.in_features}-{self.size} relu"
 
 
@@ -209,7 +217,11 @@ class NatureCNN(Convolutions):
 
     @classmethod
     def layout(cls, side: int) -> tuple[tuple[tuple[int, int, int], ...], int]:
-        """Returns the convolutions and the linear width, smaller if ``side`` is below 36 pixels."""
+        """Returns each convolution's (channels, kernel size, stride), and the linear layer's width.
+
+        Images whose shorter ``side`` is below 36 pixels get smaller kernels. Below 20 pixels, they
+        get a single convolution.
+        """
         if side >= 36:
             return cls.CONVOLUTIONS, cls.UNITS
         if side >= 20:
@@ -238,6 +250,7 @@ class Block(nn.Module):
         self.convolution2 = _convolution(channels, channels, 3, 1, padding=1)
 
     def forward(self, x: Tensor) -> Tensor:
+        """Returns x + conv(relu(conv(relu(x)))), which has the shape of ``x``."""
         y: Tensor = self.convolution2(functional.relu(self.convolution1(functional.relu(x))))
         return x + y
 
@@ -255,6 +268,7 @@ class Stage(nn.Module):
         self.block2 = Block(outputs)
 
     def forward(self, x: Tensor) -> Tensor:
+        """Applies convolution, max pooling and two residual blocks. Height and width are halved."""
         x = functional.max_pool2d(self.convolution(x), kernel_size=3, stride=2, padding=1)
         y: Tensor = self.block2(self.block1(x))
         return y
@@ -306,19 +320,21 @@ class ImpalaResNet(ImageTrunk):
             block.convolution2.weight *= len(blocks) ** -0.5
 
     def forward(self, observation: Tensor) -> Tensor:
+        """Returns features f32[B, 256] for images [B, channels, height, width]."""
         x = self.scaled(observation)
         for stage in self.stages:
             x = stage(x)
         return functional.relu(self.hidden(functional.relu(x).flatten(1)))
 
     def describe_layers(self) -> str:
+        """Returns the channels, then the linear layer's sizes, as in "4-16-32-32-3872-256 relu"."""
         return f"{'-'.join(map(str, self._channels))}-{self.hidden.in_features}-{self.size} relu"
 
 
 class Combined(Trunk):
-    """A trunk for observations with several parts: a trunk per image, then an MLP on everything.
+    """A feature extractor for Dict or Tuple observations: a CNN per image, then one MLP.
 
-    Its input is the tuple from ``networks.Inputs``: one vector, then the images.
+    Its input is the tuple (vector, *images). The MLP gets the vector and all images' features.
 
     Args:
         parts: All parts of an observation.
@@ -351,6 +367,7 @@ class Combined(Trunk):
         return together
 
     def describe_layers(self) -> str:
+        """Returns the layer sizes of each image's CNN and then of the MLP, separated by commas."""
         images = [trunk.describe_layers() for trunk in self.images if isinstance(trunk, Trunk)]
         return ", ".join([*images, self.together.describe_layers()])
 
@@ -364,7 +381,10 @@ IMAGE_TRUNKS: Mapping[str, type[NatureCNN | NipsCNN | ImpalaResNet]] = {
 
 
 def image_trunk(name: str, shape: Sequence[int]) -> type[NatureCNN | NipsCNN | ImpalaResNet] | None:
-    """Returns the class of the trunk ``name`` if it accepts images of ``shape``, else None."""
+    """Returns the CNN class called ``name``, such as "nature_cnn", for observations of ``shape``.
+
+    The result is None if ``name`` is no CNN, or if ``shape`` is no image or too small for it.
+    """
     trunk_class = IMAGE_TRUNKS.get(name)
     if trunk_class is None or not is_image(shape) or min(shape[1:]) < trunk_class.SIZE_MIN:
         return None

@@ -33,7 +33,9 @@ _BATCH = 3  # The number of random observations with which a module is checked.
 
 
 class UserTrunk(Trunk):
-    """A trunk that consists of the user's module. It is checked with random observations.
+    """Wraps the user's ``nn.Module`` as the feature extractor to which zpala adds the heads.
+
+    The constructor creates the module, and tests it on random observations.
 
     Args:
         name: The module's class, as ``path/to/mine.py:Net`` or ``module:Net``.
@@ -71,7 +73,10 @@ class UserTrunk(Trunk):
         self.size = self._check(shape if spec.parts else {"": shape})
 
     def forward(self, observation: Tensor) -> Tensor:
-        """Unpacks observations, scales bytes to [0, 1], and calls the user's module on them."""
+        """Returns the features f32[B, size] that the user's module computes from observations.
+
+        It first splits Dict observations into their entries, and scales bytes to [0, 1].
+        """
         if not self._parts:
             return self._features({"": as_numbers(observation)})
         parts = {
@@ -85,18 +90,23 @@ class UserTrunk(Trunk):
         return str(self.size)
 
     def _features(self, observations: dict[str, Tensor]) -> Tensor:
-        """Calls the user's module with the named parts, or with the one tensor under the key ""."""
+        """Calls the user's module on a batch, and returns its features f32[B, size].
+
+        The module gets all of ``observations`` for a Dict space, and otherwise the single tensor
+        ``observations[""]``.
+        """
         features: Tensor = self.module(observations if self._parts else observations[""])
         return features
 
     @torch.enable_grad()
     def _check(self, shapes: Mapping[str, tuple[int, ...]]) -> int:
-        """Checks that zpala can train the module, and returns its number of features.
+        """Tests the user's module on random observations, and returns its number of features.
 
-        It runs the module on random observations. ``shapes`` has the shape of each part by name.
+        ``shapes`` has the shape of each entry of a Dict observation, or one shape under the key "".
 
         Raises:
-            ConfigError: The module breaks one of the rules at the top of this file.
+            ConfigError: zpala can't train the module. For example, it changes its input, returns no
+                f32[B, n], has buffers, is random, or blocks gradients.
         """
         batch = {
             name: torch.rand((_BATCH, *shape), dtype=torch.float32)
@@ -182,11 +192,12 @@ class UserTrunk(Trunk):
 
 
 def _unshared(create: Callable[[], nn.Module]) -> nn.Module:
-    """Returns a module from ``create`` whose parameters belong to no other module.
+    """Returns a module from ``create`` that shares no parameters with other results of ``create``.
 
-    zpala moves parameters into its own vector, trains them and freezes them. So if all instances
-    share a layer, such as one that the user's file has loaded once, the module is copied. Other
-    modules are not, because a copy of a lambda or a hook would still use the original's layers.
+    It calls ``create`` twice, and makes a deep copy if both modules share a layer, such as one that
+    the user's file has loaded once. zpala needs that, because it moves, trains and freezes each
+    module's parameters. Other modules are not copied, because a copy of a lambda or a hook would
+    still use the original's layers.
     """
     with torch.random.fork_rng(devices=[]):
         other = create()

@@ -54,10 +54,10 @@ class ImportStopped(BaseException):
 
 
 def file_label(name: str) -> str:
-    """Returns the short form of a name of user code, for messages.
+    """Shortens a setting's reference to a function or class of the user, for messages.
 
-    ``path/to/file.py:attribute`` loses its folders, and the name of a stored object loses its
-    prefix and digest. Other names stay unchanged.
+    ``path/to/file.py:Maze`` becomes ``file.py:Maze``, and ``object:schedule_<hash>`` (a pickled
+    object) becomes ``schedule``. Other names stay unchanged.
     """
     if stored := STORED_NAME.match(name):
         return stored[1] + name[stored.end() :]
@@ -86,7 +86,7 @@ def absolute_file(name: str) -> str:
 
 
 def belongs_to_user(path: Path) -> bool:
-    """Returns whether ``path`` belongs to the user, not to Python, a package or zpala."""
+    """Returns whether ``path`` is the user's code: not in Python, an installed package or zpala."""
     if {"site-packages", "dist-packages"} & set(path.parts):
         return False
     resolved = path.resolve()
@@ -99,7 +99,10 @@ def _names_file(name: str) -> bool:
 
 
 def script_attribute(name: str) -> Any:
-    """Returns the object ``path/to/file.py:attribute`` if the file is the main script, or None."""
+    """Returns the object that ``name`` refers to if the running main script defines it, else None.
+
+    ``name`` is ``path/to/script.py:attribute`` or ``__main__:attribute``. Nothing is imported.
+    """
     file, _, attribute = name.rpartition(":")
     if file == "__main__" or (_names_file(name) and _is_script(user_path(file))):
         return getattr(sys.modules["__main__"], attribute, None)
@@ -113,20 +116,20 @@ def _is_script(path: Path) -> bool:
 
 
 def stop_import() -> None:
-    """Ends the import of the user's script. Call this where a program begins to train.
+    """Raises ``ImportStopped`` if zpala is importing a user's file in this thread.
 
-    If this thread is only importing the script for one of its functions, the import ends here, with
-    all that was defined so far. So a script needs no ``if __name__ == "__main__"``. Outside such an
-    import, the call does nothing.
+    Call it where training begins. zpala may import a training script only to get one of its
+    functions. That import then ends here without an error, and keeps all that was defined so far.
+    So a script needs no ``if __name__ == "__main__"``.
     """
     if getattr(_importing, "depth", 0):
         raise ImportStopped
 
 
 def import_file(path: Path) -> ModuleType:
-    """Imports the Python file ``path`` once, and passes on the exceptions of its code.
+    """Imports the Python file ``path`` unless it is imported already, and returns the module.
 
-    The program's own script is not run again.
+    Exceptions of its code are passed on. For the running main script, ``__main__`` is returned.
 
     Raises:
         FileNotFoundError: The file doesn't exist.
@@ -149,7 +152,10 @@ def import_file(path: Path) -> ModuleType:
 
 
 def import_root(path: Path) -> Path:
-    """Returns the folder that holds the Python file ``path`` or its outermost package."""
+    """Returns the folder that must be on ``sys.path`` to import the Python file ``path``.
+
+    It is the file's folder or, for a file in a package, the folder above the outermost package.
+    """
     root = path.parent
     while (root / "__init__.py").is_file() and "." not in root.name:
         root = root.parent
@@ -157,9 +163,10 @@ def import_root(path: Path) -> Path:
 
 
 def forget_edited_files() -> None:
-    """Makes ``import_file`` import files again that have changed.
+    """Removes the user's files from ``sys.modules`` if they were edited since their import.
 
-    A notebook outlives many edits, and can't reload these modules itself.
+    The next ``import_file`` then loads the new code. This matters in a notebook, which outlives
+    many edits and can't reload these modules itself.
     """
     for module, (path, text) in list(_imported_texts.items()):
         with suppress(OSError):
@@ -171,7 +178,8 @@ def forget_edited_files() -> None:
 def searched_first(*folders: str) -> Iterator[None]:
     """Puts ``folders`` and the working directory first in ``sys.path`` within the block.
 
-    Those that were new stay at the end of ``sys.path`` afterwards, so installed modules win.
+    Folders that were not in ``sys.path`` before stay at its end afterwards. So later imports still
+    find them, but prefer installed modules.
     """
     wanted = list(dict.fromkeys([*folders, os.getcwd()]))
     sys.path.extend([folder for folder in wanted if folder not in sys.path])
@@ -198,7 +206,7 @@ class _Loader(SourceFileLoader):
         return self.source_to_code(text, self.path)
 
     def exec_module(self, module: ModuleType) -> None:
-        """Runs the file with its folder first in ``sys.path`` and without zpala's ``sys.argv``.
+        """Runs the file with its folder first in ``sys.path``, and no arguments in ``sys.argv``.
 
         If the file starts training, the import ends there without an error.
         """
@@ -214,12 +222,19 @@ class _Loader(SourceFileLoader):
 
 
 class _Finder(MetaPathFinder):
-    """Finds the modules of ``import_file``, also in processes that inherit ``sys.path``."""
+    """An import hook that finds the user's files under the module names that zpala gives them.
+
+    A name contains a hash of the file's folder, which is looked up in ``sys.path``. So it also
+    works in child processes, which inherit ``sys.path``.
+    """
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        """Finds a user's module named ``<this module>.<folder digest>.<file>``, and no others."""
+        """Returns the import spec of a user's file or folder, or None for any other module.
+
+        A user's file has the name ``zpala.system.user_code.files.<hash of its folder>.<file>``.
+        """
         if not fullname.startswith(f"{__name__}."):
             return None
         name = fullname.removeprefix(f"{__name__}.")

@@ -27,10 +27,13 @@ _INCIDENTAL = {
 
 
 def fingerprint_value(value: Any) -> Any:
-    """Returns a substitute for ``value`` that is equal in all programs, for hashing a pickle.
+    """Strips ``value`` of details that differ between processes, so equal code gets equal hashes.
 
-    For example, code loses its file name and line numbers, and sets are sorted. None means that
-    ``value`` is pickled as it is, which is the convention of ``Pickler.persistent_id``.
+    It serves as ``Pickler.persistent_id`` for a pickle that is only hashed. For example, code loses
+    its file name and line numbers, sets are sorted, and tensors become lists.
+
+    Returns:
+        The substitute to pickle, or None if ``value`` is to be pickled as it is.
     """
     if isinstance(value, str):  # a pickle shows whether two equal strings are one object
         return value.encode(errors="surrogatepass")

@@ -38,16 +38,14 @@ class NotDefined(ConfigError):
 
 @preserve_global_state(importing=True)
 def load(name: str) -> Any:
-    """Returns the user's function, class or object called ``name``, importing it if needed.
+    """Returns the user's function, class or object called ``name``, importing it on first use.
 
-    ``name`` is ``module:attribute``, ``path/to/file.py:attribute``, or ``object:...`` for a pickle.
-
-    A file, a module or a pickle is loaded only once.
+    ``name`` is ``module:attribute``, ``path/to/file.py:attribute``, or ``object:...`` for an object
+    that zpala has pickled.
 
     Raises:
         NotDefined: The file or module has no such attribute.
-        ConfigError: There is no such file, module or stored object, or its code raised an
-            exception.
+        ConfigError: There is no such file, module or pickle, or its code raised an exception.
     """
     place, _, attribute = name.rpartition(":")
     try:
@@ -74,7 +72,7 @@ def load(name: str) -> Any:
 
 
 def install_advice(error: BaseException) -> str:
-    """Returns what to install if ``error`` comes from a failed import, else an empty string."""
+    """Returns advice for an ImportError, such as "Install another version of numpy", else ""."""
     if not isinstance(error, ImportError) or not error.name:
         return ""
     package, dot, _ = error.name.partition(".")
@@ -157,7 +155,7 @@ def _import_file(name: str) -> ModuleType:
 
 
 def describe(error: BaseException) -> str:
-    """Returns the type, message and place of ``error``, or only the message of a zpala error."""
+    """Formats ``error`` as "Type: message (file:line)". A zpala error gives only its message."""
     if isinstance(error, Error):
         return str(error)
     return f"{type(error).__name__}: {error}{raised_at(error)}"

@@ -63,13 +63,15 @@ _lock = threading.Lock()  # held while cloudpickle's settings are changed
 
 @dataclasses.dataclass(frozen=True)
 class Header:
-    """The line of JSON before a pickle of the user's objects, readable without running code.
+    """Metadata of a pickle of the user's objects, stored as a line of JSON before the pickle.
+
+    It can be read without unpickling, which would run code.
 
     Attributes:
-        python: The version of Python that wrote it.
-        stems: The label and the fingerprint of each object, with which its name begins.
+        python: The Python that wrote the pickle, such as "cpython 3.12".
+        stems: The start of each object's name, ``<label>_<hash of its code and values>``.
         modules: The modules that the objects import.
-        folders: The user's folders in which the program looked for modules.
+        folders: The user's folders on ``sys.path`` at the time, in which to find these modules.
     """
 
     python: str
@@ -118,9 +120,10 @@ def is_stored_object(name: str) -> bool:
 
 
 def comparable_name(name: str) -> str:
-    """Returns a pickled object's name without its final digest, and other names unchanged.
+    """Returns a form of ``name`` that is equal in all processes if the code is equal.
 
-    The digest can differ for equal code.
+    The name of a pickled object (``object:...``) loses its last eight digits. They are a hash of
+    the pickle's bytes, which can differ for equal code. Other names stay unchanged.
     """
     return name[:-8] if is_stored_object(name) else name
 
@@ -140,21 +143,26 @@ def pickle_of(name: str) -> bytes:
 
 
 def known_pickles() -> dict[str, bytes]:
-    """Returns all pickles of this process by name, for ``add_pickles`` in a child process."""
+    """Returns the pickles of the user's objects that this process holds, by object name.
+
+    A child process passes them to ``add_pickles``, so that it can load the same objects.
+    """
     return dict(_pickles)
 
 
 def add_pickles(pickles: Mapping[str, bytes]) -> None:
     """Registers pickles of the user's objects by name, so that this process can load them.
 
-    Nothing is unpickled until a name is used, and a known name keeps its meaning.
+    Nothing is unpickled until a name is used. A name that is registered already keeps its pickle.
     """
     for name, pickled in pickles.items():
         _pickles.setdefault(name, pickled)
 
 
 def header_of(name: str) -> Header:
-    """Verifies the pickle of the object called ``name``, and returns its JSON header.
+    """Returns the Python version and imports of the user's pickled object called ``name``.
+
+    It verifies the pickle's hash, but doesn't unpickle it.
 
     Raises:
         ConfigError: The pickle is missing or damaged.
@@ -192,13 +200,14 @@ def stored_object(name: str) -> Any:
 
 @contextmanager
 def registrations_of(name: str) -> Iterator[None]:
-    """Puts the Gymnasium registrations pickled with the object ``name`` into the registry.
+    """Temporarily registers the Gymnasium environment ids that were pickled with a user's object.
 
-    Entries that they replace are restored after the block. Load the object first. If ``name`` is
-    not the name of a pickled object, nothing happens.
+    The object then finds the same environments as when it was pickled, even if the program has
+    registered others under these ids since. Replaced entries are restored after the block.
 
-    This matters in the program that stored the object: its own entries may have changed since, and
-    their classes are not the stored copies.
+    Args:
+        name: The object's name, ``object:...``. Load the object first. For any other name, nothing
+            happens.
     """
     import gymnasium
 
@@ -219,7 +228,10 @@ def registrations_of(name: str) -> Iterator[None]:
 
 
 def _importable_name(value: Any) -> str | None:
-    """Returns the name by which other processes can import ``value``, or None if there is none."""
+    """Returns ``module:attribute`` or ``path/to/file.py:attribute`` for importing ``value``.
+
+    Returns None if other processes can't import it, as for a lambda or anything in the main script.
+    """
     module = sys.modules.get(getattr(value, "__module__", None) or "")
     attribute = getattr(value, "__qualname__", "")
     if (
@@ -237,10 +249,10 @@ def _importable_name(value: Any) -> str | None:
 
 
 def _scripts() -> set[str]:
-    """Returns the names of the modules that must not run again.
+    """Returns the names of the modules that run as scripts, which other processes must not import.
 
-    These are the main program, and modules that are calling zpala during their import. In a worker
-    of ``multiprocessing``, the main program is called ``__mp_main__``.
+    These are the main program, and modules whose top-level code is calling zpala right now. In a
+    worker of ``multiprocessing``, the main program is called ``__mp_main__``.
     """
     running = [
         frame.f_globals.get("__name__", "")
@@ -251,7 +263,10 @@ def _scripts() -> set[str]:
 
 
 def _label(value: Any) -> str:
-    """Returns a readable word for ``value``, such as its function or class name, for names."""
+    """Returns a short identifier for ``value``: its function or class name, or the string itself.
+
+    A lambda gives "function". In a string, special characters become "_".
+    """
     if isinstance(value, str):
         return re.sub(r"\W", "_", value)
     if isinstance(value, functools.partial):
@@ -271,7 +286,10 @@ def _names_in(pickled: bytes) -> list[str]:
 
 
 def _header(pickled: bytes) -> Header:
-    """Parses the JSON line that begins ``pickled``. On a remote machine, adjusts its folders."""
+    """Parses the line of JSON metadata that begins ``pickled``.
+
+    On a remote machine, its folders are changed to those that the user's files were copied to.
+    """
     header = Header(**json.loads(io.BytesIO(pickled).readline()))
     root = os.environ.get(SHIPPED_VARIABLE, "")
     return dataclasses.replace(header, folders=[root + folder for folder in header.folders])
@@ -281,9 +299,10 @@ def _header(pickled: bytes) -> Header:
 
 
 def _pickle(values: Mapping[str, Any]) -> bytes:
-    """Pickles ``values``, keyed by setting, with the Gymnasium registrations that they mention.
+    """Pickles the user's objects together, and returns a line of JSON metadata plus the pickle.
 
-    The result begins with the ``Header`` as a line of JSON.
+    ``values`` maps the names of settings to the objects. The entries of Gymnasium's registry that
+    the objects may use are pickled with them.
 
     Raises:
         ConfigError: A value can't be pickled.
@@ -319,9 +338,12 @@ def _pickle(values: Mapping[str, Any]) -> bytes:
 
 @functools.cache
 def _unpickle(pickled: bytes) -> tuple[dict[str, Any], dict[str, EnvSpec]]:
-    """Returns the objects in ``pickled`` by name, and the Gymnasium registrations that they need.
+    """Unpickles the user's objects, and registers the Gymnasium environments saved with them.
 
-    Also adds the registrations that are missing from Gymnasium's registry.
+    Environment ids that are registered already are not replaced.
+
+    Returns:
+        The objects by name (``object:...``), and the saved registry entries by environment id.
     """
     import gymnasium
 
@@ -355,7 +377,7 @@ def _registrations(body: bytes) -> dict[str, EnvSpec]:
 
 
 def _dump(value: Any) -> tuple[bytes, set[str]]:
-    """Returns the pickle of ``value``, and the modules that it imports."""
+    """Returns the pickle of ``value``, and the names of the modules that it imports."""
     file = io.BytesIO()
     pickler = _Pickler(file)
     with _scripts_by_value():
@@ -364,7 +386,10 @@ def _dump(value: Any) -> tuple[bytes, set[str]]:
 
 
 def _fingerprint(value: Any) -> str:
-    """Returns eight hex digits that are equal for equal code and values, in any program."""
+    """Returns a hash of ``value``'s code and data, as eight hex digits.
+
+    File names, line numbers and memory addresses don't affect it, so it is equal in all processes.
+    """
     file = io.BytesIO()
     with _scripts_by_value():
         _FingerprintPickler(file).dump(value)
@@ -373,9 +398,10 @@ def _fingerprint(value: Any) -> str:
 
 @contextmanager
 def _scripts_by_value() -> Iterator[None]:
-    """Makes cloudpickle copy the code of running scripts within the block, not refer to it.
+    """Makes cloudpickle embed the code of running scripts in the pickles made in the block.
 
-    By default it does so only for ``__main__``. The other scripts are listed by ``_scripts``.
+    Otherwise unpickling would import such a script, and so run it again. By default cloudpickle
+    embeds only ``__main__``, not the other modules whose top-level code is calling zpala.
     """
     with _lock, ExitStack() as registered:
         for name in _scripts() - {"__main__"} - cloudpickle.list_registry_pickle_by_value():
@@ -388,10 +414,11 @@ def _scripts_by_value() -> Iterator[None]:
 
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """Collects the ``modules`` that a pickle imports, and leaves out the ids of classes.
+    """A cloudpickle pickler that collects the names of the needed modules in ``modules``.
 
-    With its id, loading a class in the program that defined it would overwrite the original's
-    methods with copies, which no longer see the program's variables.
+    It also drops the random id by which cloudpickle recognises a class. With the id, unpickling a
+    class in the program that defined it would overwrite the original's methods with copies, which
+    no longer see the program's variables.
     """
 
     def __init__(self, file: io.BytesIO) -> None:
@@ -399,7 +426,10 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         self.modules: set[str] = set()
 
     def reducer_override(self, value: Any) -> Any:
-        """Pickles like cloudpickle, but notes the needed modules and drops the ids of classes."""
+        """Reduces ``value`` as cloudpickle does, and adds the modules it needs to ``modules``.
+
+        A class loses cloudpickle's tracking id, so that unpickling creates a separate class.
+        """
         reduced = super().reducer_override(value)
         by_reference = reduced is NotImplemented
         if isinstance(value, ModuleType):
@@ -418,12 +448,18 @@ class _FingerprintPickler(_Pickler):
     """Pickles an object without file names, line numbers and addresses, only for hashing."""
 
     def persistent_id(self, value: Any) -> Any:
-        """Returns a substitute for ``value`` that is equal in all programs, or None to keep it."""
+        """Returns ``value`` without details that differ between processes, such as line numbers.
+
+        None means that ``value`` is pickled as it is.
+        """
         return fingerprint_value(value)
 
 
 def _without_id(arguments: Sequence[Any]) -> tuple[Any, ...]:
-    """Returns the arguments that rebuild a class, with None in place of cloudpickle's class id."""
+    """Returns cloudpickle's arguments for rebuilding a class, with its tracking id set to None.
+
+    Without the id, unpickling creates a new class instead of changing the original.
+    """
     return tuple(
         None if isinstance(argument, str) and _CLASS_ID.fullmatch(argument) else argument
         for argument in arguments
@@ -431,7 +467,7 @@ def _without_id(arguments: Sequence[Any]) -> tuple[Any, ...]:
 
 
 def _late_imports(code: CodeType) -> Iterator[str]:
-    """Yields the modules that the import statements of a function name.
+    """Yields the names of the modules that a function's bytecode ``code`` imports when it runs.
 
     For ``from a import b`` it also yields ``a.b``, which may be a module.
     """

@@ -43,14 +43,14 @@ class _Source(NamedTuple):
 
 
 def source_files(names: Iterable[str]) -> dict[str, Path]:
-    """Returns the user's files that ``names`` import, directly or indirectly.
+    """Returns the user's Python files that the settings ``names`` need, with all their imports.
 
     The standard library, installed packages and zpala are left out, but a package that is installed
     as editable is the user's. No code of the user runs.
 
     Args:
         names: Values of settings, such as ``path/to/file.py:Class(1)``, ``module:attribute`` or the
-            name of a stored object. Load them first, because their code may extend ``sys.path``.
+            name of a pickled object. Load them first, because their code may extend ``sys.path``.
 
     Returns:
         The paths, keyed by names that are equal on all machines, such as "pkg/sim.py". The second
@@ -130,7 +130,12 @@ def _imported_by(source: _Source) -> Iterator[_Source]:
 
 
 def _imports(tree: ast.AST) -> Iterator[str]:
-    """Yields the modules that ``tree`` may import in a run. Relative names begin with dots."""
+    """Yields the names of the modules that the parsed file ``tree`` may import.
+
+    It also finds ``import_module("name")`` and strings such as "module:Class". It skips code under
+    ``if __name__ == "__main__"`` and ``if TYPE_CHECKING``. ``from a import b`` gives ``a.b``, and
+    relative names begin with dots.
+    """
     waiting = deque([tree])
     while waiting:
         node = waiting.popleft()
@@ -191,11 +196,13 @@ def _top_level_spec(name: str, folders: Sequence[str]) -> ModuleSpec | None:
 def _files_along(
     parts: Sequence[str], locations: list[str], package: PurePosixPath, folders: Sequence[str]
 ) -> Iterator[_Source]:
-    """Yields the files of ``package.a``, ``package.a.b`` and so on, as far as they exist.
+    """Yields the file of each level of a dotted module name below ``package``, without importing.
+
+    For ``parts = ["a", "b"]``, these are the files of ``package.a`` and ``package.a.b``. It stops
+    at the first that doesn't exist.
 
     Args:
-        parts: The rest of the dotted name, ``["a", "b", ...]``.
-        locations: The folders of ``package``.
+        locations: The folders of ``package`` on the disk.
         package: The package's dotted name as a relative path.
         folders: The folders in which the imports of the yielded files are searched first.
     """
@@ -209,10 +216,11 @@ def _files_along(
 
 
 def _file_of(spec: ModuleSpec, module: PurePosixPath, folders: Sequence[str]) -> Iterator[_Source]:
-    """Yields the file of the module or package ``spec``. A namespace package has none.
+    """Yields the source file of the module or package ``spec``, or nothing if it has no file.
 
-    ``module`` is its dotted name as a relative path. The file's imports are searched in ``folders``
-    first.
+    Args:
+        module: The module's dotted name as a relative path, such as ``pkg/sim``.
+        folders: The folders in which the file's own imports are searched first.
     """
     if spec.origin is None or not spec.has_location:
         return
