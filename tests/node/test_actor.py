@@ -210,6 +210,7 @@ def test_what_wrappers_have_learned_outlasts_an_error(supervisor: Supervisor) ->
         assert environments.wrapper_states() == [{"steps": [6]}]
         actor.send_actions(0)
         assert actor.wrapper_states(10.0) == [{"steps": [7]}]  # the answer to the step comes first
+        actor.wait()
         actor.send_actions(1)
         assert actor.wrapper_states(10.0) == [{"steps": [8]}]
         with pytest.raises(EnvironmentFailed, match="the simulator broke"):
