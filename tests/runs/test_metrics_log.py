@@ -22,7 +22,7 @@ ROW: dict[str, float | int | str] = {
     "gossip/averaged": 3,
     "gossip/live": 3,
     "gossip/exchanges": 812,
-    "gossip/gate_wait_fraction": 0.004,
+    "gossip/staleness_wait_fraction": 0.004,
     "gossip/staleness_mean": 2.15,
     "gossip/consensus_distance": 0.00123,
     "phase": "running",
@@ -82,6 +82,13 @@ def test_a_full_disk_costs_rows_but_not_the_file(tmp_path: Path, monkeypatch: py
         log.log({"row": 4})
     assert list(read_rows(tmp_path / "metrics.jsonl")) == [{"row": 1}, {"row": 4}]
     assert caplog.text.count("can't write metrics.jsonl") == 1
+
+
+def test_the_first_row_after_a_crash_does_not_join_a_partial_line(tmp_path: Path) -> None:
+    (tmp_path / "metrics.jsonl").write_text('{"row": 1}\n{"ro')
+    with MetricsLog(tmp_path, tensorboard=False) as log:
+        log.log({"row": 3})
+    assert list(read_rows(tmp_path / "metrics.jsonl")) == [{"row": 1}, {"row": 3}]
 
 
 def test_tensorboard_gets_the_tags_and_the_step(tmp_path: Path) -> None:

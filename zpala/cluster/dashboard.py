@@ -170,6 +170,8 @@ class WatchedRun:
         self._directory = directory
         name = str(peers) if directory is None else directory.name
         self.curves = RunCurves(name, name, ())
+        # The error of each thread's last call, or "" if the call has succeeded.
+        self._problems: dict[Callable[[], None], str] = {}
         self.state: dict[str, object] = {
             "name": name,
             "facts": "",
@@ -204,9 +206,11 @@ class WatchedRun:
             began = time.monotonic()
             try:
                 work()
+                self._problems[work] = ""
             except Exception as error:
                 # The page shows a problem, such as an invalid hosts.txt, until it is corrected.
-                self.state = {**self.state, "problem": str(error) or type(error).__name__}
+                self._problems[work] = str(error) or type(error).__name__
+                self.state = {**self.state, "problem": self._problems[work]}
             time.sleep(max(pause_s, (time.monotonic() - began) * (1 / share - 1)))
 
     def _read(self) -> None:
@@ -284,7 +288,7 @@ class WatchedRun:
         self.state = {
             "name": self.curves.label,
             "facts": ", ".join(self.curves.facts),
-            "problem": "",
+            "problem": self._problems.get(self._read, ""),
             "budget": config.get("run", {}).get("total_env_steps"),
             "env_steps": max(
                 sum(node["env_steps"] for node in nodes),

@@ -53,7 +53,7 @@ class MetricsLog:
     ) -> None:
         self._path = node_directory / "metrics.jsonl"
         self._file: int | None = None
-        self._cut_off = False  # whether a full disk has cut off the last line
+        self._cut_off = False  # whether a full disk or a crash has cut off the last line
         self._failed_outputs: set[str] = set()
         self._writer: SummaryWriter | None = None
         if tensorboard:
@@ -96,7 +96,9 @@ class MetricsLog:
         """Appends ``row`` to metrics.jsonl as one line. Raises OSError if writing fails."""
         line = json.dumps(jsonable(row), allow_nan=False).encode() + b"\n"
         if self._file is None:
-            self._file = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
+            self._file = os.open(self._path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o644)
+            if size := os.fstat(self._file).st_size:
+                self._cut_off = os.pread(self._file, 1, size - 1) != b"\n"
         data = b"\n" + line if self._cut_off else line
         self._cut_off = True
         if os.write(self._file, data) != len(data):

@@ -157,7 +157,7 @@ def import_root(path: Path) -> Path:
     It is the file's folder or, for a file in a package, the folder above the outermost package.
     """
     root = path.parent
-    while (root / "__init__.py").is_file() and "." not in root.name:
+    while (root / "__init__.py").is_file() and root.name and "." not in root.name:
         root = root.parent
     return root
 
