@@ -1,8 +1,8 @@
-"""Trains CartPole, evaluates the agent, draws its learning curve and films it.
+"""Trains CartPole, evaluates the agent, draws its learning curve and records a video.
 
     python examples/train_and_show.py --nodes 2
 
-Picture and film are in the run directory.
+The plot and the video are in the run directory.
 """
 
 from __future__ import annotations
@@ -19,4 +19,4 @@ if __name__ == "__main__":
 
     run = zpala.train(preset="cartpole", nodes=options.nodes, target_return=options.target_return)
     print(run.evaluate(episodes=10).table())
-    print(f"learning curve: {run.plot()}\nfilm: {run.video(run / 'agent.mp4')}")
+    print(f"learning curve: {run.plot()}\nvideo: {run.video(run / 'agent.mp4')}")

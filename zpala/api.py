@@ -342,7 +342,7 @@ class Run(os.PathLike[str]):
         The other arguments and the errors are those of ``zpala.video``.
 
         Args:
-            out: The .mp4 or .gif file to write. By default, film.mp4 in the run directory.
+            out: The .mp4 or .gif file to write. By default, video.mp4 in the run directory.
 
         Returns:
             The path of the video.
@@ -352,7 +352,7 @@ class Run(os.PathLike[str]):
             run.video("agent.gif")
             ```
         """
-        file = result_path(self.path, "film.mp4") if out is None else Path(out)
+        file = result_path(self.path, "video.mp4") if out is None else Path(out)
         video(
             self,
             file,

@@ -106,7 +106,7 @@ def main() -> None:
     while True:
         learner.update()
         communication.updated()
-        learner.write_metrics(folder / f"n{rank}.jsonl", exchanges=communication.exchanges, gate_wait_s=communication.waited_s)
+        learner.write_metrics(folder / f"n{rank}.jsonl", exchanges=communication.exchanges, staleness_wait_s=communication.waited_s)
 
 
 if __name__ == "__main__":

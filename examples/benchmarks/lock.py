@@ -129,7 +129,7 @@ def play(task: Task, bound: int, speed: str, max_share: float, seed: int) -> dic
                 node.process.end()
                 node.look()
             updates = [node.row["updates"] for node in nodes]
-            gates = [node.row["gossip/gate_wait_fraction"] for node in nodes]
+            gates = [node.row["gossip/staleness_wait_fraction"] for node in nodes]
             directories = [node.directory for node in nodes]
             return {
                 "env_steps": env_steps if solved else None,

@@ -187,7 +187,7 @@ def time_spent(node_directory: Path) -> dict[str, float]:
         return float(np.dot(updates, [row.get(f"time/{part}_ms", 0.0) for row in rows])) / 1000
 
     last: dict[str, Any] = rows[-1]
-    lock_s = last.get("gossip/gate_wait_s", 0.0)
+    lock_s = last.get("gossip/staleness_wait_s", 0.0)
     spent = {
         "simulating_s": seconds("env_step") + seconds("inference"),
         "learning_s": seconds("learn") - lock_s,

@@ -122,5 +122,5 @@ def speed_of(rows: Sequence[Row]) -> LearnerSpeed:
         **asdict(bench.speed_of(rows)),
         exchanges_per_s=per_second("gossip/exchanges"),
         exchange_ms=last.get("gossip/exchange_ms_p50", 0.0),
-        waiting=per_second("gossip/gate_wait_s"),
+        waiting=per_second("gossip/staleness_wait_s"),
     )

@@ -28,7 +28,7 @@ def row(env_steps: int, averaged: int, live: int, waiting: float = 0.0, **more: 
         "charts/SPS": 10.0,
         "gossip/averaged": averaged,
         "gossip/live": live,
-        "gossip/gate_wait_fraction": waiting,
+        "gossip/staleness_wait_fraction": waiting,
         **more,
     }
 

@@ -61,10 +61,10 @@ def test_a_field_outside_its_section_is_shown_its_section(tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     ("line", "words"),
     [
-        ('max_staleness = "3"', ["gossip.max_staleness", "'3'", "whole number"]),
+        ('max_staleness = "3"', ["gossip.max_staleness", "'3'", "an integer"]),
         ("max_staleness = 0", ["gossip.max_staleness", "0", "greater than or equal to 1"]),
-        ("max_staleness = true", ["gossip.max_staleness", "True", "whole number"]),
-        ("max_staleness = 1.5", ["gossip.max_staleness", "1.5", "whole number"]),
+        ("max_staleness = true", ["gossip.max_staleness", "True", "an integer"]),
+        ("max_staleness = 1.5", ["gossip.max_staleness", "1.5", "an integer"]),
         ('wait_for = "most"', ["gossip.wait_for", '"all"']),
         ('enabled = "yes"', ["gossip.enabled", "true or false"]),
         ("max_share = nan", ["gossip.max_share", "nan"]),

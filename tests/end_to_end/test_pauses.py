@@ -47,7 +47,7 @@ class Two:
 
     def rows(self, line: int = 0) -> list[Row]:
         """Of a node so far."""
-        keys = ("gossip/live", "gossip/exchanges", "gossip/gate_forced", "gossip/unconfirmed", "env_steps")
+        keys = ("gossip/live", "gossip/exchanges", "gossip/staleness_timeouts", "gossip/unconfirmed", "env_steps")
         columns = {key.removeprefix("gossip/"): column(self.directories[line], key) for key in keys}
         count = min(map(len, columns.values()))  # rows are added meanwhile
         return [{key: values[i] for key, values in columns.items()} for i in range(count)]
@@ -101,7 +101,7 @@ def test_peers_do_not_wait_for_a_hanging_learner_and_its_proxy_continues(two: Tw
     assert during[-1]["exchanges"] > before[-1]["exchanges"], "its proxy exchanges nothing"
     left = alone(during)
     assert left[-1]["env_steps"] > left[0]["env_steps"]
-    assert during[-1]["gate_forced"] == before[-1]["gate_forced"], "it was waited for to the limit"
+    assert during[-1]["staleness_timeouts"] == before[-1]["staleness_timeouts"], "it was waited for to the limit"
 
 
 @pytest.mark.parametrize("kind", ["stop", "held"])
@@ -117,7 +117,7 @@ def test_a_paused_node_is_dead_to_the_other_and_resets_its_own_timeouts(two: Two
     left = [row for row in during if row["live"] == 0]
     assert left[-1]["env_steps"] > left[0]["env_steps"]
     assert left[-1]["exchanges"] == left[0]["exchanges"]
-    assert during[-1]["gate_forced"] == before[-1]["gate_forced"], "it was waited for to the limit"
+    assert during[-1]["staleness_timeouts"] == before[-1]["staleness_timeouts"], "it was waited for to the limit"
     assert two.dead_said() == [dead + 1, blamed]
     assert not silent_said(two.pauses, said), "its own pause is nobody's fault"
     assert "has restarted" not in two.stays.text

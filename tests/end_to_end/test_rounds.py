@@ -34,7 +34,7 @@ def test_three_nodes_make_the_updates_of_one_together(tmp_path: Path, workers: i
         last = {name: column[-1] for name, column in run.metrics(f"n{rank}").items()}
         assert UPDATES - 3 <= last["updates"] <= UPDATES + 3, "with whole batches, each node would make a third of the updates"
         assert last["gossip/exchanges"] / last["updates"] > OPTIMISER_STEPS / 8
-        assert last["gossip/gate_forced"] == 0
+        assert last["gossip/staleness_timeouts"] == 0
 
 
 def test_two_nodes_of_dqn_make_the_optimiser_steps_of_both_with_half_the_batch(tmp_path: Path) -> None:

@@ -174,9 +174,9 @@ def goes_on_alone(stays: Process, directory: Path) -> None:
     assert state["cluster_env_steps"] >= BUDGET
     assert state["env_steps"] < state["cluster_env_steps"]
     assert column(directory, "gossip/live")[-1] == 0
-    waits = np.diff(column(directory, "gossip/gate_wait_s"))
+    waits = np.diff(column(directory, "gossip/staleness_wait_s"))
     assert waits.max() < GossipSettings(dead_s=DEAD_S).max_wait_s
-    assert column(directory, "gossip/gate_forced")[-1] == 0
+    assert column(directory, "gossip/staleness_timeouts")[-1] == 0
 
 
 def test_a_node_that_loses_its_peer_continues_alone(processes: Processes, pair: tuple[Process, Process]) -> None:

@@ -79,7 +79,7 @@ def test_a_script_trains_and_shows_the_agent(processes: Processes) -> None:
     usage = command_in("train_and_show.py", "python examples/train_and_show.py")
     done = processes(EXAMPLES / "train_and_show.py", *usage, "--target-return", "60", command=ZPALA[:1])
     assert done.end(110.0) == 0, done.text
-    run = done.wait_for(r"film: (.*)/agent\.mp4")[1]
+    run = done.wait_for(r"video: (.*)/agent\.mp4")[1]
     assert (processes.folder / run / "curves.png").read_bytes().startswith(b"\x89PNG")
     assert count_frames_and_secs(processes.folder / run / "agent.mp4")[0] > 7, "the pole needs so many steps to fall"
 

@@ -43,10 +43,10 @@ def untrained(folder: Path, environment: str) -> Path:
 
 @pytest.mark.slow
 def test_a_video_has_a_frame_for_every_step_of_its_episodes(tmp_path: Path) -> None:
-    text = record_video(untrained(tmp_path, f"{__name__}:with_any_arguments"), tmp_path / "film.gif", episodes=2)
+    text = record_video(untrained(tmp_path, f"{__name__}:with_any_arguments"), tmp_path / "video.gif", episodes=2)
     returns = [int(word) for word in text.rpartition("return ")[2].split(", ")]
     assert len(returns) == 2
-    frames = imageio.imread(tmp_path / "film.gif")
+    frames = imageio.imread(tmp_path / "video.gif")
     assert abs(len(frames) - sum(returns)) <= 2  # GIF joins equal neighbours
     assert (frames[0] != frames[len(frames) // 2]).any()
 
@@ -54,19 +54,20 @@ def test_a_video_has_a_frame_for_every_step_of_its_episodes(tmp_path: Path) -> N
 def test_a_video_can_have_other_arguments_than_training(tmp_path: Path) -> None:
     run = untrained(tmp_path, f"{__name__}:with_any_arguments")
     assert (
-        CliRunner().invoke(app, ["video", str(run), "--out", str(tmp_path / "film.gif"), "--env-arg", "max_episode_steps=5"]).exit_code == 0
+        CliRunner().invoke(app, ["video", str(run), "--out", str(tmp_path / "video.gif"), "--env-arg", "max_episode_steps=5"]).exit_code
+        == 0
     )
-    assert len(imageio.imread(tmp_path / "film.gif")) == 5
+    assert len(imageio.imread(tmp_path / "video.gif")) == 5
 
 
 @pytest.mark.slow
 def test_an_atari_video_is_in_colour(tmp_path: Path) -> None:
     run = untrained(tmp_path, "pong")
-    assert record_video(run, tmp_path / "film.gif", seconds=2.0).endswith("so far")
-    field = imageio.imread(tmp_path / "film.gif")[-1][100:300, 20:300].astype(int)
+    assert record_video(run, tmp_path / "video.gif", seconds=2.0).endswith("so far")
+    field = imageio.imread(tmp_path / "video.gif")[-1][100:300, 20:300].astype(int)
     assert (field[..., 0] - field[..., 2]).mean() > 50, "Pong's field is brown"
-    record_video(run, tmp_path / "film.mp4", seconds=2.0)
-    assert count_frames_and_secs(tmp_path / "film.mp4") == (30, 2.0)  # 60 frames per second, of which the agent sees every fourth
+    record_video(run, tmp_path / "video.mp4", seconds=2.0)
+    assert count_frames_and_secs(tmp_path / "video.mp4") == (30, 2.0)  # 60 frames per second, of which the agent sees every fourth
 
 
 def test_an_atari_video_shows_a_new_game_after_a_time_limit(tmp_path: Path) -> None:
@@ -79,11 +80,11 @@ def test_an_atari_video_shows_a_new_game_after_a_time_limit(tmp_path: Path) -> N
 
 def test_what_cannot_be_recorded_says_why(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="parameter render_mode"):
-        record_video(untrained(tmp_path, LENGTHS), tmp_path / "film.gif")
+        record_video(untrained(tmp_path, LENGTHS), tmp_path / "video.gif")
     with pytest.raises(ConfigError, match=r"its render\(\) raised NoScreen: no screen \("):
-        record_video(untrained(tmp_path / "blind", f"{__file__}:Blind"), tmp_path / "film.gif")
+        record_video(untrained(tmp_path / "blind", f"{__file__}:Blind"), tmp_path / "video.gif")
     with pytest.raises(ConfigError, match="mp4 or"):
-        record_video(tmp_path / "run", tmp_path / "film.avi")
+        record_video(tmp_path / "run", tmp_path / "video.avi")
 
 
 GREY = np.arange(12, dtype=np.uint8).reshape(3, 4) * 20

@@ -70,10 +70,10 @@ def test_the_newest_and_one_every_few_hours_are_kept(tmp_path: Path) -> None:
     for number in range(1, 31):  # one an hour
         checkpoints.write(content(number, report={"time_s": number * HOUR}))
     assert updates(tmp_path) == [1, 6, 12, 18, 24, 28, 29, 30]
-    assert result_path(tmp_path / "best", "film.mp4") == tmp_path / "best-film.mp4", "a folder RUN/best would hide the model"
-    assert result_path(tmp_path, "film.mp4") == tmp_path / "film.mp4"
-    assert result_path(tmp_path / "checkpoints/000030", "film.mp4") == tmp_path / "000030-film.mp4", "the checkpoint will be removed"
-    assert result_path(tmp_path / "checkpoints", "film.mp4") == tmp_path / "film.mp4"
+    assert result_path(tmp_path / "best", "video.mp4") == tmp_path / "best-video.mp4", "a folder RUN/best would hide the model"
+    assert result_path(tmp_path, "video.mp4") == tmp_path / "video.mp4"
+    assert result_path(tmp_path / "checkpoints/000030", "video.mp4") == tmp_path / "000030-video.mp4", "the checkpoint will be removed"
+    assert result_path(tmp_path / "checkpoints", "video.mp4") == tmp_path / "video.mp4"
 
 
 @pytest.mark.parametrize("name", ["manifest.json", "state.json", "model.safetensors", "optimizer.safetensors", "local.safetensors"])

@@ -72,7 +72,7 @@ def sent(settings: dict[str, object]) -> Path:
 @pytest.mark.parametrize(("name", "value"), PLAYING)
 def test_a_sent_run_executes_nothing(name: str, value: object) -> None:
     run = sent({name: value})
-    for read in (zpala.evaluate, zpala.load_policy, lambda run: zpala.video(run, "film.gif")):
+    for read in (zpala.evaluate, zpala.load_policy, lambda run: zpala.video(run, "video.gif")):
         with pytest.raises(RunDirectoryError, match=f"{name}.*--trust") as raised:
             read(run)
         assert raised.value.exit_code == ExitCode.USAGE

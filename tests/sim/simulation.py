@@ -234,7 +234,7 @@ class Simulation:
         counts = {name: int(cluster.counter(name)) for name in names}
         counts |= {
             "adoptions": len(cluster.adoptions),
-            "gate_forced": len(cluster.forced),
+            "staleness_timeouts": len(cluster.forced),
             "resets": cluster.network.resets,
             "held": cluster.network.held,
             "replayed": cluster.network.replayed,

@@ -53,7 +53,7 @@ def test_without_faults_no_node_is_suspected() -> None:
     outcome = simulate(Scenario(seed=7, seconds=60.0, faults=(), topology="full"))
     assert outcome.violations == []
     assert outcome.faults == {"boot": 0}
-    assert (outcome.counts["suspects"], outcome.counts["dead"], outcome.counts["unconfirmed"], outcome.counts["gate_forced"]) == (
+    assert (outcome.counts["suspects"], outcome.counts["dead"], outcome.counts["unconfirmed"], outcome.counts["staleness_timeouts"]) == (
         0,
         0,
         0,

@@ -32,9 +32,9 @@ def terminal(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_progress_is_shown_on_a_terminal_only(is_terminal: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     stream = Stream(is_terminal)
     monkeypatch.setattr(sys, "stderr", stream)
-    with progress("filming [/b]") as advance:
+    with progress("recording [/b]") as advance:
         advance(0.5)
-    assert ("filming [/b]" in stream.getvalue()) is is_terminal
+    assert ("recording [/b]" in stream.getvalue()) is is_terminal
     assert bool(stream.getvalue()) is is_terminal
 
 

@@ -388,7 +388,7 @@ def video(
         typer.Option(
             "--out",
             metavar="FILE",
-            help="FILE.mp4 or FILE.gif (default RUN/film.mp4, or beside the checkpoints).",
+            help="FILE.mp4 or FILE.gif (default RUN/video.mp4, or beside the checkpoints).",
             parser=user_path,
         ),
     ] = None,
@@ -424,7 +424,7 @@ def video(
     print_result(
         record_video(
             run,
-            out or result_path(run, "film.mp4"),
+            out or result_path(run, "video.mp4"),
             episodes=episodes,
             checkpoint=checkpoint,
             seconds=seconds,

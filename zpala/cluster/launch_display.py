@@ -276,7 +276,7 @@ class Display:
         if self._verbose and self._gossips:
             farthest = max(rows, key=lambda row: _value(row, "gossip/consensus_distance"))
             exchanges = sum(int(_value(row, "gossip/exchanges")) for row in rows)
-            waiting = max(_value(row, "gossip/gate_wait_fraction") for row in rows)
+            waiting = max(_value(row, "gossip/staleness_wait_fraction") for row in rows)
             distance = format_number(farthest, "gossip/consensus_distance", ".1e")
             parts += [
                 f"exchanges {exchanges:,}",
@@ -488,7 +488,7 @@ class Display:
             "averaged with": "-" if peers == "-" else f"{peers} peers",
             "peers": peers,
             "exchanges": format_number(row, "gossip/exchanges"),
-            "time waiting": format_percent(row, "gossip/gate_wait_fraction"),
+            "time waiting": format_percent(row, "gossip/staleness_wait_fraction"),
             "distance to peers": format_number(row, "gossip/consensus_distance", ".1e"),
             "phase": self._phase(state),
         }

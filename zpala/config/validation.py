@@ -17,7 +17,7 @@ from pydantic import ValidationError
 
 from zpala.config.foreign_names import COUNTERPARTS, translation
 from zpala.config.options_and_variables import table_of
-from zpala.config.sections import SECTIONS, fields
+from zpala.config.sections import SECTIONS, NodeConfig, fields
 from zpala.config.source import Source
 from zpala.config.toml_files import toml_value
 from zpala.errors import ConfigError, suggest_names
@@ -234,7 +234,9 @@ def _describe_allowed(field: Any, details: Any) -> str:
     if get_origin(field.annotation) is dict and details["type"].startswith("float"):
         return "expected a number"
     if details["type"] == "string_pattern_mismatch":
-        return 'expected "auto", "cpu", "cuda" or "cuda:<number>"'
+        if field is NodeConfig.model_fields["device"]:
+            return 'expected "auto", "cpu", "cuda" or "cuda:<number>"'
+        return f"expected a string that matches {details['ctx']['pattern']}"
     if details["type"] == "string_too_short":
         return "expected a non-empty string"
     if details["type"] in _LIMIT_ERRORS:
@@ -260,7 +262,7 @@ def _type_words(annotation: object) -> list[str]:
     if getattr(annotation, "__origin__", None) is dict:
         return ["a table of arguments"]
     names: dict[object, str] = {
-        int: "a whole number",
+        int: "an integer",
         float: "a number",
         bool: "true or false",
         str: "a string in quotes",

@@ -26,8 +26,7 @@ PATIENCE = 10.0
 REQUEST_S = 5.0  # timeout of a connection that sends nothing
 CONNECTIONS_MAX = 32  # limit of open connections; each takes a thread and a file descriptor
 COUNTERS = re.compile(
-    ""
-    "gossip/(exchanges|unconfirmed|rejected|deltas_applied|gate_forced|gate_wait_s"
+    "gossip/(exchanges|unconfirmed|rejected|deltas_applied|staleness_timeouts|staleness_wait_s"
     "|keys_denied|handshakes_failed)"
 )
 # Prometheus spells these values differently from Python.

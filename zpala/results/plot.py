@@ -86,7 +86,7 @@ def plot_runs(
     """
     if out is not None and out.suffix.lower() not in FORMATS:
         raise ConfigError(
-            f"--out {out}: pictures are PNG or SVG files. Give a name that ends in .png or .svg."
+            f"--out {out}: plots are PNG or SVG files. Give a name that ends in .png or .svg."
         )
     if over not in AXES:
         raise ConfigError(f"over = {over!r}: the horizontal axis is one of {', '.join(AXES)}.")

@@ -121,7 +121,10 @@ def record_video(
         partial = out.with_name(f".{secrets.token_hex(4)}-{out.name}")
         try:
             out.parent.mkdir(parents=True, exist_ok=True)
-            with closing(environments), progress(f"filming {config.environment.label}") as advance:
+            with (
+                closing(environments),
+                progress(f"recording {config.environment.label}") as advance,
+            ):
                 write(partial, frames(advance), fps)
             partial.replace(out)
         except OSError as error:
@@ -204,7 +207,7 @@ def _open(
         return atari_environments, step, 60 / atari.frame_skip
     if isinstance(named, Factory) and not _accepts_render_mode(named):
         raise ConfigError(
-            f"{settings.label}: can't be filmed. "
+            f"{settings.label}: can't be recorded. "
             'Give its factory a parameter render_mode, which gets the value "rgb_array".'
         )
     args = {**settings.args, "render_mode": "rgb_array"}
@@ -212,7 +215,8 @@ def _open(
         environments = _environment_with_args(settings, spec, args, seed, instance)
     except Exception as error:  # The environment has worked without render_mode.
         raise ConfigError(
-            f'{settings.label}: can\'t be filmed, render_mode="rgb_array" raised {describe(error)}.'
+            f'{settings.label}: can\'t be recorded, '
+            f'render_mode="rgb_array" raised {describe(error)}.'
         ) from None
     env = environments.first_simulator
     to_rgb = RgbConverter()
@@ -226,14 +230,14 @@ def _open(
                 frame = frame[0]
         except Exception as error:  # The user's code may raise anything.
             raise ConfigError(
-                f"{settings.label}: can't be filmed, its render() raised {describe(error)}."
+                f"{settings.label}: can't be recorded, its render() raised {describe(error)}."
             ) from None
         try:
             return to_rgb(frame)
         except ValueError as error:
             raise ConfigError(
-                f"{settings.label}: can't be filmed, "
-                f"its render() returned {error} instead of a picture. "
+                f"{settings.label}: can't be recorded, "
+                f"its render() returned {error} instead of an image. "
                 'With render_mode="rgb_array" it must return an array of height x width x 3 '
                 "numbers from 0 to 255."
             ) from None

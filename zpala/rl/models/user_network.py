@@ -170,7 +170,7 @@ class UserTrunk(Trunk):
         is_random = not torch.equal(rng_state, torch.get_rng_state())
         if is_random or not torch.allclose(one_by_one, features, rtol=1e-3, atol=1e-4):
             refuse(
-                "the features of an observation depend on chance, on the rest of its batch "
+                "the features of an observation depend on randomness, on the rest of its batch "
                 "or on earlier calls. Remove dropout and batch normalisation, "
                 "keep the first axis of every tensor, and use network.lstm_size for memory"
             )
