@@ -79,7 +79,7 @@ TASKS = {
     "hopper": Task("Hopper-v4", PPO, 250_000, 5.0),
     "walker2d": Task("Walker2d-v4", PPO, 250_000, 5.0),
     "halfcheetah": Task("HalfCheetah-v4", PPO, 250_000, 5.0),
-    "pendulum": Task("InvertedPendulum-v4", FEW_STEPS, 50_000, 150.0),
+    "reacher": Task("Reacher-v5", FEW_STEPS, 50_000, 150.0),
     "traffic-lights": Task(f"{HERE.parent}/traffic_lights.py:TrafficLights", SUMO, 50_000, 0.0),
     "breakout-a2c": Task("MinAtar/Breakout-v1", A2C, 100_000, 4.0),
     "invaders-a2c": Task("MinAtar/SpaceInvaders-v1", A2C, 100_000, 4.0),
