@@ -37,7 +37,7 @@ if typing.TYPE_CHECKING:
         SecurityError,
         UnsupportedEnvironment,
     )
-    from zpala.results.evaluate import Evaluation
+    from zpala.results.evaluate import Evaluation, Score
     from zpala.results.policy import Policy
     from zpala.rl.algorithms.a2c import A2C, A2CSettings
     from zpala.rl.algorithms.dqn import DQN, DQNSettings
@@ -85,6 +85,7 @@ __all__ = [
     "RunDirectoryError",
     "SACSettings",
     "Schedule",
+    "Score",
     "SecurityError",
     "Statistics",
     "TrainOptions",
@@ -123,7 +124,7 @@ _NAMES_BY_MODULE = {
         "SecurityError",
         "UnsupportedEnvironment",
     ],
-    "zpala.results.evaluate": ["Evaluation"],
+    "zpala.results.evaluate": ["Evaluation", "Score"],
     "zpala.results.policy": ["Policy"],
     "zpala.rl.algorithms.a2c": ["A2C", "A2CSettings"],
     "zpala.rl.algorithms.dqn": ["DQN", "DQNSettings"],

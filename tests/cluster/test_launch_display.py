@@ -14,6 +14,7 @@ from zpala.cluster.launch_display import Display
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.errors import ExitCode
+from zpala.node.resume import PEERS_HEADER
 from zpala.runs.log_file import LogLine
 
 
@@ -90,6 +91,17 @@ def test_an_evaluation_after_training_is_no_new_interval() -> None:
         shown.take_row("n0", {**last, "eval/return": 20.0, "eval/cluster_env_steps": 100})
     assert output.getvalue().count("SPS") == 1
     assert "evaluation at 100 env_steps: return 20.0" in output.getvalue()
+
+
+@pytest.mark.parametrize("on_machines", [True, False])
+def test_a_file_that_a_remote_node_lacks_gets_the_advice_to_ship_it(tmp_path: Path, on_machines: bool) -> None:
+    if on_machines:
+        (tmp_path / "hosts.txt").write_text(f"{PEERS_HEADER}# id {16 * 'a'}\n")
+    output = io.StringIO()
+    with Display(load_config(None, {}, {}), tmp_path, ["n0"], output) as shown:
+        shown.note("n0", "FileNotFoundError: [Errno 2] No such file or directory: 'weather.csv'")
+        shown.summarise(ExitCode.ACTORS)
+    assert ("add --data FILE" in output.getvalue()) is on_machines
 
 
 def test_the_same_lines_of_several_nodes_are_printed_once_with_their_names() -> None:

@@ -176,6 +176,8 @@ def survive_everything(tmp_path: Path, processes: Processes, cut_s: float) -> No
             for name in ("metrics.jsonl", "log.txt", "checkpoints/final/model.safetensors"):
                 assert (copy / name).read_bytes() == (directory / name).read_bytes()
         assert len(list(desk.folder.glob("runs/*__*"))) == 1
+        best_states = [json.loads(file.read_text()) for file in desk.run.glob("nodes/*/checkpoints/best/state.json")]
+        assert any(f"best evaluation at {state['cluster_env_steps']:,} env_steps" in launcher.text for state in best_states)
         wait_until(lambda: not place.leftovers())
         assert not list(tmp_path.rglob("executed"))
         (desk.folder / "data/length.txt").write_text("1")

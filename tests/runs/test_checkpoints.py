@@ -99,6 +99,9 @@ def test_no_checkpoint_and_one_of_the_future(tmp_path: Path) -> None:
     with pytest.raises(RunDirectoryError, match="no checkpoint yet"):
         load_checkpoint(tmp_path)
     path = folder(tmp_path).write(content())
+    (path / "manifest.json").write_text(json.dumps({"format_version": 1, "files": {}}))
+    with pytest.raises(RunDirectoryError, match=r"incomplete: missing state\.json, model\.safetensors"):
+        load_checkpoint(path)
     (path / "manifest.json").write_text(json.dumps({"format_version": 99, "files": {}}))
     with pytest.raises(RunDirectoryError, match="Update zpala"):
         load_checkpoint(tmp_path)

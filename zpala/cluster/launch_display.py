@@ -31,6 +31,7 @@ from zpala.config.sections import Config
 from zpala.errors import ExitCode
 from zpala.gossip.messages import EndReason
 from zpala.network.status_client import NoAnswer
+from zpala.node.evaluation import describe_best
 from zpala.runs.checkpoints import checkpoint_paths
 from zpala.runs.log_file import LogLine
 from zpala.runs.metrics_log import format_evaluation, format_number, format_percent, format_return
@@ -148,6 +149,7 @@ class Display:
         self._evaluated_env_steps = 0  # env_steps of the newest evaluation
         self._returns: list[float] = []  # the cluster's return after each interval
         self._messages = _Messages(names)
+        self._file_was_missing = False  # whether a node has logged a FileNotFoundError
         self._last_connecting_at = self._started  # the last time when nodes were still connecting
         self._connecting = ""  # the last plain line about connecting nodes
         self._connecting_due = self._started + config.run.log_interval_s
@@ -191,6 +193,8 @@ class Display:
 
         Equal lines of several nodes are printed once, with all their names.
         """
+        if "FileNotFoundError" in text:
+            self._file_was_missing = True
         for line in text.splitlines():
             # The text may come from another machine, so control characters are removed.
             shown = "".join(character for character in line.expandtabs() if character.isprintable())
@@ -323,6 +327,8 @@ class Display:
         if self._returns:
             line = f"return {self.cluster_return()} (last 100 episodes of all nodes)"
             self._print_line(f"{line}  {self._sparkline()}".rstrip())
+        if best := describe_best(self._run, self._config.run.measure):
+            self._print_line(best)
         self._print_line(f"run directory {self._run}")
         zpala = _zpala_executable()
         run = shlex.quote(str(self._run))
@@ -337,7 +343,10 @@ class Display:
         # The run is over if any node has finished, even if another one was killed before.
         over = not exit_codes.isdisjoint((ExitCode.FINISHED, ExitCode.TARGET_MISSED))
         if over:
-            self._print_line(f"next: {zpala} eval {run}")
+            model = shlex.quote(str(self._run / "best")) if best else run
+            self._print_line(f"next: {zpala} eval {model}")
+        elif status == ExitCode.ACTORS and self._file_was_missing and is_on_machines(self._run):
+            self._print_line("a node did not find a file. If you have it here, add --data FILE")
         if status == ExitCode.TARGET_MISSED:
             budget = 2 * self._config.run.total_env_steps
             self._print_line(f"continue: {zpala} launch {run} --resume --total-env-steps {budget}")

@@ -127,7 +127,7 @@ class Exchanges:
         """The reason why this node can't average with any peer now, or None if it can.
 
         It is "not_running" without parameters from the learner, "deltas" if the learner has too
-        many results left to apply, and "buffers" if too few are free.
+        many results left to apply, and "buffers" if too few buffers are free.
         """
         if not self._shadow.ready:
             return "not_running"

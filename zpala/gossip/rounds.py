@@ -37,8 +37,9 @@ def joining_limit_s(rollout_s: float, num_steps: int) -> float:
 
 
 class Rounds:
-    """Tracks the rounds in which a node and its neighbours make optimiser steps together.
+    """Decides when a node ends its rollout, and which neighbours it waits for while it learns.
 
+    A round is one whole update that the nodes make at the same time, each from its own rollout.
     Times are monotonic seconds.
 
     Attributes:

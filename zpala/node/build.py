@@ -87,7 +87,7 @@ def choose_workers(
     """Returns the number of processes that step the environments, and the reason for the log.
 
     With ``environment.workers = "auto"``, a resumed node keeps its earlier number if the
-    environments are the same. Otherwise ``probe`` decides.
+    environments are the same, and for other nodes ``probe`` decides. A number in the settings wins.
 
     Args:
         probe: The result of creating the environment on trial.

@@ -21,6 +21,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
+from zpala.config.measures import Measure
 from zpala.config.sections import RunConfig
 from zpala.config.toml_files import toml_value
 from zpala.node.metrics import Row
@@ -30,6 +31,7 @@ from zpala.runs.checkpoints import (
     CheckpointFolder,
     Content,
     best_checkpoint,
+    cluster_env_steps_of,
     evaluated_score,
     task_of,
 )
@@ -294,6 +296,16 @@ class Evaluations:
             )
         if warning := json.loads((path / EVALUATION).read_text(encoding="utf-8")).get("warning"):
             _log.warning("evaluation: %s", warning)
+
+
+def describe_best(run: Path, measure: Measure) -> str:
+    """Returns the env_steps and the result of a run's best evaluation, or "" if it has none."""
+    best = best_checkpoint(run.glob("nodes/*"), measure)
+    score = evaluated_score(best) if best else None
+    if best is None or score is None:
+        return ""
+    result = format_evaluation(_row(score), measure.name)
+    return f"best evaluation at {cluster_env_steps_of(best):,} env_steps: {result}"
 
 
 def _row(score: Mapping[str, Any]) -> Row:

@@ -79,6 +79,12 @@ class Score:
         crashed_share: Share of the episodes that ended with a crash of the simulator. They count
             with their return up to the crash.
         outcomes: One dictionary per episode, with "return", "crashed" and the episode's metrics.
+
+    Example:
+        ```python
+        for score in zpala.evaluate("runs/latest").scores:
+            print(score.node, score.mean, score.metrics)
+        ```
     """
 
     node: str

@@ -215,7 +215,7 @@ def _open(
         environments = _environment_with_args(settings, spec, args, seed, instance)
     except Exception as error:  # The environment has worked without render_mode.
         raise ConfigError(
-            f'{settings.label}: can\'t be recorded, '
+            f"{settings.label}: can't be recorded, "
             f'render_mode="rgb_array" raised {describe(error)}.'
         ) from None
     env = environments.first_simulator

@@ -352,6 +352,11 @@ def task_of(path: Path) -> str | None:
     return (_read_state(path) or {}).get("task")
 
 
+def cluster_env_steps_of(path: Path) -> int:
+    """Returns the env_steps of all nodes at checkpoint ``path``, or 0 if it is incomplete."""
+    return int((_read_state(path) or {}).get("cluster_env_steps", 0))
+
+
 def _best_in(folder: Path) -> Path:
     """Returns the path of the best model in a node's checkpoints ``folder``. It may not exist.
 
@@ -497,7 +502,9 @@ def _read(path: Path, complete: bool) -> Checkpoint:
         digests: Mapping[str, str] = {
             name: digest for name, digest in manifest["files"].items() if complete or name in needed
         }
-        if missing := [name for name in digests if not (path / name).exists()]:
+        missing = [name for name in (_STATE, _MODEL) if name not in digests]
+        missing += [name for name in digests if not (path / name).exists()]
+        if missing:
             raise RunDirectoryError(f"{path}: incomplete: missing {', '.join(missing)}")
         parts: dict[str, Any] = {}
         for name, digest in digests.items():

@@ -206,7 +206,7 @@ def _needing_trust(settings: Mapping[str, Any]) -> dict[str, object]:
 
 
 def _flattened(settings: Mapping[str, object]) -> dict[str, object]:
-    """Returns ``settings`` with each dict-valued setting split into one setting per key.
+    """Returns ``settings`` with each dict in ``TABLES`` split into one setting per key.
 
     For example, ``{"environment.args": {"size": 3}}`` becomes ``{"environment.args.size": 3}``.
     """

@@ -68,7 +68,7 @@ class Normalizer(nn.Module):
         self._added_count = 0  # The number of observations that are already in the parameters.
 
     def forward(self, x: Tensor) -> Tensor:
-        """Returns the normalised observations f32[B, D]."""
+        """Returns the normalised and clipped observations f32[B, D]."""
         mean, scale = self.statistics()
         limit = torch.full_like(self.weight, CLIP).where(self.weight > 0.0, 1.0)
         # This order of the subtractions has the smallest rounding error.

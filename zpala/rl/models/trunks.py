@@ -132,7 +132,6 @@ class Convolutions(ImageTrunk):
     background gives 0, and the first layer's weights are ten times larger (``CONTRAST``). This
     replaces standardising the pixels, which would need statistics that all nodes share. Learning
     rates published for RMSprop don't apply to these weights.
-    examples/docs/results/README.md shows the effect.
 
     Args:
         observation_shape: The shape (channels, height, width) of one image.
