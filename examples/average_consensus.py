@@ -23,7 +23,7 @@ SIZE = 100_000  # numbers per process
 
 
 def run(peers: Path, node: int) -> tuple[np.ndarray, np.ndarray]:
-    """One process. Returns its numbers before and after averaging."""
+    """Runs one process, and returns its numbers before and after averaging."""
     model = torch.nn.Linear(SIZE, 1, bias=False)
     torch.nn.init.ones_(model.weight)
     with zpala.Gossip(model, peers=peers, name=f"n{node}") as gossip:

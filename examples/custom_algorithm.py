@@ -46,7 +46,7 @@ class Reinforce(Algorithm):
         super().__init__(network, flat, optimizer, settings, seed=seed)
         self.settings = settings
         self.policy = self.network.distribution
-        self.generator = self._streams["generator"] = torch.Generator(self.device).manual_seed(seed)  # checkpoints have its state
+        self.generator = self._streams["generator"] = torch.Generator(self.device).manual_seed(seed)  # checkpoints save its state
 
     @torch.no_grad()
     def act(self, rollout: Rollout, t: int, start: int, stop: int) -> Tensor:

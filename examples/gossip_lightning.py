@@ -61,7 +61,7 @@ class Classifier(lightning.LightningModule):
 images, labels = load_digits(return_X_y=True)  # 1,797 images of 8 x 8 pixels
 shuffled = torch.randperm(len(images), generator=torch.Generator().manual_seed(0))  # equal on all machines
 x, y = torch.tensor(images, dtype=torch.float32)[shuffled] / 16, torch.tensor(labels)[shuffled]
-lightning.seed_everything(zpala.rank(options.peers))  # before there is a Gossip object
+lightning.seed_everything(zpala.rank(options.peers))  # the Gossip object doesn't exist yet
 average = Average(peers=options.peers)
 trainer = lightning.Trainer(
     max_epochs=options.epochs, num_sanity_val_steps=0, callbacks=[average], logger=False, enable_checkpointing=False

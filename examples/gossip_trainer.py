@@ -3,7 +3,7 @@
     python examples/gossip_trainer.py --peers hosts.txt
 
 Start it on every machine. Needs Transformers: pip install 'transformers[torch]'
-With adapters of PEFT, only these are averaged.
+With PEFT adapters, only the adapters are averaged.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class Average(TrainerCallback):
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         self.gossip = zpala.Gossip(objects["model"], objects["optimizer"], **self.arguments)
-        if self.gossip.steps > state.global_step:  # it joins late: continue with the learning rate of the others, and end with them
+        if self.gossip.steps > state.global_step:  # this process joins late: adopt the others' learning rate, and end with them
             state.global_step = objects["lr_scheduler"].last_epoch = self.gossip.steps
 
     def on_step_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
@@ -53,7 +53,7 @@ data = [{"input_ids": block, "labels": block} for block in torch.split(text, 64)
 model = GPT2LMHeadModel(GPT2Config(vocab_size=256, n_positions=64, n_embd=64, n_layer=2, n_head=2, bos_token_id=0, eos_token_id=0))
 arguments = TrainingArguments(
     "runs/gossip_trainer",
-    seed=zpala.rank(options.peers),  # the Trainer sets it before there is a Gossip object
+    seed=zpala.rank(options.peers),  # the Trainer sets the seed before the Gossip object exists
     max_steps=options.steps,
     per_device_train_batch_size=32,
     learning_rate=3e-3,

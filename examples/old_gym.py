@@ -16,7 +16,7 @@ from gymnasium import spaces
 
 
 class Converted(gymnasium.Env[Any, Any]):
-    """Any version of gym's interface: 4 or 5 values of a step, seeds as an argument of ``reset`` or with ``seed()``."""
+    """Adapts any version of gym's interface. ``step`` may return 4 or 5 values, and the seed may go to ``reset`` or to ``seed()``."""
 
     def __init__(self, env: Any, render_mode: str | None) -> None:
         self.env, self.render_mode = env, render_mode
@@ -47,7 +47,7 @@ class Converted(gymnasium.Env[Any, Any]):
 
 
 def converted(space: Any) -> spaces.Space[Any]:
-    """The space of Gymnasium with the same name and fields."""
+    """Returns the Gymnasium space with the same class name and fields."""
     match type(space).__name__.removesuffix("Space"):
         case "Box":
             return spaces.Box(space.low, space.high, space.shape, space.dtype)

@@ -36,7 +36,7 @@ END_S = 60.0  # time for the other nodes to end after the first one
 
 
 def hosts(group: PlacementGroup, port: int, public_keys: list[str]) -> str:
-    """The text of hosts.txt, with the present address of every bundle. Some may have none while Ray moves them."""
+    """Returns the text of hosts.txt with the current address of every bundle. A bundle may have none while Ray moves it."""
     machines = {machine["NodeID"]: machine["NodeManagerAddress"] for machine in ray.nodes()}
     places = placement_group_table(group)["bundles_to_node_id"]
     addresses = {bundle: machines.get(places[bundle], "moving.invalid") for bundle in sorted(places)}
@@ -44,7 +44,7 @@ def hosts(group: PlacementGroup, port: int, public_keys: list[str]) -> str:
 
 
 def new_keys(count: int) -> tuple[list[str], list[str]]:
-    """Fresh keys for ``count`` nodes: the public keys, and the texts of the files with the secret keys."""
+    """Creates keys for ``count`` nodes. Returns the public keys and the contents of the secret key files."""
     with tempfile.TemporaryDirectory() as folder:
         keys = [new_key(Path(folder), f"n{bundle}") for bundle in range(count)]
         return [key.public for key in keys], [key.path.read_text() for key in keys]
@@ -63,7 +63,7 @@ def run_node(
         peers.write_text(hosts(group, port, public_keys))
         options = ("--peers", str(peers), "--name", f"n{bundle}", "--key", str(key), "--resume", "auto")
         command = ["node", str(settings), *options, *arguments]
-        with ChildProcess(run_command, command, grace_s=END_S) as node:  # it ends with this process, even if that is killed
+        with ChildProcess(run_command, command, grace_s=END_S) as node:  # the node ends with this process, even after a kill
             while (status := node.wait(LOOK_S)) is None:
                 if (text := hosts(group, port, public_keys)) != peers.read_text():
                     peers.write_text(text)

@@ -1,8 +1,8 @@
-"""A day of research: an own task with a curriculum, evaluations that keep the best model, fine-tuning, and a comparison.
+"""A day of research: a custom task with a curriculum, evaluations that keep the best model, fine-tuning, and a comparison.
 
     python examples/research_day.py --nodes 4
 
-A robot on a grid sees a target with its camera and feels its own position. First it learns to reach the target, which gets farther away as
+A robot on a grid sees a target with its camera and senses its own position. First it learns to reach the target, which gets farther away as
 soon as 80 % of the episodes succeed. Then every move costs energy, and the best model learns to save it, with a frozen camera.
 """
 
@@ -84,7 +84,7 @@ class Farther(zpala.Callback):
 
     def on_episode(self, episode: Any) -> None:
         if episode.env_args != self.env_args:
-            return  # it began with another distance
+            return  # the episode began with another distance
         self.successes = [*self.successes[-99:], bool(episode.metrics["env/is_success"])]
         distance = self.env_args.get("distance", 1)
         if sum(self.successes) >= 80 and distance < SIZE - 1:

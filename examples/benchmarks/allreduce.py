@@ -3,9 +3,9 @@
     python -m examples.benchmarks.allreduce curves --png curves.png
     python -m examples.benchmarks.allreduce step --mb 100
 
-``curves`` runs three examples in four processes of this machine; stable-baselines3's needs the extra ``bench``. For the all-reduce,
-``AllReduce`` takes the place of ``zpala.Gossip`` and averages the gradients of every step over all processes (torch.distributed with gloo):
-the programs and their data are the same. Both also run with one process that sleeps, and with one that is killed.
+``curves`` runs three examples, each in four processes on this machine. The stable-baselines3 example needs the extra ``bench``. For the
+all-reduce, ``AllReduce`` replaces ``zpala.Gossip`` and averages the gradients of every step over all processes (torch.distributed with
+gloo). The programs and their data stay the same. Both methods also run with one slow process, and with one process that is killed.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ EXAMPLES = Path(__file__).resolve().parents[1]
 KINDS = ("zpala", "all-reduce")
 COLOURS = {"zpala": "#0072B2", "all-reduce": "#D55E00"}
 FAULTS = {"none": "undisturbed", "slow": "one slow process", "killed": "one process killed"}
-SLEEP = 9.0  # times the CPU time of the slow process
+SLEEP = 9.0  # the slow process sleeps this many times its CPU time
 START_TIMEOUT_S = 120.0
 PRELOADED = [
     "torch.distributed",
@@ -59,7 +59,10 @@ PRELOADED = [
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """An example, and a pattern of its lines with the groups ``steps`` and ``value``. It has learned when the value reaches ``goal``."""
+    """An example program. It has learned its task when the printed value reaches ``goal``.
+
+    ``pattern`` matches the program's output lines, and has the groups ``steps`` and ``value``.
+    """
 
     program: str
     arguments: tuple[str, ...]
@@ -82,12 +85,12 @@ TASKS = {
 
 @dataclass(slots=True, eq=False)
 class Outcome:
-    """One process.
+    """The result of one process.
 
     Attributes:
-        points: (seconds since the first process began, steps, value).
-        error: what ended it early.
-        exchanges: with peers; 0 for an all-reduce.
+        points: The learning curve, as (seconds since the first process began, steps, value).
+        error: The reason why the process ended early, if it did.
+        exchanges: Number of exchanges with peers; 0 for an all-reduce.
     """
 
     points: list[tuple[float, int, float]] = field(default_factory=list)
@@ -98,11 +101,11 @@ class Outcome:
         return next(((seconds, steps) for seconds, steps, value in self.points if task.learned(value)), None)
 
 
-# ---- in the processes --------------------------------------------------------------------------------------------------------------------
+# ---- code of the child processes ---------------------------------------------------------------------------------------------------------
 
 
 class Disturbance:
-    """Makes the process that calls it after every step slower, or ends it."""
+    """Slows down or kills the current process. Call it after every step."""
 
     def __init__(self, fault: str, killed_after: int) -> None:
         self._fault, self._steps_left = fault, killed_after
@@ -125,7 +128,7 @@ class AllReduce:
         self._address = f"tcp://127.0.0.1:{port}"
         self._parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
         self._statistics = [buffer for buffer in model.buffers() if buffer.is_floating_point()]
-        self._missing = len(self._parameters)  # gradients of this step
+        self._missing = len(self._parameters)  # number of gradients that this step still has to compute
         limit = timedelta(seconds=START_TIMEOUT_S)
         dist.init_process_group("gloo", init_method=self._address, rank=self.rank, world_size=self.size, timeout=limit)
         for tensor in (*self._parameters, *self._statistics):
@@ -143,11 +146,11 @@ class AllReduce:
         self.close()
 
     def step(self) -> None:
-        """Nothing is left to do after a step."""
+        """Does nothing, because ``backward()`` has already averaged the gradients."""
 
     @torch.no_grad()
     def _accumulated(self, _: Tensor) -> None:
-        """With the last gradient, one message averages all: before ``backward()`` returns, so that clipping sees the mean."""
+        """Averages all gradients in one message after the last one. This runs within ``backward()``, so clipping sees the mean."""
         self._missing -= 1
         if self._missing:
             return
@@ -161,7 +164,7 @@ class AllReduce:
 
 
 class Lines(io.TextIOBase):
-    """Sends what is printed into ``pipe``, with the time."""
+    """Sends printed text into ``pipe``, with the current time."""
 
     def __init__(self, pipe: Connection) -> None:
         self._pipe = pipe
@@ -173,7 +176,7 @@ class Lines(io.TextIOBase):
 
 
 def run_example(pipe: Connection, task: Task, kind: str, fault: str, rank: int, ports: Sequence[int], hosts: str) -> None:
-    """One process: runs the example, with ``AllReduce`` or a ``zpala.Gossip`` that is disturbed in the same way."""
+    """Runs the example in this process, with ``AllReduce`` or ``zpala.Gossip``. Both get the same fault."""
     torch.set_num_threads(1)
     own = zpala.Gossip if kind == "zpala" else AllReduce
 
@@ -206,9 +209,9 @@ def run_example(pipe: Connection, task: Task, kind: str, fault: str, rank: int, 
 
 
 def run(task: Task, kind: str, fault: str, size: int, limit_s: float) -> list[Outcome]:
-    """Runs ``size`` processes, the last one with ``fault``, and collects what they print.
+    """Runs ``size`` processes, the last one with ``fault``, and collects their output.
 
-    It ends with the undisturbed processes, or ``limit_s`` seconds after the first one has begun.
+    The run ends when the undisturbed processes have ended, or ``limit_s`` seconds after the first process began.
     """
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(PRELOADED)
@@ -255,7 +258,7 @@ def run(task: Task, kind: str, fault: str, size: int, limit_s: float) -> list[Ou
 
 
 def row(task: Task, runs: Sequence[Sequence[Outcome]], fault: str) -> str:
-    """Medians of the undisturbed processes of all runs: steps and seconds until the task is learned, or why it was not."""
+    """Returns the median steps and seconds that the undisturbed processes needed to learn the task, or the reasons why they failed."""
     outcomes = [outcome for outcomes in runs for outcome in (outcomes if fault == "none" else outcomes[:-1])]
     learned = [at for outcome in outcomes if (at := outcome.learned_at(task)) is not None]
     if len(learned) == len(outcomes):
@@ -267,7 +270,7 @@ def row(task: Task, runs: Sequence[Sequence[Outcome]], fault: str) -> str:
 
 
 def draw(found: dict[tuple[str, str, str], list[list[Outcome]]], path: Path) -> None:
-    """One line per process: over steps without faults, and over time with each fault."""
+    """Draws one curve per process: over steps without faults, and over time with each fault."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 
@@ -310,11 +313,11 @@ def curves(options: argparse.Namespace) -> None:
         draw(found, options.png)
 
 
-# ---- what a step costs -----------------------------------------------------------------------------------------------------------------
+# ---- the cost of a step ----------------------------------------------------------------------------------------------------------------
 
 
 def time_steps(pipe: Connection, megabytes: float, seconds: float, hosts: str | None) -> None:
-    """One process trains a linear layer with Adam. Sends its peak memory in MB, and time and CPU time of every ``gossip.step()`` in ms."""
+    """Trains a linear layer with Adam. Sends the peak memory in MB, and the wall and CPU time of every ``gossip.step()`` in ms."""
     torch.set_num_threads(1)
     width = round((megabytes * 1e6 / 4) ** 0.5)
     model = nn.Linear(width, width, bias=False)
@@ -371,11 +374,11 @@ def steps(options: argparse.Namespace) -> None:
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     commands = parser.add_subparsers(required=True)
-    command = commands.add_parser("curves", help="loss and return beside an all-reduce")
+    command = commands.add_parser("curves", help="compare loss and return with an all-reduce")
     command.set_defaults(run=curves)
     command.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
     command.add_argument("--processes", type=int, default=4)
-    command.add_argument("--runs", type=int, default=3, help="of every combination")
+    command.add_argument("--runs", type=int, default=3, help="number of runs of every combination")
     command.add_argument("--limit", type=float, default=120.0, help="seconds after which a run is ended")
     command.add_argument("--png", type=Path, help="draw the curves into this file")
     command = commands.add_parser("step", help="time and memory of gossip.step()")

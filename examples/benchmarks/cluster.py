@@ -3,8 +3,8 @@
     python -m examples.benchmarks.cluster sync --slow 10 --pairs 5
     python -m examples.benchmarks.cluster shm environment.args.pareto=1.5 gossip.max_staleness=2
 
-Without other settings the environments sleep 20 ms per step, so that the cores are not the limit. With --slow every cluster also runs with
-one node whose environments are so many times slower, and the speed that the other nodes keep is compared.
+By default the environments sleep 20 ms per step, so that the cores are not the bottleneck. With --slow X, every cluster also runs with one
+node whose environments are X times slower. The benchmark then compares how much speed the other nodes keep.
 """
 
 from __future__ import annotations
@@ -27,12 +27,15 @@ from zpala.diagnostics.bench import endless, machine, machine_text
 from zpala.system.torch_variables import prepare_import
 
 DEFAULTS = {"environment.id": CARTPOLE, "environment.args.step_s": 0.02, "environment.num_envs": 8, "gossip.max_share": 1.0}
-DEFAULTS["algorithm.scale_with_nodes"] = False  # the rivals have a whole batch on every node, too
+DEFAULTS["algorithm.scale_with_nodes"] = False  # the rivals also use a full batch on every node
 WARMUP_S = 2.0
 
 
 def measure_cluster(kind: str, config: Config, nodes: int, slow: float, seconds: float) -> list[LearnerSpeed]:
-    """``kind``: zpala, or see ``cluster_rivals``; ``slow``: factor of the last node's steps. Raises RuntimeError."""
+    """Measures the speed of every learner of one cluster. Raises RuntimeError if a learner ends early.
+
+    ``kind`` is "zpala" or a cluster of ``cluster_rivals``. The steps of the last node take ``slow`` times as long.
+    """
     variables = {nodes - 1: {SLOWNESS_VARIABLE: str(slow)}}
     if kind == "zpala":
         return measure_nodes(config, nodes, seconds=seconds, warmup_s=WARMUP_S, variables=variables)
@@ -49,9 +52,11 @@ def measure_cluster(kind: str, config: Config, nodes: int, slow: float, seconds:
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("rival", choices=("sync", "shm"))
-    parser.add_argument("settings", nargs="*", metavar="SECTION.FIELD=VALUE", help="of the run file, for both; the algorithm is A2C")
+    parser.add_argument(
+        "settings", nargs="*", metavar="SECTION.FIELD=VALUE", help="run file settings for both clusters; the algorithm is A2C"
+    )
     parser.add_argument("--nodes", "-n", type=int, default=4)
-    parser.add_argument("--slow", type=float, metavar="X", help="also with one node that is X times slower")
+    parser.add_argument("--slow", type=float, metavar="X", help="also run with one node that is X times slower")
     parser.add_argument("--pairs", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=8.0, help="length of one measurement")
     parser.add_argument("--json", action="store_true", help="print one JSON object")
@@ -62,7 +67,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         parser.error("the rivals learn by A2C only")
     facts = machine()
     runs = [(kind, slow) for slow in ([1.0, options.slow] if options.slow else [1.0]) for kind in ("zpala", options.rival)]
-    sps: dict[tuple[str, float], list[float]] = {run: [] for run in runs}  # of all nodes but the last one, which may be slow
+    sps: dict[tuple[str, float], list[float]] = {run: [] for run in runs}  # with --slow, the sum leaves out the last node
     waiting: dict[tuple[str, float], list[float]] = {run: [] for run in runs}
     for order in orders(options.pairs):
         for kind, slow in runs if order == "AB" else reversed(runs):

@@ -4,7 +4,7 @@ sync    Data-parallel A2C: all learners average the gradient of every update by 
 shm     Gossip over one machine's shared memory, as in Assran et al. 2019, "Gossip-based Actor-Learner Architectures for Deep Reinforcement
         Learning", algorithm 1, on the directed ring of the paper's runs.
 
-Everything but the communication is a node's: environments, network, algorithm and seeds.
+Only the communication differs from a zpala node. Environments, network, algorithm and seeds are the same.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class Synchronous:
         optimizers.clip_gradient_norm = self._average_and_clip
 
     def updated(self) -> None:
-        """Nothing is left to do after an update."""
+        """Does nothing, because the update has already averaged the gradients."""
 
     def _average_and_clip(self, gradients: Tensor, max_norm: float | Tensor) -> Tensor:
         began = time.perf_counter()
@@ -51,12 +51,13 @@ class Synchronous:
 
 
 class Ring:
-    """Learner ``rank``'s place in a ring: it sends its parameters to the next learner and averages with those of the one before.
+    """Connects learner ``rank`` to a ring. It sends its parameters to the next learner, and averages with those of the previous one.
 
     Args:
-        folder: of the two files that all learners share: a buffer f32[numel] for each, and whether it has a message that wasn't read yet.
-        parameters: f32[numel], changed in place.
-        max_staleness: after so many updates without a message the learner waits for one.
+        folder: The folder of two files that all learners share. For each learner, they hold a buffer f32[numel] and a flag that marks an
+            unread message.
+        parameters: The learner's parameters, f32[numel]. They are changed in place.
+        max_staleness: Number of updates without a message after which the learner waits for one.
     """
 
     def __init__(self, folder: Path, rank: int, learners: int, parameters: Tensor, max_staleness: int) -> None:
@@ -66,13 +67,13 @@ class Ring:
         self._rank, self._before = rank, (rank - 1) % learners
         for name, nbytes in (("buffers", 4 * learners * parameters.numel()), ("unread", learners)):
             with (folder / name).open("ab") as file:
-                file.truncate(nbytes)  # zeros, whoever comes first
+                file.truncate(nbytes)  # the first learner fills the file with zeros
         self._buffers = torch.from_numpy(np.memmap(folder / "buffers", np.float32, "r+", shape=(learners, parameters.numel())))
         self._unread = np.memmap(folder / "unread", np.uint8, "r+", shape=(learners,))
 
     @torch.no_grad()
     def updated(self) -> None:
-        """To be called after every update. Raises TimeoutError when the learner before sends nothing for ``TIMEOUT_S`` seconds."""
+        """Call this after every update. Raises TimeoutError if the previous learner sends nothing for ``TIMEOUT_S`` seconds."""
         if not self._unread[self._rank]:
             self._buffers[self._rank].copy_(self._parameters)
             self._unread[self._rank] = 1

@@ -3,9 +3,9 @@
     pip install minigrid "gymnasium[mujoco]" "mujoco<3.4" && pip install --no-deps minatar
     python -m examples.benchmarks.defaults --seeds 1-5
 
-Both get one PyTorch thread. The score is the mean return of 50 new episodes with sampled actions. CPU time is that of the whole process
-tree until training ends, imports included. Every run is a process of its own. Its result is added to the file of ``--out`` at once, and
-runs that are in there are skipped.
+Both libraries get one PyTorch thread. The score is the mean return of 50 new episodes with sampled actions. The CPU time covers the whole
+process tree until training ends, including imports. Every run has its own process, and appends its result to the ``--out`` file at once.
+Runs that are already in that file are skipped.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ from examples.benchmarks.learning import ROOT, source_commit
 
 EPISODES = 50
 RUN_LIMIT_S = 3 * 3600.0
-EVALUATION_SEED = 1_000_000_007  # added to the seed: other episodes than those of training
+EVALUATION_SEED = 1_000_000_007  # added to the seed, so that evaluation and training have different episodes
 
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """``wrapper``, ``flat_wrapper``: that zpala and stable-baselines3 need for the observations."""
+    """A training task. ``wrapper`` is the observation wrapper for zpala, and ``flat_wrapper`` is the one for stable-baselines3."""
 
     environment: str
     algorithm: str
@@ -54,7 +54,7 @@ TASKS = {
 
 
 def with_zpala(task: Task, seed: int) -> tuple[float, float]:
-    """Mean return, and CPU seconds until training ended."""
+    """Trains with zpala. Returns the mean evaluation return, and the CPU seconds until training ended."""
     import zpala
 
     with tempfile.TemporaryDirectory(prefix="zpala-defaults-") as folder:
@@ -72,7 +72,7 @@ def with_zpala(task: Task, seed: int) -> tuple[float, float]:
 
 
 def with_sb3(task: Task, seed: int) -> tuple[float, float]:
-    """The same of stable-baselines3."""
+    """Trains with stable-baselines3, and returns the same values as ``with_zpala``."""
     import torch
     from stable_baselines3 import PPO, SAC
     from stable_baselines3.common.env_util import make_vec_env
@@ -96,7 +96,7 @@ LIBRARIES = {"zpala": with_zpala, "sb3": with_sb3}
 
 
 def run(name: str, library: str, seed: int) -> dict[str, Any]:
-    """One run in a process of its own. Raises subprocess.SubprocessError."""
+    """Trains once in a new process, and returns the result. Raises subprocess.SubprocessError if the process fails."""
     code = "import json, sys; from examples.benchmarks.defaults import LIBRARIES, TASKS; name, library, seed = sys.argv[1:]; "
     code += "print('\\n' + json.dumps(LIBRARIES[library](TASKS[name], int(seed))))"
     begin = time.monotonic()
@@ -108,7 +108,7 @@ def run(name: str, library: str, seed: int) -> dict[str, Any]:
 
 
 def table(rows: Sequence[dict[str, Any]]) -> str:
-    """One line per task and library: medians, and the return of every seed."""
+    """Returns a table with one line per task and library: the medians, and the return of every seed."""
     lines = [f"{'task':<16} {'library':<8} {'return':>9} {'CPU s':>7}  all returns"]
     for name in TASKS:
         for library in LIBRARIES:
@@ -130,7 +130,9 @@ def seeds(text: str) -> list[int]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--tasks", type=lambda text: text.split(","), default=list(TASKS), help=f"of {','.join(TASKS)}")
+    parser.add_argument(
+        "--tasks", type=lambda text: text.split(","), default=list(TASKS), help=f"comma-separated tasks from {','.join(TASKS)}"
+    )
     parser.add_argument("--seeds", type=seeds, default=[1], metavar="FIRST-LAST")
     parser.add_argument("--out", type=Path, default=ROOT / "examples/docs/results/defaults.jsonl")
     options = parser.parse_args()

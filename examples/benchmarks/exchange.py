@@ -2,9 +2,11 @@
 
     python -m examples.benchmarks.exchange --pairs 5
 
-The nodes are real ones. Their environments sleep, so that they have time for as many exchanges as possible; an exchange lasts from the copy
-of the first node's parameters to the difference that its learner will add. Over plain TCP both processes send their vector at once, receive
-the other's in a second thread and compute the mean: no protocol and no checks.
+The benchmark runs real nodes. Their environments sleep, which leaves time for as many exchanges as possible. An exchange starts when the
+first node's parameters are copied, and ends when the delta for its learner is ready.
+
+Over plain TCP, both processes send their vectors at the same time, receive in a second thread and compute the mean, without a protocol or
+checks.
 """
 
 from __future__ import annotations
@@ -37,11 +39,11 @@ from zpala.network.keys import new_key
 
 TIMEOUT_S = 120.0
 REPETITIONS = 50
-INPUTS, OUTPUTS = 4, 3  # of CartPole's networks: the two actions and the value
+INPUTS, OUTPUTS = 4, 3  # sizes of CartPole's networks; the outputs are two actions and the value
 
 
 def configuration(size: int) -> Config:
-    """Nodes with about ``size`` parameters: two networks with two hidden layers each."""
+    """Returns the settings for a model of about ``size`` parameters: two networks with two hidden layers each."""
     width = max(1, round((size / 2) ** 0.5))
     settings: dict[str, object] = {
         "environment.id": CARTPOLE,
@@ -55,7 +57,7 @@ def configuration(size: int) -> Config:
 
 
 def zpala_ms(size: int, seconds: float, *, keys: bool) -> float:
-    """Median duration of an exchange between two nodes. Raises RuntimeError."""
+    """Returns the median duration of an exchange between two nodes in ms. Raises RuntimeError if a node ends early."""
     names = ["n0", "n1"]
     with tempfile.TemporaryDirectory(prefix="zpala-bench-") as name:
         folder = Path(name)
@@ -73,7 +75,7 @@ def zpala_ms(size: int, seconds: float, *, keys: bool) -> float:
 
 
 def tcp_side(side: int, port: int, mine: np.ndarray[Any, np.dtype[np.float32]]) -> Callable[[], None]:
-    """Connects the two sides; the result averages ``mine`` with the other side's vector."""
+    """Connects the two sides over TCP. Returns a function that averages ``mine`` with the other side's vector."""
     if side == 0:
         with socket.create_server(("127.0.0.1", port)) as listener:
             listener.settimeout(TIMEOUT_S)
@@ -105,7 +107,7 @@ def tcp_side(side: int, port: int, mine: np.ndarray[Any, np.dtype[np.float32]]) 
 
 
 def gloo_side(side: int, port: int, mine: np.ndarray[Any, np.dtype[np.float32]]) -> Callable[[], None]:
-    """The same by an all_reduce."""
+    """Connects the two sides with gloo. Returns a function that averages ``mine`` with an all_reduce."""
     import torch
     import torch.distributed as dist
 
@@ -136,7 +138,7 @@ SIDES = {"tcp": tcp_side, "gloo": gloo_side}
 
 
 def repeat(kind: str, side: int, port: int, size: int, together: Barrier, times: Any) -> None:
-    """One of the two processes: puts (start, end) of every repetition into ``times``."""
+    """Runs one side's exchanges, and puts (start, end) of every repetition into ``times``."""
     vector = np.full(size, side, dtype=np.float32)
     exchange = SIDES[kind](side, port, vector)
     found = []
@@ -151,7 +153,7 @@ def repeat(kind: str, side: int, port: int, size: int, together: Barrier, times:
 
 
 def rival_ms(kind: str, size: int) -> float:
-    """Median duration, from the later start to the later end."""
+    """Returns the median duration of an exchange in ms, from the later side's start to the later side's end."""
     context = multiprocessing.get_context("spawn")
     together, times, (port,) = context.Barrier(2), context.Queue(), free_ports(1)
     processes = [context.Process(target=repeat, args=(kind, side, port, size, together, times), daemon=True) for side in range(2)]

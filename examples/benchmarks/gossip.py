@@ -29,7 +29,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--seconds", type=float, default=10.0, help="length of one measurement")
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     options = parser.parse_intermixed_args(arguments)
-    undivided = {"algorithm.scale_with_nodes": False}  # without gossip, every node has a whole batch, too
+    undivided = {"algorithm.scale_with_nodes": False}  # nodes without gossip also use a full batch
     config = load_config(options.run_file, undivided | dict(map(parse_assignment, options.settings)), {})
     without = config.model_copy(update={"gossip": config.gossip.model_copy(update={"enabled": False})})
     facts = machine()

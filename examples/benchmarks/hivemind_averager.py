@@ -3,9 +3,10 @@
     python3 -m venv .venv-hivemind && .venv-hivemind/bin/pip install hivemind torch numpy
     .venv-hivemind/bin/python examples/benchmarks/hivemind_averager.py --size 1700000 --rounds 50
 
-Runs in a Python that has hivemind, and imports nothing of zpala. Beside it: ``python -m examples.benchmarks.exchange``. A round begins when
-both sides have found each other and ends when both have the mean: the search, of at least ``--matchmaking`` seconds, is not counted. Every
-round's result is compared with the mean. Prints one JSON object, seconds.
+This script needs a Python with hivemind, and does not import zpala. Compare its result with ``python -m examples.benchmarks.exchange``.
+
+A round begins when both sides have found each other, and ends when both have the mean. The matchmaking takes at least ``--matchmaking``
+seconds and is not counted. The script checks the result of every round, and prints one JSON object with times in seconds.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ POLL_S = 0.001
 
 
 def side(rank: int, size: int, rounds: int, matchmaking_s: float, pipe: Connection) -> None:
-    """One of the two: averages whenever it is told to."""
+    """Runs one of the two peers. It averages whenever the parent process tells it to."""
     import hivemind
     import torch
     from hivemind.averaging import DecentralizedAverager
@@ -34,7 +35,7 @@ def side(rank: int, size: int, rounds: int, matchmaking_s: float, pipe: Connecti
     first = None if rank == 0 else receive(pipe)
     dht = hivemind.DHT(initial_peers=first, host_maddrs=["/ip4/127.0.0.1/tcp/0"], start=True)
     pipe.send([str(address) for address in dht.get_visible_maddrs()])
-    receive(pipe)  # both are in the table; one that makes its averager before cannot be found
+    receive(pipe)  # wait until both peers are in the DHT; an averager that is created earlier cannot be found
     vector = torch.zeros(size)
     search = {"min_matchmaking_time": matchmaking_s, "request_timeout": matchmaking_s / 2}
     averager = DecentralizedAverager([vector], dht, prefix="zpala", target_group_size=2, start=True, **search)
@@ -46,7 +47,7 @@ def side(rank: int, size: int, rounds: int, matchmaking_s: float, pipe: Connecti
         deadline = time.monotonic() + SEARCH_LIMIT_S
         while control.stage is not AveragingStage.AWAITING_TRIGGER:
             if control.done():
-                control.result(0)  # raises what went wrong
+                control.result(0)  # raises the step's error
             if time.monotonic() > deadline:
                 raise TimeoutError("the two have not found each other")
             time.sleep(POLL_S)
@@ -71,11 +72,11 @@ def receive(pipe: Connection) -> Any:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--size", type=int, default=1_700_000, help="floats of the vector")
+    parser.add_argument("--size", type=int, default=1_700_000, help="number of floats in the vector")
     parser.add_argument("--rounds", type=int, default=50)
-    parser.add_argument("--matchmaking", type=float, default=1.0, help="seconds that the two look for each other, at least")
+    parser.add_argument("--matchmaking", type=float, default=1.0, help="minimum matchmaking time in seconds")
     options = parser.parse_args()
-    context = multiprocessing.get_context("fork")  # as hivemind starts its own, and this process has no threads
+    context = multiprocessing.get_context("fork")  # hivemind forks too, and this process has no threads
     pipes, processes = [], []
     said: list[Any] = []
     for rank in range(2):
@@ -85,7 +86,7 @@ def main() -> None:
         pipes.append(mine)
         processes[-1].start()
         if rank == 1:
-            mine.send(said[0])  # where the first one is
+            mine.send(said[0])  # the addresses of the first peer
         said.append(receive(mine))
     seconds = []
     try:

@@ -4,11 +4,15 @@
     python -m examples.benchmarks.lasting --preset paac --num-envs 16 --set network.name=nature_cnn
     python -m examples.benchmarks.lasting --preset gala --set environment.life_loss=false --sb3
 
-Weights and running averages of an optimiser may become denormal numbers, memory may grow, so that a run slows down after an hour. This one
-notes the time at every ``MARK`` env_steps and divides the speed between 2.0 and 2.5 million env_steps by that between 0.1 and 0.3 million.
-``--sb3`` trains stable-baselines3's A2C or PPO on the same environments with the preset's values instead (the extra ``bench``). Speeds of
-a machine that other work runs on say nothing; two of these side by side, each held to a core of its own (``taskset``), see the same
-machine. One line per mark, then early and late speed and their ratio, appended to ``--json`` with all marks. Nothing is judged.
+A run can slow down after an hour, because weights and optimiser averages become denormal numbers or because memory grows. This benchmark
+records the time every ``MARK`` env_steps. It divides the speed between 2.0 and 2.5 million env_steps by the speed between 0.1 and 0.3
+million.
+
+``--sb3`` trains stable-baselines3's A2C or PPO instead, with the same environments and the preset's values. It needs the extra ``bench``.
+Other work on the machine distorts the speeds. For a fair comparison, run both at the same time and pin each to its own core (``taskset``).
+
+The benchmark prints one line per mark, then the early speed, the late speed and their ratio. It appends these and all marks to ``--json``.
+No result counts as a failure.
 """
 
 from __future__ import annotations
@@ -43,7 +47,7 @@ START_LIMIT_S = 300.0
 
 
 class Marks:
-    """(env_steps, seconds since the training began) at the first update that reached each multiple of ``MARK``."""
+    """Records (env_steps, seconds since training began) at the first update that reaches each multiple of ``MARK``."""
 
     def __init__(self) -> None:
         self.passed: list[tuple[int, float]] = []
@@ -54,7 +58,7 @@ class Marks:
             print(f"{env_steps:,} env_steps after {seconds:,.0f} s", flush=True)
 
     def speed(self, between: tuple[int, int]) -> float | None:
-        """env_steps/s; None: the run did not come so far."""
+        """Returns the env_steps/s between two marks, or None if the run did not reach them."""
         first, last = (mark // MARK - 1 for mark in between)
         if last >= len(self.passed):
             return None
@@ -63,7 +67,7 @@ class Marks:
 
 
 class MarkedLearner:
-    """Called by stable-baselines3 after every step of all environments."""
+    """A callback that records the marks. stable-baselines3 calls it after every step of all environments."""
 
     def __init__(self, num_envs: int, total_env_steps: int, marks: Marks) -> None:
         self.env_steps = 0
@@ -77,7 +81,7 @@ class MarkedLearner:
 
 
 def play_zpala(options: Sequence[object], total_env_steps: int, marks: Marks) -> None:
-    """One node without peers. Raises AssertionError when it ends by itself before it is through."""
+    """Trains one node without peers. Raises AssertionError if the node ends or stalls before ``total_env_steps``."""
     with tempfile.TemporaryDirectory(prefix="zpala-lasting-") as folder:
         processes = Processes(Path(folder))
         try:
@@ -92,7 +96,7 @@ def play_zpala(options: Sequence[object], total_env_steps: int, marks: Marks) ->
 
 
 def follow(node: Process, rows: NewRows, total_env_steps: int, marks: Marks) -> None:
-    """Reads its rows until it has made ``total_env_steps``."""
+    """Reads the node's metrics rows until it has made ``total_env_steps``."""
     heard = time.monotonic()
     while True:
         time.sleep(POLL_S)
@@ -111,11 +115,11 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--preset", required=True)
     parser.add_argument("--num-envs", type=int, default=16)
-    parser.add_argument("--threads", type=int, default=cores, help="of torch; by default one per core that may be used")
+    parser.add_argument("--threads", type=int, default=cores, help="number of PyTorch threads; default: one per available core")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--set", dest="settings", action="append", default=[], metavar="KEY=VALUE")
     parser.add_argument("--total-env-steps", type=int, default=LATE[1])
-    parser.add_argument("--sb3", action="store_true", help="stable-baselines3 in the node's place")
+    parser.add_argument("--sb3", action="store_true", help="train stable-baselines3 instead of a zpala node")
     parser.add_argument("--sb3-vector", default="subproc", choices=("subproc", "dummy"))
     parser.add_argument("--json", type=Path, metavar="FILE")
     options = parser.parse_args()

@@ -1,4 +1,4 @@
-"""A learner in one thread, without a node, with the environments, network, algorithm and seeds that a node with the same run file has."""
+"""A single-threaded learner without a node. It has the same environments, network, algorithm and seeds as a node with the same run file."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ from zpala.system.tuning import prepare_process, share_of_cores
 class Learner:
     """Learner number ``rank`` of ``learners`` on this machine.
 
-    Raises: ConfigError: see ``specification`` and ``build_parts``.
+    Raises:
+        ConfigError: ``specification`` or ``build_parts`` rejects the settings.
     """
 
     def __init__(self, config: Config, rank: int = 0, learners: int = 1) -> None:

@@ -4,16 +4,18 @@
     python -m examples.benchmarks.learning --task lunarlander --json learning.jsonl --resume
     python -m examples.benchmarks.learning --task cartpole --against-sb3 --sb3-python ~/sb3/bin/python
 
-For every algorithm and seed: ``zpala launch`` with the algorithm's preset for the task, to the end of the budget, then ``zpala eval``: 30
-greedy games of every node. A run has solved the task when the *worst* node's mean return reaches the threshold. Where a variant must not
-solve it (a network without memory), its *best* node's counts.
+For every algorithm and seed, ``zpala launch`` trains with the algorithm's preset until the budget is spent. Then ``zpala eval`` runs 30
+greedy episodes per node. A run has solved the task if the *worst* node's mean return reaches the threshold. For a variant that must not
+solve the task (a network without memory), the *best* node counts.
 
-Seeds are drawn when it starts and printed; ``--first-seed N`` takes N, N + 1, ... instead. Every result is appended to the file of
-``--json`` at once, one JSON object per line; ``--resume`` takes the seeds and the finished runs from there. ``--against-sb3`` trains
-stable-baselines3 on the same environments, budgets and seeds (see ``learning_sb3.py``), in a Python that has it; its results decide
-nothing.
+The seeds are random and are printed at the start; ``--first-seed N`` uses N, N + 1, ... instead. Every result is appended to the ``--json``
+file at once, as one JSON object per line. ``--resume`` reads the seeds and the finished runs from that file.
 
-One line per run and one per algorithm; exit status 1 when fewer than ``--share`` of an algorithm's seeds ended as they must.
+``--against-sb3`` also trains stable-baselines3 with the same environments, budgets and seeds (see ``learning_sb3.py``). Its results don't
+affect the exit status.
+
+The benchmark prints one line per run and one per algorithm. The exit status is 1 if less than ``--share`` of an algorithm's seeds had the
+expected outcome.
 """
 
 from __future__ import annotations
@@ -46,7 +48,13 @@ SUMMARY_HEADER = "| task | algorithm | solved | worst node: minimum | median | e
 
 @dataclass(frozen=True)
 class Variant:
-    """How one algorithm is run. ``budget``: in place of the task's; ``solves``: it must, or it must not; ``sb3``: its name there."""
+    """The settings of one algorithm for a task.
+
+    Attributes:
+        budget: Replaces the task's budget.
+        solves: Whether the variant must solve the task (True) or must fail to solve it (False).
+        sb3: The algorithm's name in stable-baselines3.
+    """
 
     options: tuple[str, ...]
     budget: int | None = None
@@ -56,7 +64,7 @@ class Variant:
 
 @dataclass(frozen=True)
 class Task:
-    """What has to be learnt. ``threshold``: a mean return; ``budget``: env_steps of the cluster."""
+    """A task to learn. ``threshold`` is the mean return that solves it, and ``budget`` counts the env_steps of the whole cluster."""
 
     environment: str
     threshold: float
@@ -70,8 +78,8 @@ def preset(name: str, budget: int | None = None, sb3: str | None = None) -> Vari
     return Variant(("--preset", name), budget, sb3=sb3)
 
 
-# What is hidden shows after some steps only: longer rollouts and horizons than the preset's, with which one seed had a return of 164.
-# Positions are small numbers (angles of some hundredths): without their statistics little is learnt.
+# Hidden velocities show only over several steps, so rollouts and horizons are longer. With the preset's, one seed had a return of 164.
+# Positions are small numbers (angles of a few hundredths), so the network learns little without normalised observations.
 LONGER = ("algorithm.num_steps=64", "algorithm.gamma=0.99", "algorithm.gae_lambda=0.95", "algorithm.epochs=10")
 NETWORK = (
     "network.normalize_observations=true",
@@ -154,8 +162,12 @@ TASKS: Mapping[str, Task] = {
 
 @dataclass(frozen=True)
 class Result:
-    """One run. ``returns``: the mean of every node's games, empty when the run failed; then ``problem`` says how. ``wall_s``: from the
-    start of the process to the end of the training.
+    """The result of one run.
+
+    Attributes:
+        wall_s: Seconds from the start of the process to the end of training.
+        returns: The mean evaluation return of every node. It is empty if the run failed.
+        problem: The error text of a failed run.
     """
 
     task: str
@@ -187,7 +199,7 @@ class Result:
 
 
 def source_commit() -> str:
-    """Of the checkout that is played, with "-dirty" when something in it is not committed; "" without git."""
+    """Returns the checkout's commit, with "-dirty" if it has uncommitted changes. Returns "" without git."""
     try:
         return subprocess.run(
             ["git", "describe", "--always", "--dirty"], cwd=ROOT, capture_output=True, text=True, check=True
@@ -197,7 +209,7 @@ def source_commit() -> str:
 
 
 def judge(task: Task, variant: Variant, returns: Mapping[str, float]) -> tuple[bool, bool]:
-    """(solved, ended as it must)."""
+    """Returns whether the run solved the task, and whether that is the expected outcome."""
     if not returns:
         return False, False
     solved = (min if variant.solves else max)(returns.values()) >= task.threshold
@@ -205,12 +217,12 @@ def judge(task: Task, variant: Variant, returns: Mapping[str, float]) -> tuple[b
 
 
 class Book:
-    """The file of results; without one they are only kept here."""
+    """Stores seeds and results in a file, or only in memory if ``path`` is None."""
 
     def __init__(self, path: Path | None, resume: bool) -> None:
         self.path, self.commit = path, source_commit()
         self.results: dict[tuple[object, ...], Result] = {}
-        self.seeds: dict[str, list[int]] = {}  # of the tasks, as last drawn
+        self.seeds: dict[str, list[int]] = {}  # the latest seeds of each task
         if path is not None and resume and path.exists():
             for line in path.read_text(encoding="utf-8").splitlines():
                 self._take(json.loads(line))
@@ -228,7 +240,7 @@ class Book:
                 file.write(json.dumps(record) + "\n")
 
     def draw(self, task: str, count: int, first: int | None) -> list[int]:
-        """The seeds of this time: told, read from the file, or drawn (and more of them when the file has too few)."""
+        """Returns ``count`` seeds, counting up from ``first`` if it is given. Otherwise uses the file's seeds, and draws missing ones."""
         if first is not None:
             return list(range(first, first + count))
         seeds = self.seeds.get(task, [])
@@ -245,7 +257,7 @@ class Book:
 
 
 def play(folder: Path, name: str, task: Task, algorithm: str, seed: int, nodes: int, budget: int, games: int, limit_s: float) -> Result:
-    """One run of zpala and its evaluation, in real processes."""
+    """Trains and evaluates zpala once, in real processes."""
     variant, run, began = task.variants[algorithm], folder / f"{name}-{algorithm}-{seed}", time.monotonic()
     processes = Processes(folder)
     try:
@@ -259,7 +271,7 @@ def play(folder: Path, name: str, task: Task, algorithm: str, seed: int, nodes: 
         if status != 0 or not found:
             text = f"exit status {status}: {launched.text[-600:]}"
             return Result(name, algorithm, seed, nodes, budget, env_steps, wall_s, {}, False, False, text)
-        # One thread of torch: two of them that wait for each other on a busy machine take ten times as long.
+        # Use one PyTorch thread. On a busy machine, two threads wait for each other and take ten times as long.
         evaluated = processes("eval", run, "--episodes", games, "--json", cwd=ROOT, OMP_NUM_THREADS="1")
         status = evaluated.end(EVALUATION_LIMIT_S)
         if status != 0:
@@ -273,7 +285,7 @@ def play(folder: Path, name: str, task: Task, algorithm: str, seed: int, nodes: 
 
 
 def play_sb3(python: str, name: str, task: Task, algorithm: str, seed: int, budget: int, games: int, limit_s: float) -> Result:
-    """The same with stable-baselines3, one agent."""
+    """Trains and evaluates one stable-baselines3 agent."""
     settings = {"environment": task.environment, "algorithm": algorithm, "budget": budget, "seed": seed, "games": games}
     began = time.monotonic()
     processes = Processes(ROOT)
@@ -292,7 +304,7 @@ def play_sb3(python: str, name: str, task: Task, algorithm: str, seed: int, budg
 
 
 def summary(results: Sequence[Result]) -> Iterator[str]:
-    """One row per algorithm, in the order of ``results``."""
+    """Yields one table row per algorithm, in the order of ``results``."""
     for key in dict.fromkeys((result.task, result.algorithm) for result in results):
         own = [result for result in results if (result.task, result.algorithm) == key]
         worst = [result.worst for result in own]
@@ -303,14 +315,14 @@ def summary(results: Sequence[Result]) -> Iterator[str]:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--task", default="cartpole", choices=sorted(TASKS))
-    parser.add_argument("--algorithms", help="separated by commas; default: all of the task")
-    parser.add_argument("--seeds", type=int, help="how many; default: the task's")
+    parser.add_argument("--algorithms", help="comma-separated algorithms; default: all algorithms of the task")
+    parser.add_argument("--seeds", type=int, help="number of seeds; default: the task's number")
     parser.add_argument("--first-seed", type=int)
     parser.add_argument("--nodes", type=int)
-    parser.add_argument("--budget", type=int, help="env_steps of the cluster, in place of the task's")
+    parser.add_argument("--budget", type=int, help="env_steps of the cluster; default: the task's budget")
     parser.add_argument("--games", type=int, default=30)
     parser.add_argument("--share", type=float, default=0.8)
-    parser.add_argument("--limit-minutes", type=float, default=60.0, help="of one run")
+    parser.add_argument("--limit-minutes", type=float, default=60.0, help="time limit of one run")
     parser.add_argument("--against-sb3", action="store_true")
     parser.add_argument("--sb3-python", default=sys.executable, help="a Python that has stable-baselines3")
     parser.add_argument("--json", type=Path, metavar="FILE")
@@ -367,5 +379,5 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(143))  # the run that is under way ends, too
+    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(143))  # so that the current run ends too
     sys.exit(main())

@@ -2,10 +2,11 @@
 
     python examples/benchmarks/learning_sb3.py '{"environment": "CartPole-v1", "algorithm": "ppo", "budget": 50000, "seed": 1, "games": 30}'
 
-Says one JSON object. It needs stable-baselines3 and gymnasium and nothing of zpala. Hyper-parameters are those of rl-baselines3-zoo
-(hyperparams/a2c.yml, ppo.yml, dqn.yml at commits c6c209e, 208b6fd, ce95481), and where it says nothing stable-baselines3's defaults; only
-the number of env_steps is what was asked for, and schedules and exploration follow it. ``normalize`` is the zoo's: running statistics of
-observations and rewards; evaluation takes those of training, and raw rewards.
+The script prints one JSON object. It needs stable-baselines3 and gymnasium, and does not import zpala.
+
+The hyperparameters come from rl-baselines3-zoo (hyperparams/a2c.yml, ppo.yml, dqn.yml at commits c6c209e, 208b6fd, ce95481). All others are
+stable-baselines3's defaults. Only the number of env_steps comes from ``budget``; schedules and exploration scale with it. As in the zoo,
+``normalize`` keeps running statistics of observations and rewards. Evaluation uses the observation statistics of training, and raw rewards.
 """
 
 from __future__ import annotations
@@ -23,16 +24,16 @@ from stable_baselines3.common.vec_env import VecNormalize
 
 ALGORITHMS = {"a2c": A2C, "ppo": PPO, "dqn": DQN, "sac": SAC}
 EVALUATION_ENVIRONMENTS = 10
-EVALUATION_SEED = 1_000_000_007  # added to the seed: other games than those of training
+EVALUATION_SEED = 1_000_000_007  # added to the seed, so that evaluation and training have different episodes
 
 
 def falling(start: float) -> Any:
-    """The zoo's lin_...: from ``start`` to 0 over the budget."""
+    """Returns a schedule that falls linearly from ``start`` to 0 over the budget, like the zoo's ``lin_`` values."""
     return lambda remaining: remaining * start
 
 
 def settings(environment: str, algorithm: str) -> dict[str, Any]:
-    """The zoo's: ``n_envs``, ``normalize``, and the algorithm's own arguments."""
+    """Returns the zoo's settings: ``n_envs``, ``normalize``, and the algorithm's own arguments."""
     q_network = {"net_arch": [256, 256]}
     table: dict[tuple[str, str], dict[str, Any]] = {
         ("CartPole-v1", "a2c"): {"n_envs": 8, "ent_coef": 0.0},

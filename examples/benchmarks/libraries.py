@@ -40,7 +40,7 @@ from zpala.rl.environments.names import AtariGame, resolve
 from zpala.runs.checkpoints import load_checkpoint
 
 ROOT = Path(__file__).parents[2]
-LIMIT_S = 300.0  # for one process, besides its warm-up and window
+LIMIT_S = 300.0  # timeout of one process, in addition to its warm-up and window
 ENVIRONMENTS_S = 1.5  # duration of a measurement of the environments alone
 PACKAGES = ("stable-baselines3", "sbx-rl", "jax")
 

@@ -2,15 +2,15 @@
 
     python -m examples.benchmarks.link_speed --mbit 100 1000 --pairs 5 --json link_speed.jsonl
 
-Needs root and iproute2, and a machine that does nothing else. Two network namespaces are joined by a cable on which each side's sending is
-limited to so many Mbit/s (a token bucket). On each runs a real ``zpala node``, which exchanges as often as it can (``gossip.max_share`` 1);
-its environments sleep, so that the cores are not what is short. Of every rate:
+The benchmark needs root, iproute2 and an idle machine. A virtual cable joins two network namespaces, and a token bucket limits each
+direction to ``--mbit`` Mbit/s. Each namespace runs a real ``zpala node`` that exchanges as often as it can (``gossip.max_share`` 1). The
+environments sleep, so that the cores are not the bottleneck. For every rate, the benchmark measures two ratios:
 
-* the learners' env_steps/s with gossip : without, over neighbouring runs;
-* exchanges per second : what the link allows. That is measured too, between the runs: both vectors over one plain TCP connection at once,
-  nothing computed.
+* env_steps/s with gossip to env_steps/s without it, in consecutive runs;
+* exchanges per second to the most that the link allows. That limit is measured between the runs, by sending both vectors at the same time
+  over one plain TCP connection.
 
-One line per run and one per rate; every rate is appended to ``--json`` as one object. Nothing is judged: exit status 0.
+It prints one line per pair of runs and one per rate, and appends one object per rate to ``--json``. No result counts as a failure.
 """
 
 from __future__ import annotations
@@ -42,14 +42,14 @@ from zpala.config.sections import Config
 from zpala.diagnostics.bench import endless, machine
 
 PORT = 5670
-BURST_S = 0.002  # of the token bucket
-BURST_BYTES = 65_536  # at least: one segment as the kernel hands it over
-VECTORS = 10  # one after the other, for what the link allows
+BURST_S = 0.002  # the token bucket holds this many seconds of traffic
+BURST_BYTES = 65_536  # minimum bucket size: one segment as the kernel passes it on
+VECTORS = 10  # number of vectors that are sent to measure the link's limit
 LIMIT_S = 120.0
 
 
 def configuration(hidden: int, step_s: float, gossip: bool) -> Config:
-    """``hidden``: width of both layers of both networks; ``step_s``: seconds that a step of the environments takes."""
+    """Returns the nodes' settings. ``hidden`` is the width of all hidden layers, and ``step_s`` the seconds per environment step."""
     settings: dict[str, Any] = {
         "environment.id": CARTPOLE,
         "environment.num_envs": 8,
@@ -62,7 +62,7 @@ def configuration(hidden: int, step_s: float, gossip: bool) -> Config:
 
 
 def learn(cable: Cable, config: Config, seconds: float, warmup_s: float) -> tuple[list[LearnerSpeed], int]:
-    """One run of two nodes, and the bytes of a model, float32. Raises RuntimeError."""
+    """Runs two nodes. Returns their speeds and the model's size in bytes (float32). Raises RuntimeError if a node ends early."""
     labels = ["n0", "n1"]
     with tempfile.TemporaryDirectory(prefix="zpala-link-") as name:
         folder = Path(name)
@@ -77,7 +77,7 @@ def learn(cable: Cable, config: Config, seconds: float, warmup_s: float) -> tupl
 
 
 def link_s(hosts: Sequence[Host], nbytes: int) -> float:
-    """Seconds that ``nbytes`` bytes both ways at once take over plain TCP, on average of ``VECTORS``."""
+    """Returns the seconds that plain TCP needs to send ``nbytes`` in both directions at once, as the mean of ``VECTORS`` transfers."""
     listener = hosts[0].server(PORT)
     try:
         dialled = hosts[1].dial(hosts[0], PORT)
@@ -114,7 +114,7 @@ def _write(end: socket.socket, count: int, nbytes: int) -> None:
 
 
 def measure(mbit: int, options: argparse.Namespace) -> dict[str, Any]:
-    """All pairs of one rate."""
+    """Measures all pairs of runs at one rate, and returns the results."""
     sps: dict[bool, list[float]] = {True: [], False: []}  # with and without gossip
     runs: list[list[LearnerSpeed]] = []
     shares: list[float] = []
@@ -157,9 +157,9 @@ def measure(mbit: int, options: argparse.Namespace) -> dict[str, Any]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--mbit", type=int, nargs="+", default=[100, 1000], help="of the link, each way")
+    parser.add_argument("--mbit", type=int, nargs="+", default=[100, 1000], help="link rates in Mbit/s, in each direction")
     parser.add_argument("--pairs", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=15.0, help="of each run, after --warmup")
+    parser.add_argument("--seconds", type=float, default=15.0, help="duration of each run, after --warmup")
     parser.add_argument("--warmup", type=float, default=3.0)
     parser.add_argument(
         "--hidden", type=int, default=920, help="width of both hidden layers of both networks: 920 make 1.7 million parameters"

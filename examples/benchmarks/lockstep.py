@@ -1,4 +1,4 @@
-"""Does SAC need fewer env_steps with more machines? Nodes in lock step, in one process, without a network.
+"""Measures whether SAC needs fewer env_steps with more machines. The nodes run in lock step in one process, without a network.
 
     python -m examples.benchmarks.lockstep 4 --env HalfCheetah-v5 --seed 1 --steps 20000
     python -m examples.benchmarks.lockstep 4 --shared            # each node learns from the transitions of all
@@ -7,8 +7,8 @@
 Every node has one environment. The nodes divide the run as in ``zpala node``: each of N makes ``--ratio`` optimiser steps per env_step of
 all nodes, with 1/N of the batch. They average in random pairs, and the learning rate grows with N; ``--factor 2`` fixes that growth.
 All nodes compute in one batch of matrices, so that eight of them cost less than eight processes.
-Time doesn't count here: with a slow simulator, it is the number of env_steps of one machine. Prints one JSON row per evaluation: env_steps
-per node, and the mean return of the nodes' mean policy.
+The benchmark ignores wall time: with a slow simulator, the env_steps of one machine determine it. Every evaluation prints one JSON row with
+the env_steps per node and the mean return of the nodes' mean policy.
 """
 
 from __future__ import annotations
@@ -48,19 +48,19 @@ def layers(generator: torch.Generator, nodes: int, sizes: tuple[int, ...]) -> La
 
 
 def run(network: Layers, inputs: Tensor) -> Tensor:
-    """[nodes, B, in] -> [nodes, B, out]."""
+    """Applies the network: [nodes, B, in] -> [nodes, B, out]."""
     for number, (weight, bias) in enumerate(network):
         inputs = torch.baddbmm(bias, inputs if number == 0 else inputs.relu(), weight)
     return inputs
 
 
 def mean_square(vectors: Tensor) -> float:
-    """Of the lengths of ``vectors`` [nodes, numel]."""
+    """Returns the mean squared length of ``vectors`` [nodes, numel]."""
     return float(vectors.square().sum(1).mean())
 
 
 def draw(outputs: Tensor) -> tuple[Tensor, Tensor]:
-    """Actions in [-1, 1] and their log-probabilities, from the policy's means and log deviations."""
+    """Samples actions in [-1, 1] from the policy's means and log standard deviations. Returns them with their log-probabilities."""
     mean, log_deviation = outputs.chunk(2, -1)
     log_deviation = log_deviation.clamp(-20, 2)
     noise = torch.randn_like(mean)
@@ -132,7 +132,7 @@ class Nodes:
 
     @torch.no_grad()
     def evaluate(self, environment: gymnasium.Env[Any, Any], scale: float) -> float:
-        """Mean return of the mean policy without noise."""
+        """Returns the mean return of the nodes' mean policy, with deterministic actions."""
         policy = [(weight.mean(0, keepdim=True), bias.mean(0, keepdim=True)) for weight, bias in self.policy]
         returns = []
         for episode in range(EPISODES):
@@ -154,20 +154,20 @@ def make(env: str) -> gymnasium.Env[Any, Any]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("nodes", type=int, help="their number")
+    parser.add_argument("nodes", type=int, help="number of nodes")
     parser.add_argument("--shared", action="store_true", help="learn from the transitions of all nodes, which zpala doesn't do")
     parser.add_argument("--ratio", type=int, default=1, help="optimiser steps per env_step of all nodes")
-    parser.add_argument("--average-every", type=int, default=16, help="optimiser steps")
+    parser.add_argument("--average-every", type=int, default=16, help="optimiser steps between two averagings")
     parser.add_argument("--env", default="HalfCheetah-v5")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--steps", type=int, default=20_000, help="env_steps per node")
     parser.add_argument("--every", type=int, default=1_000, help="env_steps per node between evaluations")
     parser.add_argument("--target", type=float, help="stop at this return")
     parser.add_argument("--hidden", type=int, default=128)
-    parser.add_argument("--lr", type=float, default=3e-4, help="of one node alone")
+    parser.add_argument("--lr", type=float, default=3e-4, help="learning rate of a single node")
     parser.add_argument("--tau", type=float, default=0.005, help="soft-update factor of the target critics")
-    parser.add_argument("--batch", type=int, default=128, help="of all nodes together")
-    parser.add_argument("--factor", type=float, help="of the learning rate; by default what zpala chooses")
+    parser.add_argument("--batch", type=int, default=128, help="total batch size of all nodes")
+    parser.add_argument("--factor", type=float, help="learning rate factor; default: the one that zpala chooses")
     options = parser.parse_args()
     prepare_process(threads=1)
     torch.manual_seed(options.seed)

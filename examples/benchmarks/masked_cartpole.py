@@ -14,11 +14,11 @@ from gymnasium.vector import VectorEnv, VectorObservationWrapper
 from gymnasium.vector.utils import batch_space
 from numpy.typing import NDArray
 
-POSITIONS = [0, 2]  # of the cart and of the pole; 1 and 3 are their velocities
+POSITIONS = [0, 2]  # indices of the cart's position and the pole's angle; 1 and 3 are their velocities
 
 
 class Positions(VectorObservationWrapper):
-    """Leaves the positions of CartPole's observations."""
+    """Keeps only the positions in CartPole's observations."""
 
     def __init__(self, env: VectorEnv[Any, Any, Any]) -> None:
         super().__init__(env)

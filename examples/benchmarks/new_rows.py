@@ -1,4 +1,4 @@
-"""The rows of a metrics.jsonl that is still being written, each once."""
+"""Reads the new rows of a metrics.jsonl that is still being written."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from typing import Any
 
 
 class NewRows:
-    """Of the node whose files are in ``node_directory``, which need not exist yet."""
+    """Reads each metrics row of a node once. ``node_directory`` need not exist yet."""
 
     def __init__(self, node_directory: Path) -> None:
         self._path = node_directory / "metrics.jsonl"
         self._offset = 0
 
     def read(self) -> Iterator[dict[str, Any]]:
-        """What has been written since the last call, but for a line that is not whole yet."""
+        """Yields the rows written since the last call. An incomplete last line is left for the next call."""
         if not self._path.exists():
             return
         with self._path.open("rb") as file:

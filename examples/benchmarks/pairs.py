@@ -1,4 +1,4 @@
-"""Statistics of comparisons: two things are measured in pairs, in the order A-B, B-A, A-B..., so that a drift of the machine cancels."""
+"""Statistics for paired measurements. The order alternates (A-B, B-A, A-B, ...), so that a drift of the machine's speed cancels."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _T_975 = (12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306, 2.262, 2.228,
 
 @dataclass(frozen=True, slots=True)
 class Ratio:
-    """Of all pairs. ``low``, ``high``: 95 % confidence interval of the geometric mean; None for a single pair."""
+    """The median ratio of all pairs. ``low`` and ``high`` bound the geometric mean's 95 % confidence interval (None for one pair)."""
 
     median: float
     low: float | None
@@ -24,12 +24,12 @@ class Ratio:
 
 
 def orders(pairs: int) -> list[str]:
-    """Which side comes first in each pair: AB, BA, AB, ..."""
+    """Returns the order of the two sides in each pair: AB, BA, AB, ..."""
     return ["AB" if index % 2 == 0 else "BA" for index in range(pairs)]
 
 
 def ratio(a: Sequence[float], b: Sequence[float]) -> Ratio:
-    """a : b, measured in pairs. All values are above 0."""
+    """Returns the ratio a : b of paired measurements. All values must be positive."""
     logarithms = [math.log(x / y) for x, y in zip(a, b, strict=True)]
     median = math.exp(statistics.median(logarithms))
     if len(logarithms) < 2:

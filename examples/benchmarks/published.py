@@ -1,9 +1,11 @@
 """Repeats published results: ``python -m examples.benchmarks.published TASK --seeds 1,2,3 --nodes 1``. Without TASK it lists them.
 
-Every run has a directory in ``--runs``. One that is finished isn't repeated, and one that was stopped continues, so long tasks can be
-done in parts; ``--so-far`` shows them without training. Prints the mean return of the last 100 episodes of training beside the published
-value, and after how many env_steps of one node a run reached 80 % of the latter. ``--out`` adds a line of JSON for every run, with its
-learning curve; ``--draw rows.jsonl`` draws such a file as rows.png.
+Every run has a directory in ``--runs``. A finished run isn't repeated and a stopped run resumes, so long tasks can be done in parts.
+``--so-far`` shows the runs without training.
+
+The benchmark prints the mean return of the last 100 training episodes next to the published return. It also prints the env_steps per node
+that each run needed to reach 80 % of the published return. ``--out`` appends a JSON line with the learning curve of every run, and ``--draw
+rows.jsonl`` plots such a file as rows.png.
 """
 
 from __future__ import annotations
@@ -23,12 +25,12 @@ from zpala.runs.directory import node_directories
 
 CURVE_POINTS = 100
 COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7")
-NEAR = 0.8  # of the published return
+NEAR = 0.8  # share of the published return that counts as near
 
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """``published``: mean return, and ``spread`` its standard deviation over the seeds, as ``source`` has them."""
+    """A published result. ``published`` is the mean return in ``source``, and ``spread`` is its standard deviation over the seeds."""
 
     preset: str
     env: str
@@ -51,7 +53,7 @@ TASKS = {
 
 
 def train(task: Task, run: Path, nodes: int, seed: int) -> zpala.Run:
-    """The finished run in ``run``."""
+    """Starts or resumes the run in the directory ``run`` unless it has finished, and returns it."""
     directories = node_directories(run) if run.exists() else []
     if not directories:
         settings: dict[str, Any] = {"preset": task.preset, "env": task.env, "total_env_steps": task.total_env_steps, "seed": seed}
@@ -62,7 +64,7 @@ def train(task: Task, run: Path, nodes: int, seed: int) -> zpala.Run:
 
 
 def curve(run: zpala.Run) -> list[tuple[int, float]]:
-    """(env_steps of all nodes, mean return of the cluster's last 100 episodes), at about ``CURVE_POINTS`` moments."""
+    """Returns about ``CURVE_POINTS`` points of (env_steps of all nodes, mean return of the cluster's last 100 episodes)."""
     columns = run.metrics(node_directories(run.path)[0].name)
     returns = columns.get("charts/cluster_return", [])
     points = [(int(steps), float(mean)) for steps, mean in zip(columns["cluster_env_steps"], returns, strict=False) if not math.isnan(mean)]
@@ -77,7 +79,7 @@ def result(task: Task, name: str, nodes: int, seed: int, run: zpala.Run) -> dict
 
 
 def arm(result: dict[str, Any]) -> str:
-    """The nodes of a run, and its settings that aren't the task's."""
+    """Returns the label of a run: its number of nodes, and its preset if that differs from the task's."""
     parts = [f"{result['nodes']} node{'s' * (result['nodes'] > 1)}"]
     if result.get("preset") not in (None, TASKS[result["task"]].preset):
         parts.append(f"--preset {result['preset']}")
@@ -98,7 +100,7 @@ def line(task: Task, results: Sequence[dict[str, Any]]) -> str:
 
 
 def draw(file: Path) -> None:
-    """One panel per task, one line per run, and the published return."""
+    """Draws one panel per task, with one curve per run and the published return."""
     from matplotlib.figure import Figure
 
     rows = [json.loads(text) for text in file.read_text(encoding="utf-8").splitlines()]
@@ -124,10 +126,10 @@ def main() -> None:
     parser.add_argument("task", nargs="?", choices=TASKS)
     parser.add_argument("--seeds", type=lambda text: [int(part) for part in text.split(",")], default=[1, 2, 3])
     parser.add_argument("--nodes", type=int, default=1)
-    parser.add_argument("--preset", help="instead of the task's; the budget stays")
+    parser.add_argument("--preset", help="use this preset instead of the task's, with the same budget")
     parser.add_argument("--runs", type=Path, default=Path("runs/published"))
     parser.add_argument("--out", type=Path)
-    parser.add_argument("--so-far", action="store_true", help="show the runs as they are")
+    parser.add_argument("--so-far", action="store_true", help="show the runs without training")
     parser.add_argument("--draw", type=Path, metavar="FILE", help="draw the curves that --out has collected, and end")
     options = parser.parse_args()
     if options.draw is not None:

@@ -1,6 +1,6 @@
 """Trains stable-baselines3 or SBX, which has the same interface. ``sb3.py`` translates zpala's settings into the ``Recipe``.
 
-``libraries.py`` runs this file as a process. It imports hardly anything of zpala, so its memory and start time are the library's own.
+``libraries.py`` runs this file as a process. It imports very little from zpala, so its memory and start time are the library's own.
 """
 
 from __future__ import annotations

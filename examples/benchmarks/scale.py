@@ -3,19 +3,19 @@
     python -m examples.benchmarks.scale --sizes 16,128,1000 --topologies full,exponential
     python -m examples.benchmarks.scale --sizes 10000 --topologies exponential --dead-s 10 --short
 
-Nobody learns: every node gets chance parameters of its own right after the start (independent, equally distributed), and exchanges once a
-second. Then 30 % are cut off from the others for 20 s; meanwhile 10 % crash, one after the other, and come back 5 s later with the
-parameters of a peer. What must hold:
+The nodes don't learn. Right after the start, every node gets its own random parameters (i.i.d.), and then exchanges once per second. Next,
+30 % of the nodes are cut off from the others for 20 s. Meanwhile 10 % crash one after the other, and restart 5 s later with the parameters
+of a peer. The benchmark checks these conditions:
 
-* within 30 rounds after the heal (full) or 60 (others) the distance from the mean is below 1 % of what it was at the start; a round is as
-  many applied exchanges as half the nodes;
-* nobody has sessions but with its neighbours, and the mean is conserved (the simulator's ledger).
+* After the partition heals, the distance from the mean falls below 1 % of its initial value within 30 rounds (full) or 60 rounds (other
+  topologies). In a cluster of N nodes, a round is N / 2 applied exchanges.
+* No node has more sessions than the topology's largest degree, and the mean is conserved (the simulator's ledger checks it).
 
-With ``--short`` there is no cut and no crash: the first node starts a run alone, all the others join it, and rounds are counted from when
-the last one is in.
+``--short`` leaves out the partition and the crashes. The first node starts the run alone, and rounds count from the moment when all others
+have joined.
 
-One line per size and topology, as a table for a README; exit status 1 if anything did not hold. Control bytes are those of all messages
-but the payloads, as the codec makes them, a tenth of them sampled; from the start of the run on.
+The benchmark prints one Markdown table row per size and topology. The exit status is 1 if a check failed. Control bytes are the encoded
+size of all messages since the start of the run, without payloads. They are estimated from a tenth of the messages.
 """
 
 from __future__ import annotations
@@ -33,21 +33,21 @@ from zpala.network.topology_files import load_topology
 
 CUT_OFF, CUT_S = 0.3, 20.0
 CRASHED, BACK_AFTER_S = 0.1, 5.0
-SPREAD = 0.3  # of the parameters, around 2
-NEAR = 0.01  # of the distance at the start
+SPREAD = 0.3  # standard deviation of the parameters around 2
+NEAR = 0.01  # share of the initial distance that counts as converged
 ROUNDS = {"full": 30.0}
 ROUNDS_ELSE = 60.0
 STEP_S = 0.1
 PERIOD_S = 1.0
 START_LIMIT_S = 150.0
-ALONE_S = 5.0  # with --short, the first node
+ALONE_S = 5.0  # with --short, the first node waits this long before it starts alone
 BACK_LIMIT_S = 60.0
 HEADER = "| nodes | topology | rounds | virtual s | sessions (mean, most) | control bytes/s and node | unconfirmed | CPU s | RSS MB |"
 
 
 @dataclass
 class Watch:
-    """``sessions``: the most that any node ever had, looked at every ``STEP_S``; ``samples``, ``total``: for the mean."""
+    """Samples the sessions per node every ``STEP_S``. ``most`` is the maximum, and ``total / samples`` is the mean."""
 
     most: int = 0
     total: int = 0
@@ -68,7 +68,7 @@ def advance(cluster: VirtualCluster, watch: Watch, seconds: float) -> None:
 
 
 def play(size: int, topology: str, seed: int, dead_s: float, short: bool) -> tuple[str, list[str]]:
-    """One line of the table, and what did not hold."""
+    """Simulates one cluster. Returns its table row and the failed checks."""
     began_s = time.process_time()
     rng = random.Random(f"scale {seed}")
     cluster = VirtualCluster(
@@ -123,7 +123,7 @@ def play(size: int, topology: str, seed: int, dead_s: float, short: bool) -> tup
 
 
 def cut_and_crash(cluster: VirtualCluster, watch: Watch, rng: random.Random) -> float:
-    """The faults, to the heal; returns the distance from the mean just before it."""
+    """Runs the partition and the crashes, then heals the network. Returns the distance from the mean just before healing."""
     size = cluster.size
     lines = list(range(size))
     rng.shuffle(lines)
@@ -145,7 +145,7 @@ def main() -> int:
     parser.add_argument("--topologies", default="full,exponential")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--dead-s", type=float, default=GossipSettings().dead_s)
-    parser.add_argument("--short", action="store_true", help="no cut and no crash, for very many nodes")
+    parser.add_argument("--short", action="store_true", help="skip the partition and the crashes; meant for very large clusters")
     arguments = parser.parse_args()
     print(HEADER)
     print("|---" * HEADER.count(" |") + "|", flush=True)

@@ -3,8 +3,8 @@
 zpala node --env examples/benchmarks/slow_environments.py:cartpole --env-arg step_s=0.004
 ZPALA_BENCH_SLOWNESS=5 zpala node --env examples/benchmarks/slow_environments.py:pong
 
-All environments of a node sleep together, once per step. The variable makes one node slower: the arguments of an environment must be equal
-on all nodes of a run.
+All environments of a node sleep together, once per step. The environment variable slows down a single node. An argument can't do
+that, because environment arguments must be equal on all nodes of a run.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from gymnasium.vector import AutoresetMode, VectorEnv, VectorWrapper
 
 SLOWNESS_VARIABLE = "ZPALA_BENCH_SLOWNESS"
 CARTPOLE = f"{Path(__file__).resolve()}:cartpole"
-LONGEST = 100.0  # times the average step
+LONGEST = 100.0  # the longest step, as a multiple of the mean step
 
 
 class Slowed(VectorWrapper):
     """Sleeps before every step.
 
     Args:
-        seconds: on average.
-        pareto: 0: always the same time; else the shape, above 1, of the Pareto distribution that it is drawn from.
-        real_time: the time since the last step counts, as for a robot or a simulator that runs on its own.
+        seconds: The mean duration of a step.
+        pareto: The shape (above 1) of the Pareto distribution of the durations. With 0, all steps take equally long.
+        real_time: Whether the time since the last step counts towards the duration, as for a robot or a free-running simulator.
     """
 
     def __init__(self, env: VectorEnv[Any, Any, Any], seconds: float, pareto: float = 0.0, real_time: bool = False) -> None:
@@ -53,6 +53,6 @@ def cartpole(num_envs: int, step_s: float = 0.002, pareto: float = 0.0, real_tim
 
 
 def pong(num_envs: int, step_s: float = 0.02) -> VectorEnv[Any, Any, Any]:
-    """Raw rewards; what is clipped is the algorithm's business."""
+    """Returns slow Pong environments with raw rewards. Reward clipping is left to the algorithm."""
     same_step = AutoresetMode.SAME_STEP
     return Slowed(AtariVectorEnv("pong", num_envs, num_threads=1, autoreset_mode=same_step, reward_clipping=False), step_s)

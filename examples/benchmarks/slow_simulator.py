@@ -11,7 +11,7 @@ from typing import Any
 
 import gymnasium
 
-SLOWNESS_VARIABLE = "ZPALA_BENCH_SLOWNESS"  # makes one node slower: the arguments of an environment must be equal on all nodes
+SLOWNESS_VARIABLE = "ZPALA_BENCH_SLOWNESS"  # slows down a single node; environment arguments must be equal on all nodes
 
 
 class _Slow(gymnasium.Wrapper[Any, Any, Any, Any]):
@@ -21,7 +21,7 @@ class _Slow(gymnasium.Wrapper[Any, Any, Any, Any]):
         self._free_at = 0.0
 
     def step(self, action: Any) -> tuple[Any, Any, bool, bool, dict[str, Any]]:
-        """As the environment, at least ``step_s`` after the step before began: late wake-ups don't add up."""
+        """Sleeps until the next step is due, then steps the environment. Steps are due every ``step_s``, so late wake-ups don't add up."""
         now = time.perf_counter()
         self._free_at = max(self._free_at, now - self._step_s) + self._step_s
         time.sleep(max(0.0, self._free_at - now))
@@ -29,7 +29,10 @@ class _Slow(gymnasium.Wrapper[Any, Any, Any, Any]):
 
 
 def slow(id: str, step_s: float = 0.0) -> gymnasium.Env[Any, Any]:
-    """``id``: in Gymnasium's registry, or offered by an entry point of its package. ``step_s``: seconds of a step, at least."""
+    """Returns the environment ``id`` with steps that take at least ``step_s`` seconds.
+
+    ``id`` must be in Gymnasium's registry, or come from an entry point of its package.
+    """
     from zpala.rl.environments.names import resolve
 
     resolve(id)  # lets the package register it

@@ -35,12 +35,12 @@ class Program:
 
 @dataclass(frozen=True, slots=True)
 class LearnerSpeed(NodeSpeed):
-    """One learner over the measured interval, with its gossip.
+    """The speed and gossip statistics of one learner over the measured interval.
 
     Attributes:
-        exchanges_per_s: completed exchanges with peers.
-        exchange_ms: median duration of an exchange.
-        waiting: fraction of the time spent waiting for peers.
+        exchanges_per_s: Completed exchanges with peers per second.
+        exchange_ms: Median duration of an exchange.
+        waiting: Fraction of the time spent waiting for peers.
     """
 
     exchanges_per_s: float
@@ -106,7 +106,7 @@ def _rows(metrics: Path) -> list[Row]:
 
 
 def append_row(metrics: Path, row: Row) -> None:
-    """Writes one row of a learner that is no node."""
+    """Appends one metrics row, for a learner that is not a zpala node."""
     with metrics.open("a", encoding="utf-8") as file:
         print(json.dumps(row), file=file)
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from zpala.callback import Callback
 
-COMPILER_WAIT_S = 5.0  # after an update, while the node compiles
+COMPILER_WAIT_S = 5.0  # wait after each update while the node compiles
 
 
 class Reading(NamedTuple):
@@ -41,7 +41,7 @@ class Stopwatch:
         self._first: Reading | None = None
         self._warmup_start_s = 0.0
         self._window_start: Reading | None = None
-        self._updates = 0  # that have learned
+        self._updates = 0  # counts only the updates that have learned
         self.finished = False
 
     def updated(self, env_steps: int) -> None:

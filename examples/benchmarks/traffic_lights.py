@@ -4,7 +4,8 @@
 
 Both libraries train with the settings of that run file and with one process per simulation, one after the other. They save a model after
 every update. A model's time counts from the start of the command, so it includes imports and the start of SUMO. Afterwards, the models
-and three controls play the same traffic, which no training has seen. The results go to a JSON file, and the figure to a PNG beside it.
+and three baseline controls are evaluated on the same traffic, which no training has seen. The results go to a JSON file, and the figure to
+a PNG beside it.
 """
 
 from __future__ import annotations
@@ -115,7 +116,7 @@ def policy_of(name: str, path: Path | None) -> Callable[[ByAgent], ByAgent]:
 
 
 def evaluate(name: str, path: Path | None, episodes: int) -> Result:
-    """Play ``episodes`` of fresh traffic. Return the mean waiting time, and x, y and speed of all vehicles at one moment."""
+    """Run ``episodes`` of fresh traffic. Return the mean waiting time, and x, y and speed of all vehicles at one moment."""
     torch.set_num_threads(1)
     policy = policy_of(name, path)
     waiting_times = []

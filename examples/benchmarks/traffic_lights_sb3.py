@@ -3,7 +3,7 @@
     python -m examples.benchmarks.traffic_lights_sb3 RUN_FILE FOLDER
 
 RUN_FILE has all settings, also the defaults. After every update, the policy is saved in FOLDER under its number of env_steps.
-This file imports nothing of zpala, because the time of imports is measured, too.
+This file does not import zpala, because the time of imports is measured, too.
 """
 
 from __future__ import annotations

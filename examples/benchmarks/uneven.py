@@ -1,4 +1,4 @@
-"""Measures what uneven steps cost: in speed beside stable-baselines3, and in return over env_steps.
+"""Measures the cost of uneven step times: the speed compared with stable-baselines3, and the return over env_steps.
 
     python -m examples.benchmarks.uneven speed --seconds 90
     python -m examples.benchmarks.uneven learning --seeds 1 2 3
@@ -27,7 +27,7 @@ SIMULATORS = Path(__file__).resolve().with_name("uneven_simulator.py")
 INSTANCES = 8
 WARM_UP_S = 10.0
 SLOW_PENDULUM: dict[str, Any] = {"id": "Pendulum-v1", "step_s": 0.02, "reset_s": 3.0}
-LEARNING_STEP_S = 0.001  # of the uneven arm; its slow steps take 50 ms
+LEARNING_STEP_S = 0.001  # step time of the uneven runs; their slow steps take 50 ms
 
 
 class Task(NamedTuple):

@@ -1,4 +1,4 @@
-"""A TCP proxy that delays what it carries, flips a bit, or resets the connection."""
+"""A TCP proxy that delays data, flips a bit, or resets the connection."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ Fault = Literal["flip", "reset"]
 
 
 class BadLink:
-    """Listens on ``port`` of 127.0.0.1 inside of its block, and carries every connection on to ``target``.
+    """Listens on ``port`` of 127.0.0.1 within its ``with`` block, and forwards every connection to ``target``.
 
     Attributes:
-        delay_s: latency each way, +- half of it; may be changed at any time.
-        happened: the faults so far.
+        delay_s: Mean latency in each direction, with a jitter of 50 %. It can be changed at any time.
+        happened: The faults that have occurred so far.
     """
 
     def __init__(self, target: tuple[str, int]) -> None:
@@ -46,7 +46,7 @@ class BadLink:
         assert not self._thread.is_alive(), "the bad link does not end"
 
     def arm(self, fault: Fault, after: int) -> None:
-        """One fault, when ``after`` more bytes have come from the target."""
+        """Schedules one fault, which occurs after the target has sent ``after`` more bytes."""
         self._bytes_left, self._fault = after, fault
 
     # ---- in the proxy's thread

@@ -30,7 +30,7 @@ _SSHD_OPTIONS: Final = ("UsePAM=no", "StrictModes=no", "PidFile=none", "SetEnv=C
 
 
 def obstacle() -> str | None:
-    """Returns why there can be no machines here, or None."""
+    """Returns the reason why the machines can't be created here, or None."""
     if not os.path.isabs(SSHD) or shutil.which("tcpdump") is None:
         return "needs the packages openssh-server and tcpdump"
     return namespaces.obstacle()
@@ -44,7 +44,7 @@ def wait_until(condition: Callable[[], object], limit_s: float = 60.0) -> None:
 
 
 class Computer(Host):
-    """A host with a home folder. ``command`` stands before a program that runs there."""
+    """A host with a home folder. Prefix a command with ``at_home`` to run it there with that home folder."""
 
     def __init__(self, name: str, address: str, home: Path) -> None:
         super().__init__(name, address)
@@ -56,7 +56,7 @@ class Computer(Host):
         (home / ".passwd").write_text(users)
 
     def boot(self, hidden: Path, before: Sequence[str] = ()) -> None:
-        """Starts sshd, for which the folder ``hidden`` is empty, through the command ``before``."""
+        """Starts sshd with the command prefix ``before``. The folder ``hidden`` appears empty to it."""
         options = [word for option in _SSHD_OPTIONS for word in ("-o", option)]
         key = self.home / ".ssh/host"
         sshd = [SSHD, "-D", "-f", os.devnull, "-h", str(key), "-E", os.devnull, *options]
@@ -100,7 +100,7 @@ class Computer(Host):
 
 
 class Site:
-    """The ``desk``, whose user can log in on all ``machines``. These are not booted yet."""
+    """A ``desk`` whose user can log in on all ``machines``. The machines are not booted yet."""
 
     def __init__(self, desk: Computer, machines: Sequence[Computer]) -> None:
         self.desk = desk
@@ -118,7 +118,7 @@ class Site:
         run("ip", "-n", desk.name, "rule", "add", "dport", str(PORT), "prohibit")
 
     def boot(self, *machines: Computer) -> None:
-        """Boots ``machines``, or all."""
+        """Boots ``machines``, or all machines if none is given."""
         for machine in machines or self.machines:
             machine.boot(self.desk.home)
 

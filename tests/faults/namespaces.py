@@ -1,6 +1,7 @@
-"""Two hosts made of network namespaces with a cable that can fail. Needs root and iproute2; ``obstacle`` returns what is missing.
+"""Two hosts made of network namespaces, with a cable that can fail. Needs root and iproute2; ``obstacle`` checks for both.
 
-Nothing outside the two namespaces is touched, and they go with the context manager; what a killed test run has left is swept by the next.
+Nothing outside the two namespaces is changed, and the context manager deletes them. If a test run is killed, the next run deletes its
+namespaces.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from typing import Final, TypeVar
 
 ADDRESSES: Final = ("10.97.31.1", "10.97.31.2")
 LIMIT_S: Final = 20.0
-_NAME: Final = re.compile(r"zpala(\d+)[a-z]\d*")  # of a test run's process id
+_NAME: Final = re.compile(r"zpala(\d+)[a-z]\d*")  # the group is the process id of the test run
 _numbers: Final = itertools.count()
 _NOBODY: Final = "02:00:00:00:00:99"  # an Ethernet address that neither host has
 _CLONE_NEWNET: Final = 0x40000000
@@ -29,14 +30,14 @@ T = TypeVar("T")
 
 
 def run(*command: str) -> str:
-    """Its stdout; an assertion when it fails."""
+    """Runs a command and returns its stdout. Raises AssertionError if it fails."""
     done = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S, check=False)
     assert done.returncode == 0, f"{' '.join(command)}: {done.stderr.strip()}"
     return done.stdout
 
 
 def obstacle(*tools: str) -> str | None:
-    """Why namespaces cannot be made here, or lack one of ``tools`` (beside ip); None: they can. Asked for by making one."""
+    """Returns the reason why namespaces can't be used here, or None. Looks for ``ip`` and ``tools``, then tries to create one."""
     missing = [tool for tool in ("ip", *tools) if shutil.which(tool) is None]
     if missing:
         return f"there is no {' and no '.join(missing)} (iproute2)"
@@ -52,7 +53,7 @@ def obstacle(*tools: str) -> str | None:
 
 
 class Host:
-    """One of the two. ``command`` stands before what is to run on it."""
+    """A host in a network namespace. Prefix a command with ``command`` to run it there."""
 
     def __init__(self, name: str, address: str) -> None:
         self.name = name
@@ -60,7 +61,7 @@ class Host:
         self.command = ("ip", "netns", "exec", name)
 
     def inside(self, make: Callable[[], T]) -> T:
-        """What ``make`` returns in a thread that has entered the host: a socket that was made there stays there."""
+        """Calls ``make`` in a thread inside the host's namespace, and returns its result. Sockets created there stay in the namespace."""
         made: list[T] = []
         errors: list[BaseException] = []
 
@@ -107,7 +108,7 @@ class Cable:
 
     @contextlib.contextmanager
     def limited(self, host: Host, bits_per_s: int, *, burst_bytes: int = 8192, queue_ms: int = 400) -> Iterator[None]:
-        """What ``host`` sends passes a token bucket; what waits longer than ``queue_ms`` is dropped."""
+        """Limits the sending rate of ``host`` with a token bucket. Packets that would wait longer than ``queue_ms`` are dropped."""
         bucket = ("rate", f"{bits_per_s}bit", "burst", str(burst_bytes), "latency", f"{queue_ms}ms")
         run("tc", "-n", host.name, "qdisc", "replace", "dev", "eth0", "root", "tbf", *bucket)
         try:
@@ -117,7 +118,7 @@ class Cable:
 
     @contextlib.contextmanager
     def unplugged(self) -> Iterator[None]:
-        """Nothing passes either way, and nobody is told."""
+        """Takes the link down, so that no packet passes in either direction. Open connections are not reset."""
         first = self.hosts[0]
         run("ip", "-n", first.name, "link", "set", "eth0", "down")
         try:
@@ -127,7 +128,7 @@ class Cable:
 
     @contextlib.contextmanager
     def silent(self) -> Iterator[None]:
-        """Both have their carrier and nothing that is sent arrives, as behind a switch that has failed: no error tells anybody."""
+        """Drops all packets while both links stay up, like a failed switch. Neither host gets an error."""
         pairs = list(zip(self.hosts, reversed(self.hosts), strict=True))
         for host, other in pairs:
             run("ip", "-n", host.name, "neigh", "replace", other.address, "lladdr", _NOBODY, "dev", "eth0", "nud", "permanent")
@@ -139,7 +140,7 @@ class Cable:
 
     @contextlib.contextmanager
     def one_way(self, mute: Host) -> Iterator[None]:
-        """Nothing that ``mute`` sends to the other host leaves it; it hears everything."""
+        """Drops all packets from ``mute`` to the other host. The other direction still works."""
         (other,) = (host for host in self.hosts if host is not mute)
         run("ip", "-n", mute.name, "route", "add", "blackhole", f"{other.address}/32")
         try:
@@ -156,7 +157,7 @@ class Cable:
 
 @contextlib.contextmanager
 def two_hosts() -> Iterator[Cable]:
-    """Two hosts with one address each on ``eth0``."""
+    """Yields a cable between two new hosts, each with one address on ``eth0``."""
     _sweep()
     number = next(_numbers)
     names = [f"zpala{os.getpid()}{letter}{number}" for letter in "ab"]
@@ -173,7 +174,7 @@ def two_hosts() -> Iterator[Cable]:
 
 
 def _sweep() -> None:
-    """Deletes the hosts of test runs whose process is no more."""
+    """Deletes the hosts of test runs whose process has ended."""
     folder = Path("/var/run/netns")
     names = [path.name for path in folder.iterdir()] if folder.exists() else []
     _delete([name for name in names if (found := _NAME.fullmatch(name)) and not Path(f"/proc/{found.group(1)}").exists()])

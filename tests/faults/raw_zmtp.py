@@ -1,8 +1,8 @@
 """A peer that uses ZMTP 3.1 over plain sockets, so that tests can send any bytes.
 
-``RawClient`` plays a DEALER that dials a node's ROUTER, ``RawServer`` a ROUTER that a node's DEALER dials. ``handshake`` is honest unless
-it is told otherwise; ``send`` sends whole messages, ``send_raw`` anything. PINGs are answered while messages are awaited, and only then: a
-peer that is not asked for messages is silent. All waits have a limit; a missing message is an assertion.
+``RawClient`` acts as a DEALER that dials a node's ROUTER, and ``RawServer`` as a ROUTER that a node's DEALER dials. ``handshake`` sends a
+valid handshake, ``send`` sends complete messages, and ``send_raw`` sends any bytes. The peer answers PINGs only while it waits for a
+message, and is silent otherwise. Every wait has a timeout, and a missing message raises AssertionError.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ class Frame(NamedTuple):
 
 
 class RawConnection:
-    """One connection after ``accept`` or ``connect``: bytes in, bytes out."""
+    """A ZMTP connection over an accepted or connected socket."""
 
     def __init__(self, connection: socket.socket) -> None:
-        self.payload: list[bytes] = []  # what followed the header of the message that was heard last
+        self.payload: list[bytes] = []  # the frames after the header of the last received message
         self.socket = connection
         self.socket.settimeout(LIMIT_S)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -44,15 +44,15 @@ class RawConnection:
         self.socket.close()
 
     def close(self, *, reset: bool = False) -> None:
-        """Ends the connection: in order, or with a RST."""
+        """Closes the connection normally, or with a RST if ``reset`` is true."""
         if reset:
             self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         self.socket.close()
 
-    # ---- saying things
+    # ---- sending
 
     def handshake(self, socket_type: bytes, **properties: bytes) -> bytes:
-        """An honest greeting and READY; returns the body of the other side's READY."""
+        """Sends a valid greeting and READY, and returns the body of the other side's READY."""
         self.send_raw(greeting())
         self._read(GREETING_BYTES)
         self.send_raw(ready(socket_type, **properties))
@@ -65,15 +65,15 @@ class RawConnection:
         self.socket.sendall(data)
 
     def send(self, *bodies: bytes) -> None:
-        """One message of these frames."""
+        """Sends one message that consists of these frames."""
         *first, last = bodies
         self.send_raw(b"".join(frame(body, MORE) for body in first) + frame(last))
 
     def say(self, message: m.Message, payload: bytes | None = None) -> None:
-        """One message of the gossip protocol."""
+        """Sends one message of the gossip protocol."""
         self.send(codec.encode(message), *([] if payload is None else [payload]))
 
-    # ---- hearing things
+    # ---- receiving
 
     def receive_frame(self) -> Frame:
         flags = self._read(1)[0]
@@ -81,13 +81,13 @@ class RawConnection:
         return Frame(self._read(size), flags)
 
     def receive(self, limit_s: float = LIMIT_S) -> list[bytes]:
-        """The next message; PINGs before it are answered."""
+        """Returns the next message, and answers any PINGs before it."""
         message = self.receive_within(limit_s)
         assert message is not None, f"no message within {limit_s:g} s"
         return message
 
     def receive_within(self, limit_s: float) -> list[bytes] | None:
-        """The next message, if it begins within ``limit_s`` seconds."""
+        """Returns the next message, or None if none begins within ``limit_s`` seconds."""
         deadline = time.monotonic() + limit_s
         bodies: list[bytes] = []
         while True:
@@ -96,14 +96,14 @@ class RawConnection:
             body, flags = self.receive_frame()
             if flags & COMMAND:
                 if body.startswith(b"\x04PING"):
-                    self.send_raw(command(b"PONG", body[7:]))  # after the name and the time to live comes what is sent back
+                    self.send_raw(command(b"PONG", body[7:]))  # PONG echoes the bytes after the name and the time to live
                 continue
             bodies.append(body)
             if not flags & MORE:
                 return bodies
 
     def hear(self, *kinds: type, down: bool) -> Any:
-        """The next gossip message of one of ``kinds``, others are passed over; ``down``: it comes from a ROUTER."""
+        """Returns the next gossip message of one of ``kinds``, and skips the others. ``down`` means that the sender is a ROUTER."""
         deadline = time.monotonic() + LIMIT_S
         while True:
             header, *self.payload = self.receive(max(0.0, deadline - time.monotonic()))
@@ -112,7 +112,7 @@ class RawConnection:
                 return message
 
     def ended(self, limit_s: float = LIMIT_S) -> float:
-        """Waits until the other side ends the connection, whatever it says before; returns how long that took, in seconds."""
+        """Discards incoming data until the other side closes the connection. Returns the waiting time in seconds."""
         began = time.monotonic()
         while True:
             left_s = began + limit_s - time.monotonic()
@@ -138,14 +138,14 @@ class RawConnection:
 
 
 class RawClient(RawConnection):
-    """Dials a port of 127.0.0.1; says nothing by itself."""
+    """Connects to a port of 127.0.0.1, without sending anything."""
 
     def __init__(self, port: int) -> None:
         super().__init__(socket.create_connection(("127.0.0.1", port), timeout=LIMIT_S))
 
     @classmethod
     def dealer(cls, port: int) -> Self:
-        """With a finished handshake of a DEALER."""
+        """Returns a client that has completed the handshake as a DEALER."""
         client = cls(port)
         try:
             client.handshake(b"DEALER", Identity=b"")
@@ -173,12 +173,12 @@ class RawServer:
         return RawConnection(self._listener.accept()[0])
 
     def router(self) -> RawConnection:
-        """The next connection whose other end is still there, with a finished handshake of a ROUTER."""
+        """Returns the next connection that completes the handshake, with this side as a ROUTER."""
         while True:
             connection = self.accept()
             try:
                 connection.handshake(b"ROUTER", Identity=b"")
-            except ConnectionError:  # who dialled has given up before it was accepted
+            except ConnectionError:  # the client gave up before its connection was accepted
                 connection.close()
             except BaseException:
                 connection.close()
@@ -188,12 +188,12 @@ class RawServer:
 
 
 class RawNode:
-    """Plays line ``rank`` towards one node: a client to its ROUTER, a server for its DEALER, a session each way.
+    """Acts as the peer ``rank`` of one node. It dials the node's ROUTER and accepts its DEALER, with a session in each direction.
 
     Args:
-        server: on the port that the node's hosts file says for ``rank``.
-        port: of the node.
-        agreement: what the node demands in HELLO.
+        server: A server on the port that the node's hosts file lists for ``rank``.
+        port: The node's port.
+        agreement: The values that the node requires in HELLO.
     """
 
     def __init__(self, server: RawServer, port: int, *, rank: int, incarnation: int, agreement: dict[str, str]) -> None:
@@ -214,7 +214,7 @@ class RawNode:
             connection.close()
 
     def hello(self) -> m.Welcome:
-        """Asks the node for a session. It joins the node's run as soon as it hears of it."""
+        """Sends HELLO to ask the node for a session, and returns its WELCOME."""
         self.client.say(
             m.Hello(
                 node=f"raw {self.rank}",
@@ -230,13 +230,13 @@ class RawNode:
         return welcome
 
     def serve(self, rank: int, session: int = 77) -> m.Hello:
-        """Answers the next HELLO of node ``rank`` with a session; others are heard and not answered."""
+        """Answers the next HELLO of node ``rank`` with a session. A HELLO from another node gets no answer."""
         while True:
             self.server = self._server.router()
             self._connections.append(self.server)
             try:
                 hello: m.Hello = self.server.hear(m.Hello, down=False)
-            except ConnectionError:  # it has dialled anew
+            except ConnectionError:  # the node has reconnected
                 continue
             if hello.rank == rank:
                 break
@@ -258,7 +258,7 @@ class RawNode:
 
 
 def mutation(frames: Sequence[bytes], random: Random) -> bytes:
-    """One of ``frames`` with some damage: bits, a cut, an insertion, a repetition, another's end, or nothing but chance."""
+    """Returns a damaged copy of a random frame: bits flipped, cut off, extended, partly repeated, spliced, or replaced by random bytes."""
     honest = bytearray(random.choice(frames))
     kind = random.randrange(6)
     at = random.randrange(len(honest))

@@ -35,7 +35,7 @@ def ends(cable: Cable) -> Iterator[tuple[socket.socket, socket.socket]]:
 
 @pytest.fixture
 def connection(cable: Cable) -> Iterator[tuple[socket.socket, socket.socket]]:
-    """A TCP connection that the first host has dialled: its end on the first host, and on the second."""
+    """Both ends of a TCP connection that the first host has dialled. The first host's end comes first."""
     first, second = cable.hosts
     with second.server(PORT) as server, first.dial(second, PORT) as near:
         far, _ = server.accept()
@@ -49,7 +49,7 @@ def arrives(source: socket.socket, target: socket.socket, wait_s: float) -> bool
     mark = f"{time.monotonic()}".encode()
     try:
         source.sendto(mark, target.getsockname())
-    except OSError:  # no way there
+    except OSError:  # there is no route
         return False
     target.settimeout(wait_s)
     try:
@@ -66,7 +66,7 @@ def test_both_hosts_reach_each_other_and_no_other_host(cable: Cable, ends: tuple
     assert arrives(other, one, LIMIT_S)
     assert one.getsockname()[0] == "10.97.31.1"
     with pytest.raises(OSError, match="assign requested address"):
-        socket.create_server((cable.hosts[0].address, PORT))  # out here there is no such address
+        socket.create_server((cable.hosts[0].address, PORT))  # the address doesn't exist outside the namespace
 
 
 def test_an_unplugged_cable_carries_nothing(cable: Cable, ends: tuple[socket.socket, socket.socket]) -> None:

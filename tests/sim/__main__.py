@@ -54,7 +54,7 @@ def main() -> int:
 
 
 def play(scenarios: Sequence[Scenario], jobs: int, until: float) -> Iterator[Outcome]:
-    """The results of all scenarios that start before ``until``, at least one per process."""
+    """Yields the result of every scenario that starts before the time ``until``."""
     left = iter(scenarios)
     with ProcessPoolExecutor(jobs, mp_context=get_context("spawn")) as pool:
         running = {pool.submit(examine, scenario) for scenario in islice(left, AHEAD * jobs)}
@@ -68,7 +68,7 @@ def play(scenarios: Sequence[Scenario], jobs: int, until: float) -> Iterator[Out
 
 
 def summary(outcomes: Sequence[Outcome], seconds: float) -> str:
-    """Totals of all seeds."""
+    """Returns a report with the totals of all seeds."""
     faults, counts = Counter[str](), Counter[str]()
     for outcome in outcomes:
         faults.update(outcome.faults)

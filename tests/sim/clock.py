@@ -1,4 +1,4 @@
-"""A virtual clock: makes calls in the order of their times, and of their scheduling if the times are equal."""
+"""A virtual clock that runs scheduled calls in time order. Calls with equal times run in the order of scheduling."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ EPOCH_S = 1000.0  # not 0, which would hide code that takes 0 for "now"
 
 
 class Owner(Protocol):
-    """The process of a call. Calls of a dead process are dropped, those of a paused one wait in its backlog."""
+    """The process that a call belongs to. Calls of a dead process are dropped, and those of a paused process wait in its backlog."""
 
     alive: bool
     paused: bool
@@ -20,7 +20,7 @@ class Owner(Protocol):
 
 
 class Clock:
-    """``now`` in seconds. Nothing sleeps."""
+    """A queue of scheduled calls that never sleeps. ``now`` is the virtual time in seconds."""
 
     def __init__(self) -> None:
         self.now = EPOCH_S
@@ -35,7 +35,7 @@ class Clock:
         heapq.heappush(self._queue, (self.now + delay_s, next(self._order), what, owner, arguments))
 
     def run(self, seconds: float, until: Callable[[], bool] | None = None) -> bool:
-        """Advances the clock; True if ``until``, which is checked after every call, became true."""
+        """Advances the clock by ``seconds``. Checks ``until`` after every call, and returns True as soon as it is true."""
         end, queue = self.now + seconds, self._queue
         while queue and queue[0][0] <= end:
             self.now, _, what, owner, arguments = heapq.heappop(queue)

@@ -23,7 +23,7 @@ from zpala.gossip.snapshots import Vector
 from zpala.gossip.topology import Topology
 
 NUMEL = 16
-EVERY_EXCHANGE = 64  # nodes: up to this size, sums are checked after every exchange; k times as many nodes: after every k-th
+EVERY_EXCHANGE = 64  # a cluster of k times this many nodes checks the sums after every k-th exchange
 SLACK_S = 3.0  # added to the protocol's limits for timers, latency and repeated messages
 
 
@@ -40,17 +40,21 @@ def schema_of(numel: int) -> Schema:
 
 
 class VirtualCluster:
-    """Args:
-    size: number of nodes.
-    periods: mean time of an update, one per node or the same for all, seconds.
-    drift: size of an update; ``spread``: standard deviation of the nodes' own first parameters around 2.
-    latency_s, bandwidth, send_s, reset, codec_every: see ``Network``.
-    budget, target_return, targets: the run's end, see ``Protocol``.
-    numel: length of the vector; ``buffers``: of a node's pool.
-    protocol_class: the tested class.
-    start_times: when each process starts, seconds; None: within the first 0.2 s.
-    longest_pause_s: of a process; exchanges may stay one-sided that much longer.
-    rounds: whether the nodes learn in rounds.
+    """A cluster of simulated nodes.
+
+    Args:
+        size: Number of nodes.
+        periods: Mean seconds per update, as one value per node or one for all.
+        drift: Standard deviation of the noise that an update adds.
+        spread: Standard deviation of the nodes' initial parameters around 2.
+        latency_s, bandwidth, send_s, reset, codec_every: See ``Network``.
+        budget, target_return, targets: The conditions that end the run; see ``Protocol``.
+        numel: Length of the parameter vector.
+        buffers: Number of buffers in each node's pool.
+        protocol_class: The class under test.
+        start_times: Start time of each process in seconds. By default, all start within the first 0.2 s.
+        longest_pause_s: The longest pause of a process. Exchanges may stay one-sided that much longer.
+        rounds: Whether the nodes learn in rounds.
     """
 
     def __init__(
@@ -94,16 +98,16 @@ class VirtualCluster:
         self.buffers = buffers
         self.protocol_class = protocol_class
         self.steps_per_update = 80
-        self.mail_s = 0.0001  # between proxy and learner
-        self.linger_s = 0.5  # from the end of a run to that of its process
+        self.mail_s = 0.0001  # delay of a message between proxy and learner
+        self.linger_s = 0.5  # time from the end of a run until its process exits
         self.hosts = parse_hosts("\n".join(f"n{i} 10.0.{i // 250}.{i % 250 + 1}:5000" for i in range(size)), "memory")
         self.schema = schema_of(numel)
         agreement = {"seed": "1", "hosts": self.hosts.agreed(size), "topology graph": self.topology.digest()}
         self.agreements = [agreement] * size
         self.violations: list[str] = []
-        self.forced: list[tuple[float, int, tuple[int, ...]]] = []  # waits that timed out: when, whose, for which ranks
+        self.forced: list[tuple[float, int, tuple[int, ...]]] = []  # waits that timed out: (time, waiting rank, awaited ranks)
         self.adoptions: list[tuple[float, int]] = []
-        self._exchanged = 0  # since the sums were checked
+        self._exchanged = 0  # deltas applied since the sums were last checked
         self.nodes: list[SimulatedNode] = []
         self.clock = Clock()
         self.network = Network(
@@ -149,7 +153,7 @@ class VirtualCluster:
         self.clock.later(delay_s, what, node, *arguments)
 
     def run(self, seconds: float, until: Callable[[], bool] | None = None) -> bool:
-        """Advances the clock; True if ``until`` became true."""
+        """Advances the clock, and returns True if ``until`` became true."""
         return self.clock.run(seconds, until)
 
     # ---- faults -----------------------------------------------------------------------------------------------------------------------
@@ -166,7 +170,7 @@ class VirtualCluster:
         self.check_total()
 
     def restart(self, rank: int) -> SimulatedNode:
-        """Starts a new process of this line. Its first parameters are far from all others."""
+        """Starts a new process for ``rank``. Its initial parameters are far from those of all other nodes."""
         start = self._start_vector(5.0)
         node = SimulatedNode(self, rank, self.nodes[rank].incarnation + 100, start)
         self.nodes[rank] = node
@@ -214,7 +218,7 @@ class VirtualCluster:
         self.ledger.check(self.total(), self.now)
 
     def exchanged(self) -> None:
-        """A node has applied a delta: checks the sums, less often in large clusters."""
+        """Counts an applied delta and checks the sums. Large clusters check less often."""
         self._exchanged += 1
         if self._exchanged >= self.size // EVERY_EXCHANGE:
             self._exchanged = 0
@@ -271,7 +275,7 @@ _QUIET: dict[type, type] = {}
 
 
 def _no_new(cls: type) -> type:
-    """``cls`` without new exchanges."""
+    """Returns a subclass of ``cls`` that starts no new exchanges."""
     if cls not in _QUIET:
         _QUIET[cls] = type("Quiet" + cls.__name__, (cls,), {"can_start": property(lambda self: False)})
     return _QUIET[cls]

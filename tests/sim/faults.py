@@ -1,6 +1,6 @@
 """Classes of faults for simulated runs. The seed determines each fault, which ends after a while.
 
-A fault is a function of the cluster and the random numbers. It schedules its own end and returns one line for the trace, or None if it is
+A fault is a function of the cluster and a random generator. It schedules its own end and returns one line for the trace, or None if it is
 not possible now.
 """
 
@@ -20,7 +20,7 @@ Fault = Callable[[VirtualCluster, random.Random], str | None]
 
 
 def victim(cluster: VirtualCluster, rng: random.Random) -> SimulatedNode | None:
-    """A random node without a fault; None if a third of the nodes has one."""
+    """Returns a random node without a fault, or None if a third of the nodes already have one."""
     healthy = [node for node in cluster.learning() if not node.paused and node.learner.state in ("learning", "stale")]
     return rng.choice(healthy) if len(healthy) > 2 * cluster.size / 3 else None
 
@@ -52,7 +52,7 @@ def lost_message(cluster: VirtualCluster, rng: random.Random) -> str | None:
 
 
 def sides(cluster: VirtualCluster, rng: random.Random, most: int) -> tuple[list[int], list[int]] | None:
-    """One to ``most`` random lines, and the others; None during another partition."""
+    """Splits the ranks into 1 to ``most`` random ones and the rest. Returns None during another partition."""
     if cluster.network.cut or cluster.network.blocked:
         return None
     lines = list(range(cluster.size))
@@ -126,7 +126,7 @@ def hang(cluster: VirtualCluster, rng: random.Random) -> str | None:
     if node is None:
         return None
     seconds = rng.uniform(3.0, 25.0)
-    if seconds > 22.0:  # one in seven: longer than most learners are waited for
+    if seconds > 22.0:  # one hang in seven lasts longer than nodes usually wait for a learner
         seconds *= 2.0
     node.learner.hang()
     cluster.later(seconds, node.learner.wake, node)

@@ -24,35 +24,35 @@ IDLE = ("stale", "finished")  # states in which events are handled at once
 
 
 class Learner:
-    """``period_s``: mean time of an update; ``drift``: its size."""
+    """A simulated learner. ``period_s`` is the mean time of an update, and ``drift`` is the standard deviation of its noise."""
 
     def __init__(self, node: SimulatedNode, start: Vector, period_s: float, drift: float) -> None:
         settings = node.cluster.settings
         self.node = node
         self.vector = start.copy()
-        self.slot = np.full_like(start, 0.5)  # in place of optimiser state; never averaged
+        self.slot = np.full_like(start, 0.5)  # stands for the optimiser state, which is never averaged
         self.period_s = period_s
         self.drift = drift
         self.staleness_limit = StalenessLimit(settings.max_staleness, settings.max_wait_s)
         self.deltas: list[DeltaQueued] = []
         self.applied_through = 0  # number of the last delta that was applied or dropped
         self.updates = 0
-        self.position = 0  # what the staleness limit counts
+        self.position = 0  # number of optimiser steps, which the staleness limit counts
         self.version = 0
         self.state = "waiting"  # waiting, learning, stale, finished, drained, hung
         self.view: View | None = None
         self.finish_reason = ""  # set by the proxy's ``View`` at the end of the run
         self.longest_wait_s = 0.0
         self.staleness_max = 0
-        self.due_at = math.inf  # when its next update ends, or its wait at the staleness limit, at the latest
+        self.due_at = math.inf  # latest end of the next update, or of the wait at the staleness limit
         self.news_wanted = False
         self.applied: list[DeltaQueued] = []
-        self.dropped = 0  # deltas, with the parameters that they belonged to
+        self.dropped = 0  # number of deltas that were dropped when the parameters were replaced
         self._lent: deque[int] = deque()  # the proxy's buffers for the next snapshots
-        self._changed = False  # since the last snapshot
+        self._changed = False  # whether a change still waits for a snapshot
         self._reason = ""  # why it has finished; sent to the proxy after the last snapshot
         self._wait_began = 0.0
-        self._capture: CaptureState | None = None  # arrived while it hung
+        self._capture: CaptureState | None = None  # a request that arrived while the learner hung
 
     # ---- events from the proxy --------------------------------------------------------------------------------------------------------
 
@@ -126,7 +126,7 @@ class Learner:
         cluster.at(self.due_at, self.update, self.node)
 
     def update(self) -> None:
-        """The end of a gradient step."""
+        """Completes an optimiser step."""
         if self.state != "learning":
             return
         self.move()
@@ -191,7 +191,7 @@ class Learner:
             self.say_finished()
 
     def proceed(self) -> None:
-        """Between two updates: ends, waits or continues."""
+        """Decides between two updates whether the learner finishes, waits or continues."""
         node, now = self.node, self.node.cluster.now
         reason = self.finish_reason or (self.view.finish_reason if self.view is not None else "")
         if reason:

@@ -23,22 +23,22 @@ from zpala.gossip.snapshots import Vector
 
 ROUNDING = 5e-4  # float32 sums of thousands of deltas; one lost delta is usually more than ten times that
 
-Process = tuple[int, int]  # line, incarnation
+Process = tuple[int, int]  # rank, incarnation
 
 
 class Ledger:
-    """``half_s``: longest time in seconds that an exchange may be applied by only one of two live processes."""
+    """Tracks the expected sum. An exchange between two live processes may stay one-sided for at most ``half_s`` seconds."""
 
     def __init__(self, numel: int, half_s: float, violations: list[str]) -> None:
         self.expected = np.zeros(numel, np.float64)
-        self.applied: dict[ExchangeId, list[int]] = defaultdict(list)  # lines
-        self.missing: list[Vector] = []  # settled: deltas of one side, counted as unconfirmed by the other
-        self.deaths = 0  # settled: applied by one side, the other process ended
+        self.applied: dict[ExchangeId, list[int]] = defaultdict(list)  # the ranks that have applied each exchange
+        self.missing: list[Vector] = []  # deltas that one side applied and the other counted as unconfirmed
+        self.deaths = 0  # number of exchanges that stayed one-sided because a process ended
         self.halves: list[float] = []  # lengths of all deltas that only one side has added
         self.worst_error = 0.0
         self._half_s = half_s
         self._violations = violations
-        self._half: dict[ExchangeId, tuple[Process, Process, Vector, float]] = {}  # who applied, the other, the delta, when
+        self._half: dict[ExchangeId, tuple[Process, Process, Vector, float]] = {}  # (applying process, its peer, delta, time)
         self._given_up: dict[ExchangeId, Process] = {}
         self._gone: set[Process] = set()
         self._in_slot: dict[Process, float] = {}
@@ -92,7 +92,7 @@ class Ledger:
     # ---- checks -----------------------------------------------------------------------------------------------------------------------
 
     def slot(self, me: Process, exchange: Exchange, now: float) -> None:
-        """``exchange`` left the slot of ``me`` at ``now``: it must have entered after the one before had left."""
+        """Records that ``exchange`` left the slot of ``me``, and checks that it began after the previous exchange had left."""
         if exchange.started_at < self._in_slot.get(me, -math.inf):
             self._violations.append(f"node {me[0]} was in two exchanges at once at {exchange.started_at:.3f}")
         self._in_slot[me] = now

@@ -41,13 +41,15 @@ class Connection:
 
 
 class Network:
-    """Args:
-    nodes: the present process of every line, updated by the cluster.
-    latency_s: range of the one-way delay.
-    bandwidth: payload bytes per second.
-    send_s: range of the time that the proxy needs for a payload.
-    reset: probability that a message resets its pair.
-    codec_every: every n-th message passes the codec; 0: none.
+    """The simulated network of a cluster.
+
+    Args:
+        nodes: The current process of every rank. The cluster keeps the list up to date.
+        latency_s: Range of the one-way delay.
+        bandwidth: Payload bytes per second.
+        send_s: Range of the time that the proxy needs to send a payload.
+        reset: Probability that a message resets the connections of its two nodes.
+        codec_every: Every N-th message passes through the codec. With 0, none does.
     """
 
     def __init__(
@@ -76,7 +78,7 @@ class Network:
         self.blocked: dict[tuple[int, int], float] = {}  # (from, to) -> since when
         self.drop: Callable[[int, int, Any], bool] = lambda source, target, message: False  # lost with a reset
         self.corrupt: Callable[[int, int, Any, Vector], Vector] = lambda source, target, message, content: content
-        self.further_s: Callable[[int, int], float] = lambda source, target: 0.0  # what the way between two lines takes beyond latency_s
+        self.further_s: Callable[[int, int], float] = lambda source, target: 0.0  # delay between two ranks in addition to latency_s
         self.trace: Callable[[str], None] | None = None
         self._clock = clock
         self._rng = rng
@@ -110,7 +112,7 @@ class Network:
             self._clock.later(RECONNECT_S, self._connect, node, node, rank)
 
     def _reaches(self, a: int, b: int) -> bool:
-        """Both ways: a handshake needs both."""
+        """Returns whether messages pass in both directions, which a handshake needs."""
         if self.cut and frozenset({a, b}) in self.cut:
             return False
         return (a, b) not in self.blocked and (b, a) not in self.blocked

@@ -22,11 +22,11 @@ if TYPE_CHECKING:
     from tests.sim.cluster import VirtualCluster
     from tests.sim.network import Connection
 
-NORM_TOLERANCE = 1e-4  # relative, of two float32 sums of squares in different orders
+NORM_TOLERANCE = 1e-4  # relative tolerance between two float32 sums of squares that are added in different orders
 
 
 class SimulatedNode:
-    """``alive`` until killed; while ``paused``, its calls wait in ``backlog``."""
+    """A simulated node. It is ``alive`` until it is killed. While it is ``paused``, its calls wait in ``backlog``."""
 
     def __init__(self, cluster: VirtualCluster, rank: int, incarnation: int, start: Vector) -> None:
         self.cluster = cluster
@@ -44,7 +44,7 @@ class SimulatedNode:
         self.dealers: dict[int, Connection] = {}
         self.timer_at = math.inf
         self.started = False  # its ROUTER is bound
-        self.sending = 0  # payloads
+        self.sending = 0  # number of payloads that are being sent
         self.learns = False  # its parameters are in the sum of the ledger
         self.endings: list[Exchange] = []
         self.phases: dict[str, float] = {}  # when it first entered each phase

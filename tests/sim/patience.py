@@ -19,7 +19,7 @@ MAIL_S = 0.1  # added to the protocol's limits: time until the learner knows of 
 
 
 class Patience:
-    """``settings``: of all nodes."""
+    """Reports a violation when a node waits too long for a stalled peer. All nodes use ``settings``."""
 
     def __init__(self, settings: GossipSettings, violations: list[str]) -> None:
         self._settings = settings

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 ROLLOUT_STEPS = 12  # a node's share of the batch
 ROOM = 18  # steps of a full rollout
-OPTIMIZER_STEPS = 6  # of a round
+OPTIMIZER_STEPS = 6  # per round
 
 
 class RoundLearner(Learner):
@@ -33,7 +33,7 @@ class RoundLearner(Learner):
         self._rollout_steps = 0
         self._full_at = 0.0
         self._steps_left = 0  # optimiser steps of the current round
-        self._waits_until = 0.0  # for the batch or for peers, at the beginning of a round
+        self._waits_until = 0.0  # end of the wait for the batch or for peers, at the beginning of a round
 
     @property
     def step_s(self) -> float:

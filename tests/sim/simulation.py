@@ -24,15 +24,15 @@ from zpala.gossip.settings import DRAIN_S, GossipSettings
 from zpala.network.topology_files import load_topology
 
 PERIOD_S = 1.5  # mean time of an update, so about one exchange per second and node; in one seed of eight it is a quarter of that
-FAULTS_UNTIL = 0.6  # of the run
+FAULTS_UNTIL = 0.6  # share of the run in which faults occur
 END_AT = 0.85
-HEALED_S = 10.0  # until all nodes are connected again
-JOINED_S = 15.0  # until a restarted node learns; if a neighbour hangs, it asks the next one after 10 s
+HEALED_S = 10.0  # time until all nodes are connected again
+JOINED_S = 15.0  # time until a restarted node learns; if a neighbour hangs, the node asks the next one after 10 s
 FAULT_EVERY_S = 4.0  # on average
 QUICK_SHARE = 0.125
-ROUNDS_EVERY = 4  # seeds, of which one has nodes that learn in rounds
-QUICKER = 4.0  # factor
-LONGEST_UPDATE = 20  # periods: the slowest learner, ten times slower
+ROUNDS_EVERY = 4  # in one of this many seeds, the nodes learn in rounds
+QUICKER = 4.0  # quick seeds update this many times as often
+LONGEST_UPDATE = 20  # in periods; covers the slowest learner when a fault makes it ten times slower
 WATCH_EVERY_S = 0.5
 BOOT_S = 15.0
 NEAR = 0.01  # largest relative distance from the mean of nodes that left as drained
@@ -43,7 +43,8 @@ TRACE_LINES = 400
 class Scenario:
     """Settings of a simulation; the seed determines everything else.
 
-    ``sizes``: fewest and most nodes; ``seconds``: virtual; ``topology``: None: random; ``faults``: of ``NAMES``.
+    ``sizes`` is the smallest and largest number of nodes, and ``seconds`` is the virtual duration. A ``topology`` of None selects a random
+    one. ``faults`` is a subset of ``NAMES``.
     """
 
     seed: int
@@ -57,8 +58,10 @@ class Scenario:
 class Outcome:
     """The result of one seed.
 
-    ``distances``: (virtual second, distance from the mean) about twice a second. ``halves``: how far each half that only one side has added
-    moves the mean of all nodes; 1 is as far as it moves when every node makes one update.
+    Attributes:
+        distances: (virtual second, distance from the mean), about twice per second.
+        halves: How far each delta that only one side applied moves the mean of all nodes. The unit is the distance that the mean moves when
+            every node makes one update.
     """
 
     seed: int
@@ -81,7 +84,7 @@ class Outcome:
 
 
 class Simulation:
-    """``protocol_class``: the tested class. ``traced``: keep the last messages and faults for the output."""
+    """Simulates a scenario with ``protocol_class``. With ``traced``, it keeps the last messages and faults for the output."""
 
     def __init__(self, scenario: Scenario, protocol_class: type[Protocol] = Protocol, traced: bool = False) -> None:
         rng = random.Random(f"scenario {scenario.seed}")
@@ -176,7 +179,7 @@ class Simulation:
     def _end(self) -> None:
         """One node reaches the end of the run and tells the others."""
         cluster = self.cluster
-        if cluster.network.cut or cluster.network.blocked:  # nodes that are cut off would not hear of the end, or the others not of theirs
+        if cluster.network.cut or cluster.network.blocked:  # news of the end would not cross a partition
             cluster.network.heal()
             self._connected_at = cluster.now + HEALED_S
         if cluster.now < self._connected_at:  # also after a partition that has just ended by itself
@@ -212,14 +215,14 @@ class Simulation:
         if node.exchanges.current is not None:
             self._violation(f"node {node.rank} left with an open exchange")
         # Payloads that are being sent at the end are never reported as sent, and the last deltas are never published.
-        used = metrics["deltas_queued"] + node.sending + 2  # the learner's and the shadow's
+        used = metrics["deltas_queued"] + node.sending + 2  # the learner and the shadow hold one buffer each
         if metrics["buffers_free"] + used < self.cluster.buffers:
             self._violation(
                 f"node {node.rank}: {metrics['buffers_free']} of {self.cluster.buffers} buffers are free, and only {used} in use"
             )
 
     def _update_of_all(self) -> float:
-        """How far the sum of all nodes moves when each makes an update, which is noise."""
+        """Returns how far the sum over all nodes moves when each node makes one random update."""
         return self.cluster.drift * math.sqrt((self.cluster.numel - 1) * self.cluster.size)
 
     def _violation(self, text: str) -> None:

@@ -36,7 +36,7 @@ def write_for_ever(node: Path, first: int) -> None:
 
 
 def kill_while_writing(node: Path, kills: int, rng: random.Random) -> int:
-    """Kills a writer ``kills`` times at any moment; returns how many of them interrupted a write. Raises if a checkpoint was lost."""
+    """Kills a writer ``kills`` times at random moments, and returns how many kills interrupted a write. Raises if a checkpoint is lost."""
     interrupted, written = 0, 0
     for _ in range(kills):
         command = [sys.executable, "-m", "tests.soak.checkpoints", "--write", str(node), "--first", str(written + 1)]

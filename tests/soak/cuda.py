@@ -5,16 +5,17 @@
     python -m tests.soak.cuda --device cpu      # the same script where there is no GPU: small, and a tape in place of CUDA graphs
 
 ==========  ===============================================================================================================================
-graphs      every algorithm: replaying what was recorded equals computing, within rounding (on the CPU: to the last bit)
+graphs      for every algorithm, replaying a recorded graph equals eager execution, within rounding (exactly on the CPU)
 exchange    a node on the device and one on the CPU, two real processes, average and end close to each other
-overlap     how much slower an update is when every one is followed by a snapshot and every tenth by a neighbour's delta
-compute     milliseconds of acting and of an update, by environments, with and without graphs
-pong        env_steps/s of a node that learns Pong beside the stepping rate of its environments alone, on all cores
+overlap     how much slower an update is with a snapshot after every update and a neighbour's delta after every tenth
+compute     milliseconds for acting and for an update, by number of environments, with and without graphs
+pong        env_steps/s of a node that learns Pong, compared with the stepping rate of its environments alone, on all cores
 ==========  ===============================================================================================================================
 
-One JSON document, printed, and written to ``--json`` after every part: who is stopped leaves what it has. Exit status 1 if a check failed,
-2 without a CUDA device (the checks have then run on the CPU), else 0: goals that were missed are listed and fail nothing. Parts that there
-was no time for are listed, too.
+The script prints one JSON document. It also writes the document to ``--json`` after every part, so a stopped run keeps its results so far.
+
+The exit status is 1 if a check failed, 2 if the checks ran on the CPU, and 0 otherwise. The document lists missed goals and the parts that
+were skipped for lack of time. Neither counts as a failure.
 """
 
 from __future__ import annotations
@@ -38,8 +39,8 @@ from tests.rl.tape import TapeRecorder
 from tests.soak import cuda_timings
 from zpala.rl.learning.cuda_graphs import CudaRecorder, Graphs
 
-LIMIT_S = 180.0  # after that no part is begun; pong takes five minutes, because ALE makes its environments one after the other
-TOLERANCE = 1e-3  # relative, of parameters after eight updates
+LIMIT_S = 180.0  # no part starts after this time; pong takes five minutes, because ALE creates its environments one by one
+TOLERANCE = 1e-3  # largest relative distance between the parameters after eight updates
 EXCHANGE_BUDGET = 40_000
 EXCHANGE_LIMIT_S = 90.0
 CLOSE = 0.02
@@ -48,15 +49,15 @@ Part = Callable[[torch.device], dict[str, Any]]
 
 
 class CheckFailed(Exception):
-    """What is not as it must be, and by how much."""
+    """A check has failed. The message has the measured values."""
 
 
 def graphs(device: torch.device) -> dict[str, Any]:
-    """The largest relative distance of the parameters, and what was recorded, by case."""
+    """Compares replay with eager execution. Returns the largest relative parameter distance and the recorded graphs of each case."""
     result: dict[str, Any] = {}
     for case, (_, _, given, _, expected) in CASES.items():
         if device.type == "cpu" and "lstm" in case:
-            continue  # there a sequence is cut where games begin, and no shape is known
+            continue  # on the CPU, sequences are split where episodes begin, so their shapes are not fixed
         plain, replaying = agent_of(case, device), agent_of(case, device)
         replaying.executor = executor = Graphs(CudaRecorder(device) if device.type == "cuda" else TapeRecorder())
         distance, actions_differ = 0.0, 0
@@ -102,7 +103,10 @@ TIMINGS: dict[str, Part] = {"overlap": cuda_timings.overlap, "compute": cuda_tim
 
 
 def play(device: torch.device, parts: dict[str, Part], limit_s: float, write: Callable[[dict[str, Any]], None]) -> dict[str, Any]:
-    """What every part gave; ``failed`` and ``left_out`` by name. ``write`` gets all that there is after every part."""
+    """Runs the parts. Returns their results, with the names of ``failed`` and ``left_out`` parts.
+
+    ``write`` receives the results so far after every part.
+    """
     began = time.monotonic()
     result: dict[str, Any] = {"device": _name(device), "torch": torch.__version__, "cores": len(os.sched_getaffinity(0))}
     failed: dict[str, str] = {}
@@ -115,7 +119,7 @@ def play(device: torch.device, parts: dict[str, Part], limit_s: float, write: Ca
         left_out.remove(name)
         try:
             result[name] = part(device)
-        except Exception as error:  # the other parts are worth knowing all the same
+        except Exception as error:  # the results of the other parts are still useful
             failed[name] = str(error) if isinstance(error, CheckFailed) else traceback.format_exc(limit=-4)
         print(f"{name}: {'FAILED' if name in failed else 'done'} after {time.monotonic() - started:.1f} s", file=sys.stderr, flush=True)
         goals = {
@@ -134,11 +138,11 @@ def _name(device: torch.device) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--json", type=Path, help="where the document goes beside stdout")
-    parser.add_argument("--checks-only", action="store_true", help="no timings")
+    parser.add_argument("--json", type=Path, help="also write the JSON document to this file")
+    parser.add_argument("--checks-only", action="store_true", help="skip the timings")
     parser.add_argument("--device", choices=("cuda", "cpu"), default="cuda")
-    parser.add_argument("--parts", nargs="*", choices=(*CHECKS, *TIMINGS), help="only these")
-    parser.add_argument("--limit", type=float, default=LIMIT_S, help="seconds after which no part is begun")
+    parser.add_argument("--parts", nargs="*", choices=(*CHECKS, *TIMINGS), help="run only these parts")
+    parser.add_argument("--limit", type=float, default=LIMIT_S, help="start no further part after this many seconds")
     options = parser.parse_args()
     there = torch.cuda.is_available()
     device = torch.device("cuda" if there and options.device == "cuda" else "cpu")

@@ -1,4 +1,4 @@
-"""The timings of ``tests.soak.cuda``. On the CPU everything is small: there they only show that they work."""
+"""The timings of ``tests.soak.cuda``. On the CPU they use small sizes, and only show that the code runs."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from zpala.rl.rollout import Rollout
 
 PONG = EnvironmentSpec("Pong", (4, 84, 84), np.dtype("uint8"), Discrete(6), 4, True, "Pong")
 STEPS = 5
-ALONE_GOAL = 0.95  # of the environments' own rate
+ALONE_GOAL = 0.95  # share of the rate of the environments alone
 SLOWDOWN_GOAL = 0.02
 DELTA_EVERY = 10  # updates
 
@@ -45,7 +45,7 @@ def _config(device: torch.device, num_envs: int, *, graphs: bool = False) -> Con
 
 
 class Played:
-    """A learner without environments: noise comes in their place, so that only the device works."""
+    """A learner that trains on random data instead of environments, so that only the device's work is timed."""
 
     def __init__(self, device: torch.device, num_envs: int, *, graphs: bool) -> None:
         self.device = device
@@ -64,7 +64,7 @@ class Played:
         self._groups = ((0, half), (half, num_envs))
 
     def turn(self) -> tuple[float, float]:
-        """One rollout and one update; seconds of acting and of learning."""
+        """Runs one rollout and one update. Returns the seconds spent acting and learning."""
         rollout = self.rollout
         began = time.perf_counter()
         self.algorithm.begin(rollout, 0.0)
@@ -83,7 +83,7 @@ class Played:
 
 
 def compute(device: torch.device) -> dict[str, Any]:
-    """Medians; eager and replayed turns alternate."""
+    """Returns the median times of acting and of an update. Eager and replayed turns alternate."""
     cuda = device.type == "cuda"
     repeats = 40 if cuda else 1
     result: dict[str, Any] = {}
@@ -108,7 +108,7 @@ def compute(device: torch.device) -> dict[str, Any]:
 
 
 def overlap(device: torch.device) -> dict[str, Any]:
-    """Blocks of updates without and with gossip's work on the device, in the order A-B-B-A."""
+    """Times blocks of updates without (A) and with (B) gossip's work on the device, in the order A-B-B-A."""
     cuda = device.type == "cuda"
     played = Played(device, 512 if cuda else 2, graphs=cuda)
     parameters = played.parts.flat.parameters
@@ -141,7 +141,10 @@ def overlap(device: torch.device) -> dict[str, Any]:
 
 
 def pong(device: torch.device) -> dict[str, Any]:
-    """The environments alone before and after the node: A-B-A. They are made once for each number of them: every one takes ALE 0.1 s."""
+    """Compares a node's speed with that of its environments alone, which is measured before and after the node runs.
+
+    Both of these measurements use the same environments, because ALE needs 0.1 s to create each one.
+    """
     cuda = device.type == "cuda"
     seconds, warmup_s = (10.0, 6.0) if cuda else (2.0, 1.0)
     result: dict[str, Any] = {}
@@ -165,7 +168,7 @@ def pong(device: torch.device) -> dict[str, Any]:
 
 @contextmanager
 def _alone(num_envs: int) -> Iterator[Callable[[float], float]]:
-    """What measures, for so many seconds, the env_steps/s of environments with actions by chance, on all cores of this process."""
+    """Yields a function that steps the environments with random actions on all cores for N seconds, and returns the env_steps/s."""
     cores = len(os.sched_getaffinity(0))
     environments = AtariVectorEnv("pong", num_envs, num_threads=cores, autoreset_mode=AutoresetMode.SAME_STEP, reward_clipping=False)
     actions = np.random.default_rng(1).integers(0, 6, (64, num_envs))

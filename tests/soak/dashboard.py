@@ -1,11 +1,11 @@
-"""``zpala dashboard`` in a browser, while four nodes train and one is stopped and one killed.
+"""Checks ``zpala dashboard`` in a browser while four nodes train. One node is stopped and one is killed.
 
     pip install playwright && playwright install chromium && npm install axe-core
     python -m tests.soak.dashboard --axe node_modules/axe-core/axe.min.js --out pictures
 
-``--browser /usr/bin/chromium`` uses an installed browser. The page has to show both faults within 6 s, have no serious finding of axe-core
-in two widths, light and dark, load nothing from elsewhere, and fit its width. Prints the weight of the page and saves screenshots to
-look at. Exit status 1 if a check failed.
+``--browser /usr/bin/chromium`` uses an installed browser. The page must show both faults within 6 s, load nothing from other hosts, and fit
+its width. axe-core must find no serious problem at two widths, in light and dark mode. The script prints the size of the page and saves
+screenshots. The exit status is 1 if a check failed.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ EXAMPLE = Path(__file__).resolve().parents[2] / "examples/cartpole.toml"
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--axe", type=Path, required=True, help="axe.min.js")
+    parser.add_argument("--axe", type=Path, required=True, help="path to axe.min.js")
     parser.add_argument("--browser", help="path to Chromium; by default playwright's own")
     parser.add_argument("--out", type=Path, default=Path("pictures"))
     options = parser.parse_args()
@@ -46,7 +46,7 @@ def main() -> int:
 
 
 def check(processes: Processes, options: argparse.Namespace) -> dict[str, Any]:
-    """All checks with one browser; ``problems`` in the result lists what failed."""
+    """Runs all checks in one browser. ``problems`` in the result lists the failures."""
     hosts = processes.hosts(4)
     nodes = [processes("node", "--peers", hosts, EXAMPLE, "--run-dir", "run", "--name", f"n{i}") for i in range(4)]
     for node in nodes:
@@ -77,7 +77,7 @@ def check(processes: Processes, options: argparse.Namespace) -> dict[str, Any]:
 
 
 def looks(page: Page, options: argparse.Namespace, name: str) -> list[str]:
-    """Takes screenshots and lets axe-core look at the page, in both widths and colour schemes."""
+    """Takes screenshots and runs axe-core at both widths and in both colour schemes. Returns the problems."""
     problems = []
     for width in WIDTHS:
         for scheme in ("light", "dark"):

@@ -1,10 +1,9 @@
-"""Environments of other packages: each passes ``zpala env check``, trains shortly with two nodes, and is evaluated.
+"""Tests environments of other packages. Each must pass ``zpala env check``, a short training run with two nodes, and an evaluation.
 
     xvfb-run -a python tests/soak/environments.py [WORD...]
 
-prints the table of examples/docs/reference/environments.md, or its rows that contain one of the words.
-Missing packages are named and skipped. ``python -m``
-fails here, because jssenv installs a package ``tests`` of its own.
+The script prints the table of examples/docs/reference/environments.md, or only the rows that contain one of the words. It reports and skips
+missing packages. ``python -m`` fails here, because jssenv installs its own package ``tests``.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from zpala.config.options_and_variables import parse_argument, parse_assignment
 from zpala.config.precedence import load_config
 from zpala.diagnostics.environment_check import examine
 
-# What pip installs, the module that it brings, --env, and the other options that are needed.
+# Each row has the arguments of pip install, the module to import, the value of --env, and other required options.
 ENVIRONMENTS = (
     ("gymnasium", "gymnasium", "Blackjack-v1", ""),
     ("gymnasium", "ale_py", "gymnasium:make", "--env-arg id=ALE/Pong-v5 --env-arg obs_type=ram --set network.normalize_observations=true"),
@@ -85,7 +84,7 @@ SHORT = {"environment.num_envs": 2, "environment.max_episode_steps": 100, "algor
 
 
 def learn(name: str, options: str) -> None:
-    """Raises whatever goes wrong."""
+    """Checks, trains and evaluates one environment. Raises an exception if any of these fails."""
     settings: dict[str, object] = {**SHORT, "environment.id": name}
     words = shlex.split(options)
     for option, value in zip(words[::2], words[1::2], strict=True):

@@ -14,7 +14,7 @@ import gymnasium
 import numpy as np
 
 STEP_S = 0.05
-LENGTH = 20  # of an episode
+LENGTH = 20  # steps per episode
 LIFE_S = 60.0  # mean time until a fault
 FAULTS = ("exception", "hang", "kill")
 
@@ -60,5 +60,5 @@ class FailingSimulator(gymnasium.Env[np.ndarray, np.int64]):
             raise ConnectionError("the simulator has closed the connection")
         if fault == "kill":
             os.kill(os.getpid(), signal.SIGKILL)
-        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # as native code, which no signal handler interrupts
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # like native code, which no signal handler interrupts
         time.sleep(100_000)

@@ -1,15 +1,18 @@
-"""Two hosts whose cable is reset, unplugged or blocked in one direction. Takes minutes; run by hand.
+"""Tests two nodes whose link is reset, unplugged or blocked in one direction. Takes minutes; run by hand.
 
     python -m tests.soak.links --down 20 90 --silent 20 90
 
-Needs root and iproute2: the hosts are network namespaces, and nothing outside them is touched. A real ``zpala node`` runs on each, behind a
-link of ``--mbit`` Mbit/s, with a model so big that an exchange takes a good part of a second. What must hold is checked after every fault
-and printed with what was measured as one JSON document; exit status 1 if anything did not:
+The test needs root and iproute2. The hosts are network namespaces, and nothing outside them is changed. Each runs a real ``zpala node``
+behind a link of ``--mbit`` Mbit/s. The model is so large that an exchange takes a good part of a second.
 
-* nobody is called dead over a link that is only busy, or that has been reset;
-* both average within ``HEALED_S`` of the moment when the link is whole again;
-* env_steps grow all the while: no standstill is longer than the longest wait and a second;
-* nobody ends, and nobody starts anew.
+The test checks these conditions after every fault:
+
+* No node is declared dead because its link is busy or was reset.
+* Both nodes average within ``HEALED_S`` after the link is restored.
+* env_steps keep growing: no stall lasts longer than ``gossip.max_wait_s`` plus one second.
+* No node exits or restarts.
+
+It prints the measurements and violations as one JSON document. The exit status is 1 if there is a violation.
 """
 
 from __future__ import annotations
@@ -42,13 +45,13 @@ ONE_WAY_S = 20.0
 RESETS = 5
 HEALED_S = 8.0  # two exchanges of a second each, and the pauses between them
 STILL_S = GossipSettings().max_wait_s + 1.0
-EXCHANGE_S = 0.2  # a link that exchanges keep busy: one takes at least that long
+EXCHANGE_S = 0.2  # on a busy link, an exchange takes at least this long
 STARTED_S = 60.0
 
 
 @dataclass
 class Node:
-    """One process, as seen by its rows and its lines."""
+    """The state of one node process, read from its metrics rows and log lines."""
 
     process: Process
     directory: Path
@@ -57,8 +60,8 @@ class Node:
     row: dict[str, Any] = field(default_factory=dict)
     env_steps: int = 0
     moved_at: float = 0.0  # when its env_steps last grew; 0: not yet
-    longest_still_s: float = 0.0  # of this part of the play
-    deads: int = 0  # so many times it has called the other dead
+    longest_still_s: float = 0.0  # longest stall in the current part of the test
+    deads: int = 0  # how often it has declared the other node dead
     restarts: int = 0
 
     def __post_init__(self) -> None:
@@ -86,12 +89,12 @@ class Node:
                 self.moved_at = now
 
     def still_s(self, now: float) -> float:
-        """For so long it has not made a step that is known of."""
+        """Returns the seconds since the node's env_steps last grew."""
         return now - self.moved_at if self.moved_at else 0.0
 
 
 class Play:
-    """``folder``: where hosts.txt and the run directory go."""
+    """Runs two nodes and the faults of their link. ``folder`` gets hosts.txt and the run directory."""
 
     def __init__(self, folder: Path, cable: Cable, hidden: int) -> None:
         self.processes = Processes(folder)
@@ -107,7 +110,7 @@ class Play:
             for name, host in zip("ab", cable.hosts, strict=True)
         ]
 
-    # ---- what is seen -----------------------------------------------------------------------------------------------------------------
+    # ---- monitoring -------------------------------------------------------------------------------------------------------------------
 
     def look(self) -> None:
         now = time.monotonic()
@@ -116,7 +119,7 @@ class Play:
             assert node.process.running(), f"a node has ended: {node.process.text[-2000:]}"
 
     def wait(self, condition: Callable[[], bool], limit_s: float) -> bool:
-        """Looks until ``condition()``; False when that takes longer."""
+        """Polls the nodes until ``condition()`` is true. Returns False after ``limit_s`` seconds."""
         until = time.monotonic() + limit_s
         while not condition():
             if time.monotonic() > until:
@@ -132,7 +135,7 @@ class Play:
     # ---- the faults -------------------------------------------------------------------------------------------------------------------
 
     def busy(self) -> dict[str, Any]:
-        """The link and nothing else: exchanges keep it busy."""
+        """Runs without a fault, while exchanges keep the link busy."""
         with self._part("busy", deads=0) as result:
             before = [node.exchanges for node in self.nodes]
             self.hold(BUSY_S)
@@ -143,7 +146,7 @@ class Play:
         return result
 
     def reset(self) -> dict[str, Any]:
-        """A RST to every connection, while they carry exchanges."""
+        """Resets every connection while it carries exchanges."""
         with self._part("reset", deads=0) as result:
             result["connections"], healed = [], []
             for _ in range(RESETS):
@@ -151,7 +154,7 @@ class Play:
                 if count == 0:
                     self.violations.append("reset: there was no connection")
                 result["connections"].append(count)
-                healed.append(self._healed("reset", more=2))  # one may have been applied before, and seen after
+                healed.append(self._healed("reset", more=2))  # one exchange may be applied before the reset and reported after it
             result["healed_s"] = healed
         return result
 
@@ -162,11 +165,11 @@ class Play:
         return self._outage(f"down {seconds:g} s", self.cable.unplugged(), seconds)
 
     def silent(self, seconds: float) -> dict[str, Any]:
-        """As down, but neither host has an error to go by."""
+        """Cuts the link like ``down``, but neither host gets an error."""
         return self._outage(f"silent {seconds:g} s", self.cable.silent(), seconds)
 
     def _outage(self, what: str, fault: AbstractContextManager[None], seconds: float) -> dict[str, Any]:
-        """Longer than it takes to notice: each is called dead once, by the other, and nothing is exchanged."""
+        """Applies ``fault`` for long enough that each node must declare the other dead, exactly once."""
         with self._part(what, deads=2) as result:
             with fault:
                 self.hold(seconds)
@@ -178,7 +181,7 @@ class Play:
         return result
 
     def _healed(self, what: str, more: int) -> float:
-        """Seconds from now until both have applied ``more`` exchanges more."""
+        """Waits until both nodes have applied ``more`` further exchanges, and returns the seconds that this took."""
         began = time.monotonic()
         goals = [node.exchanges + more for node in self.nodes]
         if not self.wait(lambda: all(node.exchanges >= goal for node, goal in zip(self.nodes, goals, strict=True)), 4 * HEALED_S):
@@ -190,7 +193,7 @@ class Play:
 
     @contextmanager
     def _part(self, what: str, deads: int) -> Iterator[dict[str, Any]]:
-        """Judges what both went through: ``deads`` are to be told of."""
+        """Checks both nodes after one part of the test. ``deads`` is the expected total number of "is dead" log lines."""
         now = time.monotonic()
         before = [(node.deads, node.restarts, node.env_steps) for node in self.nodes]
         for node in self.nodes:
@@ -211,7 +214,7 @@ class Play:
         if any(result["restarts"]):
             self.violations.append(f"{what}: somebody is taken for a new process")
 
-    # ---- the play ---------------------------------------------------------------------------------------------------------------------
+    # ---- the whole test ---------------------------------------------------------------------------------------------------------------
 
     def play(self, down: list[float], silent: list[float]) -> dict[str, Any]:
         assert self.wait(lambda: all(node.exchanges >= 2 for node in self.nodes), STARTED_S), "the nodes do not average"
@@ -230,14 +233,14 @@ class Play:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--mbit", type=int, default=100, help="of the link, each way")
+    parser.add_argument("--mbit", type=int, default=100, help="link rate in Mbit/s, in each direction")
     parser.add_argument(
         "--hidden", type=int, default=920, help="width of both hidden layers of both networks: 920 make 1.7 million parameters"
     )
     parser.add_argument(
         "--down", type=float, nargs="*", default=[20.0, 90.0], help="seconds with the cable unplugged, one outage after the other"
     )
-    parser.add_argument("--silent", type=float, nargs="*", default=[20.0, 90.0], help="the same, but no error tells either host")
+    parser.add_argument("--silent", type=float, nargs="*", default=[20.0, 90.0], help="like --down, but neither host gets an error")
     options = parser.parse_args()
     obstacle = namespaces.obstacle("tc", "ss")
     if obstacle is not None:

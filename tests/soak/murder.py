@@ -3,17 +3,19 @@
     python -m tests.soak.murder --minutes 15 --faults 200
     python -m tests.soak.murder --minutes 30 --faults 62 --nodes 32 --step-ms 100   # throughput with slow environments
 
-Every node is a ``zpala node`` of its own, on localhost. At most ``--down`` of them are dead, stopped or not yet back at the same time. To
-disconnect nodes, it must run as root. What must hold is checked as it happens, and printed as one JSON document; exit status 1 if anything
-did not:
+Every node is a separate ``zpala node`` process on localhost. At most ``--down`` nodes are dead, stopped or still rejoining at the same
+time. Disconnecting nodes needs root. The test checks these conditions:
 
-* nobody who lives stands still: env_steps grow in every second, except for gaps of at most twice the time that it takes to notice a death;
-* who comes back adopts a peer's parameters, and averages within 10 s of that and within 25 s of its start;
-* nobody ends that was not killed; every file that is left can be read; memory does not grow;
-* afterwards the run still learns: every node reaches a mean return of 475.
+* The env_steps of every running node keep growing. A stall may last at most twice as long as it takes to detect a dead peer.
+* A restarted node averages within 10 s after it adopts a peer's parameters, and within 25 s after its start.
+* No node exits unless it was killed. The metrics and the newest checkpoints are readable, and memory does not grow.
+* The run still learns after the faults: every node reaches a mean return of 475.
 
-With ``--step-ms`` the environments run in real time, so that a dead node speeds up nobody. The nominal rate is one step per ``--step-ms``.
-``throughput`` is the share of it that the cluster reaches between the first fault and the last return, ``calm`` that of the minute before.
+It prints the results as one JSON document. The exit status is 1 if a check failed.
+
+With ``--step-ms`` the environments run in real time, so that a dead node doesn't speed up the others. The nominal rate is one step per
+``--step-ms``. ``throughput`` is the share of that rate that the cluster reaches from the first fault until the last node is back. ``calm``
+is the share in the minute before the faults.
 """
 
 from __future__ import annotations
@@ -48,12 +50,12 @@ STILL_S = 2 * NOTICED_S
 ADOPTED_TO_AVERAGING_S = 10.0
 START_TO_AVERAGING_S = 25.0
 RSS_SLOPE = 1.0  # MB/min
-RSS_AFTER_S, RSS_SPAN_S = 60.0, 120.0  # memory is looked at from the first on, for at least the second
+RSS_AFTER_S, RSS_SPAN_S = 60.0, 120.0  # memory samples count after RSS_AFTER_S, and must span at least RSS_SPAN_S
 TARGET = 475.0
 CALM_S = 60.0
 NUM_ENVS = 8
 REAL_TIME = ("--env", CARTPOLE, "--env-arg", "real_time=true", "--num-envs", NUM_ENVS)
-# A start takes its time on a busy machine: with more of them fewer faults fit in.
+# Restarts are slow on a busy machine, so more kills would leave time for fewer faults.
 WEIGHTS = {"stop": 5, "kill": 2, "terminate": 2, "disconnect": 1}
 
 
@@ -66,7 +68,7 @@ class Life:
     process: Process
     directory: Path
     started_at: float
-    first: bool  # it was there at the start, and adopted nothing
+    first: bool  # the process started with the run, so it adopted no parameters
     adopted_at: float | None = None
     averaging_at: float | None = None
     stopped: bool = False
@@ -76,7 +78,7 @@ class Life:
     mean_return: float = 0.0
     games: int = 0
     rss: list[tuple[float, float]] = field(default_factory=list)
-    distances: list[float] = field(default_factory=list)  # of its parameters from its partner's, relative
+    distances: list[float] = field(default_factory=list)  # relative distances between its parameters and its partners'
     lines_read: int = 0
     rows: NewRows = field(init=False)
 
@@ -88,7 +90,10 @@ class Life:
 
 
 class Soak:
-    """``folder``: where hosts.txt and the run directories go. ``settings``: of all nodes, as SECTION.FIELD=VALUE."""
+    """Runs the nodes and injects the faults.
+
+    ``folder`` gets hosts.txt and the run directories. ``settings`` apply to all nodes, and have the form SECTION.FIELD=VALUE.
+    """
 
     def __init__(self, folder: Path, nodes: int, down: int, seed: int, step_s: float, settings: Sequence[str]) -> None:
         self.processes = Processes(folder)
@@ -102,13 +107,13 @@ class Soak:
         self.faults: Counter[str] = Counter()
         self.lives: list[Life] = []
         self.present: dict[str, Life] = {}
-        self.due: list[tuple[float, str, str]] = []  # when, what, which node
+        self.due: list[tuple[float, str, str]] = []  # (time, action, node name)
         self.began = time.monotonic()
         self._numbers: Counter[str] = Counter()
         for index in range(nodes):
             self.start(f"n{index}", first=True)
 
-    # ---- what is done -----------------------------------------------------------------------------------------------------------------
+    # ---- actions ----------------------------------------------------------------------------------------------------------------------
 
     def start(self, name: str, first: bool = False) -> None:
         number = self._numbers[name]
@@ -123,7 +128,7 @@ class Soak:
         self.lives.append(life)
 
     def fault(self) -> bool:
-        """One more, to a node that learns; False when enough are down."""
+        """Injects one fault into a node that is learning. Returns False if too many nodes are down already."""
         healthy = [life for life in self.present.values() if life.learns() and life.averaging_at is not None]
         if len(healthy) <= len(self._numbers) - self.down:
             return False
@@ -160,7 +165,7 @@ class Soak:
                 life.process.send(signal.SIGCONT)
                 life.stopped, life.moved_at = False, now
 
-    # ---- what is seen -----------------------------------------------------------------------------------------------------------------
+    # ---- monitoring -------------------------------------------------------------------------------------------------------------------
 
     def look(self) -> None:
         for life in list(self.present.values()):
@@ -210,10 +215,10 @@ class Soak:
     def at(self) -> str:
         return f"{time.monotonic() - self.began:.1f} s:"
 
-    # ---- the play ---------------------------------------------------------------------------------------------------------------------
+    # ---- the whole test ---------------------------------------------------------------------------------------------------------------
 
     def wait(self, condition: Any, limit_s: float, what: str) -> bool:
-        """Goes on looking until ``condition()``; a violation when that takes longer."""
+        """Polls the nodes until ``condition()`` is true. After ``limit_s`` seconds, records a violation and returns False."""
         until = time.monotonic() + limit_s
         while not condition():
             if time.monotonic() > until:
@@ -248,7 +253,7 @@ class Soak:
         }
 
     def count(self, play: Callable[[], None]) -> tuple[int, float]:
-        """env_steps of all nodes during ``play``, and its seconds."""
+        """Calls ``play``. Returns the env_steps that all nodes made meanwhile, and its duration in seconds."""
         before, began = sum(life.env_steps for life in self.lives), time.monotonic()
         play()
         return sum(life.env_steps for life in self.lives) - before, time.monotonic() - began
@@ -259,7 +264,7 @@ class Soak:
             time.sleep(POLL_S)
 
     def harm(self, minutes: float, faults: int) -> None:
-        """Until everybody is back."""
+        """Injects the faults, then waits until all nodes are back and average again."""
         until = time.monotonic() + 60 * minutes
         done, next_at = 0, time.monotonic()
         while done < faults and time.monotonic() < until:
@@ -305,7 +310,7 @@ class Soak:
         }
 
     def _check_files(self) -> int:
-        """Rows of every process, and the checkpoint of everyone who ended in order."""
+        """Reads the metrics of every process, and its newest checkpoint if it has one. Returns the number of successful reads."""
         read = 0
         for life in self.lives:
             path = life.directory / "metrics.jsonl"
@@ -324,7 +329,7 @@ class Soak:
 
 
 def _slope(points: list[tuple[float, float]]) -> float | None:
-    """MB/min after the first minute; None for a short life."""
+    """Returns the memory growth in MB/min after the first minute, or None if the process ran too briefly."""
     late = np.array([point for point in points if point[0] > RSS_AFTER_S])
     if len(late) < 2 or late[-1, 0] - late[0, 0] < RSS_SPAN_S:
         return None
@@ -340,11 +345,13 @@ def main() -> None:
     parser.add_argument("--minutes", type=float, default=15.0)
     parser.add_argument("--faults", type=int, default=200)
     parser.add_argument("--nodes", type=int, default=6)
-    parser.add_argument("--down", type=int, default=2, help="so many at the same time at most")
+    parser.add_argument("--down", type=int, default=2, help="maximum number of nodes that are down at the same time")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--step-ms", type=float, default=0.0, help="how long a step of the environments takes")
     parser.add_argument("--target-minutes", type=float, default=10.0, help="longest wait for the return after the faults; 0: don't check")
-    parser.add_argument("--set", action="append", default=[], metavar="SECTION.FIELD=VALUE", help="as of zpala node")
+    parser.add_argument(
+        "--set", action="append", default=[], metavar="SECTION.FIELD=VALUE", help="a setting for all nodes, as in zpala node"
+    )
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="zpala-soak-") as folder:
         soak = Soak(Path(folder), options.nodes, options.down, options.seed, options.step_ms / 1000, options.set)

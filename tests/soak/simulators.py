@@ -32,11 +32,11 @@ from zpala.runs.metrics_log import read_rows
 NODES = 3
 NUM_ENVS = 4
 TIMEOUT_S = 3.0
-SAMPLES = 30  # of the memory
+SAMPLES = 30  # number of memory samples
 START_LIMIT_S = 300.0
 STOP_LIMIT_S = 60.0
 TARGET = 0.9 * LENGTH  # a random policy gets half of LENGTH
-GROWTH_MAX = 1.1  # of the memory, from the second quarter of the run to the last
+GROWTH_MAX = 1.1  # largest allowed memory ratio between the last and the second quarter of the run
 VARIABLE = "SOAK_FOLDER"  # all processes of the run inherit it
 
 
