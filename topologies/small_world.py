@@ -2,7 +2,7 @@ r"""A ring in which every node also has a shortcut to a distant node.
 
 ::
 
-           0 ──── 1 ──── 2
+        0 ──── 1 ──── 2
         │ \           │
         │   \         │       Shortcuts of 8 nodes, from each in turn:
         7     \       3       0-5 (drawn), 1-4, 2-0, 3-7, 4-6, 5-2, 6-1, 7-5

@@ -39,7 +39,6 @@ from zpala.network.keys import new_key
 
 TIMEOUT_S = 120.0
 REPETITIONS = 50
-INPUTS, OUTPUTS = 4, 3  # sizes of CartPole's networks; the outputs are two actions and the value
 
 
 def configuration(size: int) -> Config:
