@@ -48,7 +48,7 @@ def known_waits(optimizer_steps: int) -> Counter[str]:
     return Counter(
         {
             "Rollout.set_actions": STEPS * len(GROUPS),
-            **dict.fromkeys(("A2C.update", "NStepQ.update", "_observe"), 1),
+            **dict.fromkeys(("A2C.update", "NStepQ.update", "_update_normalizer"), 1),
             "Normalizer.state": 1,  # ``learn`` asks for the local state
             **dict.fromkeys(("", "learn_from"), 100),  # callers of the example's functions
             **dict.fromkeys(every_step, optimizer_steps + 1),
