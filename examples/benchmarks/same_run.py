@@ -36,16 +36,16 @@ from zpala.network.binding import free_ports
 from zpala.runs.metrics_log import read_rows
 
 HERE = Path(__file__).resolve().parent
-NEAR = 0.8  # of one node's final return
-GRID_POINTS = 200  # of a curve
+NEAR = 0.8  # share of one node's final return that a curve must reach
+GRID_POINTS = 200  # number of points in a curve
 START_GAP_S = 1.0
-SILENCE_LIMIT_S = 900.0  # without a row of metrics
-SLOWNESS = 10  # of the slow node's simulator
+SILENCE_LIMIT_S = 900.0  # longest time without a row of metrics
+SLOWNESS = 10  # factor by which the slow node's steps take longer
 SUMMED = ("time_s", "env_steps", "simulating_s", "learning_s", "waiting_s")
 TROUBLES = ("slow", "killed", "joining")
-KILLED_AT = 0.4  # of the run's env_steps
+KILLED_AT = 0.4  # share of the run's env_steps after which the node is killed
 BACK_AT = 0.5  # the killed node restarts, or half of the nodes join
-PICTURE_STEP_S = 0.1  # of the four simulators of a machine in the picture
+PICTURE_STEP_S = 0.1  # duration of a simulator's step that the picture assumes
 COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7")
 
 Result = dict[str, Any]
