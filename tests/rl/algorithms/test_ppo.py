@@ -158,6 +158,24 @@ def test_a_share_of_the_batch_has_as_many_minibatches_and_the_advantages_of_its_
     torch.testing.assert_close(torch.stack(gradients).mean(0), whole.flat.gradients, rtol=1e-4, atol=1e-6)
 
 
+def test_shares_are_clipped_together_like_one_minibatch() -> None:
+    """Four orthogonal gradients have a mean whose norm is a quarter of the norm of their matrix."""
+
+    def gradients_with(max_grad_norm: float) -> torch.Tensor:
+        agent = agent_of(PPO, PPOSettings(epochs=1, num_steps=32, minibatch_size=16, max_grad_norm=max_grad_norm))
+        agent.share = 0.25
+        gradients: list[torch.Tensor] = []
+        agent.average = lambda: gradients.append(agent.flat.gradients.clone())
+        agent.update(noisy_rollout(agent, 8, 4), 0.0, 0.0)
+        return torch.stack(gradients)
+
+    unclipped, clipped = gradients_with(1e6), gradients_with(0.01)
+    for newest in range(3, 8):
+        whole_norm = torch.linalg.matrix_norm(unclipped[newest - 3 : newest + 1]) / 4
+        assert whole_norm > 0.01
+        torch.testing.assert_close(clipped[newest], unclipped[newest] * 0.01 / whole_norm)
+
+
 def test_nothing_valid_changes_nothing() -> None:
     agent = agent_of(PPO, PPOSettings())
     rollout = noisy_rollout(agent, 3, 2)

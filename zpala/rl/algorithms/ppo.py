@@ -28,14 +28,15 @@ blog track), with these differences:
 * An update stops early when the KL divergence exceeds 1.5 times ``target_kl``, as in
   stable-baselines3.
 * Several nodes divide the rollout and each minibatch among them. A node's share of a minibatch is
-  too small for statistics, so the node then normalises the advantages over its rollout.
+  too small for statistics, so the node then normalises the advantages over its rollout. Gradient
+  clipping and early stopping look at as many of its newest shares as make up one minibatch.
 """
 
 from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from statistics import fmean
 from typing import Any, NamedTuple
 
@@ -46,7 +47,7 @@ from torch.nn import functional
 
 from zpala.rl.learning.algorithm import Fixed, Statistics
 from zpala.rl.learning.hyperparameters import Schedule, value_at
-from zpala.rl.learning.optimizers import apply_step, backward_and_clip
+from zpala.rl.learning.optimizers import apply_step
 from zpala.rl.learning.policy_gradient import (
     BEGINS,
     LOG_PROBABILITIES,
@@ -184,8 +185,8 @@ class PPO(PolicyGradient):
             advantages = normalize_advantages((returns - fixed[VALUES]).flatten(), weights)
             fixed[ADVANTAGES] = self.executor.hold(ADVANTAGES, advantages.view_as(returns))
 
-        # Early stopping uses the mean KL of as many shares as make up one whole minibatch.
-        recent_kls: deque[float] = deque(maxlen=round(1.0 / self.share))
+        # This holds the statistics of as many shares as make up one whole minibatch.
+        recent: deque[dict[str, float]] = deque(maxlen=round(1.0 / self.share))
         gradient = self._lstm_gradient if self.network.state_size else self._gradient
         sums = dict.fromkeys(STATISTICS, 0.0)
         num_minibatches = 0
@@ -194,12 +195,13 @@ class PPO(PolicyGradient):
             results = self.executor.learn(gradient, minibatch, fixed).tolist()
             _, grad_norm, *loss_terms = results
             statistics = dict(zip(STATISTICS, (*loss_terms, grad_norm), strict=True))
+            recent.append(statistics)
 
-            if settings.target_kl is not None:
-                recent_kls.append(statistics["approx_kl"])
-                if fmean(recent_kls) > KL_TOLERANCE * settings.target_kl:
-                    break
+            kl = fmean(share["approx_kl"] for share in recent)
+            if settings.target_kl is not None and kl > KL_TOLERANCE * settings.target_kl:
+                break
 
+            self._clip_gradient([share["grad_norm"] for share in recent])
             finite = apply_step(results, self.flat, self.optimizer, learning_rate)
             num_minibatches += 1
             for name, number in statistics.items():
@@ -215,6 +217,18 @@ class PPO(PolicyGradient):
             finite,
             {**means, "explained_variance": explained, "minibatches": float(num_minibatches)},
         )
+
+    def _clip_gradient(self, recent_norms: Sequence[float]) -> None:
+        """Scales ``flat.gradients`` by the factor that would clip a whole minibatch's gradient.
+
+        ``recent_norms`` are the gradient norms of this node's newest shares of minibatches, the
+        present one included. Such gradients are mostly independent noise, so the mean of n of them
+        is sqrt(n) times shorter. Clipping each share by its own norm would weaken exactly those
+        with a rare large advantage, such as a robot's fall.
+        """
+        whole_norm = math.sqrt(self.share * fmean(norm * norm for norm in recent_norms))
+        if whole_norm > self.settings.max_grad_norm:
+            self.flat.gradients.mul_(self.settings.max_grad_norm / whole_norm)
 
     def _gae_returns(self, batch: Batch, fixed: Fixed) -> tuple[Tensor, Tensor]:
         """Returns GAE's value targets f32[T, N], and how much of their variance old values explain.
@@ -305,7 +319,7 @@ class PPO(PolicyGradient):
         return max(1, round(num_steps * rollout.num_envs / self.settings.minibatch_size))
 
     def _gradient(self, minibatch: Minibatch, fixed: Fixed) -> Tensor:
-        """Writes a minibatch's clipped gradient into ``flat.gradients``, for a net without LSTM.
+        """Writes a minibatch's gradient into ``flat.gradients``, for a network without LSTM.
 
         ``fixed`` has the whole rollout's tensors by name, on the device.
 
@@ -320,7 +334,7 @@ class PPO(PolicyGradient):
         return self._backward(output, steps, minibatch)
 
     def _lstm_gradient(self, minibatch: Minibatch, fixed: Fixed) -> Tensor:
-        """Writes the clipped gradient on a minibatch of LSTM sequences into ``flat.gradients``.
+        """Writes the gradient on a minibatch of LSTM sequences into ``flat.gradients``.
 
         ``fixed`` has the whole rollout's tensors by name, on the device.
 
@@ -340,7 +354,7 @@ class PPO(PolicyGradient):
         return self._backward(output, steps, minibatch)
 
     def _backward(self, output: Output, steps: Fixed, minibatch: Minibatch) -> Tensor:
-        """Computes PPO's loss on a minibatch; writes its clipped gradient into ``flat.gradients``.
+        """Computes PPO's loss on a minibatch, and writes its gradient into ``flat.gradients``.
 
         Args:
             output: The network's output for the minibatch.
@@ -370,8 +384,9 @@ class PPO(PolicyGradient):
             normalize_advantage=settings.normalize_advantage,
             advantages=steps.get(ADVANTAGES),
         )
-        # Unlike A2C, PPO clips the gradient to the same norm with any number of nodes.
-        return backward_and_clip(self.flat, loss.total, settings.max_grad_norm, loss[1:])
+        self.flat.set_gradients(loss.total)
+        norm = torch.linalg.vector_norm(self.flat.gradients)
+        return torch.stack([loss.total, norm, *loss[1:]]).detach()
 
     def shortest_rollout(self) -> int | None:
         """Returns the minimum rollout length when nodes split ``num_steps`` among them.
