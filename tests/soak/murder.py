@@ -8,7 +8,7 @@ time. Disconnecting nodes needs root. The test checks these conditions:
 
 * The env_steps of every running node keep growing. A stall may last at most twice as long as it takes to detect a dead peer.
 * A restarted node averages within 10 s after it adopts a peer's parameters, and within 25 s after its start.
-* No node exits unless it was killed. The metrics and the newest checkpoints are readable, and memory does not grow.
+* No node exits unless it was killed. The metrics and the checkpoints are readable, and memory does not grow.
 * The run still learns after the faults: every node reaches a mean return of 475.
 
 It prints the results as one JSON document. The exit status is 1 if a check failed.
@@ -41,7 +41,7 @@ from examples.benchmarks.new_rows import NewRows
 from examples.benchmarks.slow_environments import CARTPOLE
 from tests.end_to_end.processes import Process, Processes
 from zpala.errors import ExitCode
-from zpala.runs.checkpoints import load_checkpoint
+from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint
 from zpala.runs.metrics_log import read_rows
 
 POLL_S = 0.2
@@ -310,7 +310,7 @@ class Soak:
         }
 
     def _check_files(self) -> int:
-        """Reads the metrics of every process, and its newest checkpoint if it has one. Returns the number of successful reads."""
+        """Reads the metrics and the checkpoints of every process. Returns the number of successful reads."""
         read = 0
         for life in self.lives:
             path = life.directory / "metrics.jsonl"
@@ -319,9 +319,9 @@ class Soak:
                 read += 1
                 if len(rows) < lines:
                     self.violations.append(f"{path}: {lines - len(rows)} lines cannot be read")
-            for checkpoint in life.directory.glob("**/*.safetensors"):
+            for checkpoint in checkpoint_paths(life.directory / "checkpoints"):
                 try:
-                    load_checkpoint(life.directory)
+                    load_checkpoint(checkpoint, complete=True)
                     read += 1
                 except Exception as error:
                     self.violations.append(f"{checkpoint}: {error}")
