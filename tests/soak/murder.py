@@ -119,7 +119,8 @@ class Soak:
         number = self._numbers[name]
         self._numbers[name] += 1
         run = f"run{number}"
-        arguments = ("--name", name, "--run-dir", run, "--total-env-steps", "1000000000", "--max-staleness", "64")
+        # Each process gets an empty run directory. Without --resume auto, it would take that as the wish for a new run.
+        arguments = ("--name", name, "--run-dir", run, "--resume", "auto", "--total-env-steps", "1000000000", "--max-staleness", "64")
         node = ("node", "--peers", self.hosts, "--preset", "cartpole", *arguments, "--set", "run.log_interval_s=0.5")
         slow = (*REAL_TIME, "--env-arg", f"step_s={self.step_s}") if self.step_s else ()
         process = self.processes(*node, "--set", "algorithm.lr=4e-3", *slow, *(f"--set={setting}" for setting in self.settings))
