@@ -12,14 +12,17 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
 NODES = 3
 BATCH = 2 * 96
-OPTIMISER_STEPS = 4 * BATCH // 24  # of an update
+EPOCHS = 4
 UPDATES = 12
 
 
-@pytest.mark.parametrize("workers", [0, 2])
-def test_three_nodes_make_the_updates_of_one_together(tmp_path: Path, workers: int) -> None:
+@pytest.mark.parametrize(("workers", "lstm_size"), [(0, 0), (2, 0), (0, 8)])
+def test_three_nodes_make_the_updates_of_one_together(tmp_path: Path, workers: int, lstm_size: int) -> None:
     run_file = tmp_path / "run.toml"
-    run_file.write_text("[algorithm]\nname = 'ppo'\nnum_steps = 96\ngae_lambda = 0.9\nepochs = 4\nminibatch_size = 24\n", encoding="utf-8")
+    algorithm = f"[algorithm]\nname = 'ppo'\nnum_steps = 96\ngae_lambda = 0.9\nepochs = {EPOCHS}\nminibatch_size = 24\n"
+    run_file.write_text(f"{algorithm}[network]\nlstm_size = {lstm_size}\n", encoding="utf-8")
+    # An LSTM's minibatch has at least all steps of one environment.
+    optimiser_steps = EPOCHS * BATCH // (96 if lstm_size else 24)
     run = zpala.train(
         run_file,
         env="examples.benchmarks.slow_simulator:slow",
@@ -33,7 +36,7 @@ def test_three_nodes_make_the_updates_of_one_together(tmp_path: Path, workers: i
     for rank in range(NODES):
         last = {name: column[-1] for name, column in run.metrics(f"n{rank}").items()}
         assert UPDATES - 3 <= last["updates"] <= UPDATES + 3, "with whole batches, each node would make a third of the updates"
-        assert last["gossip/exchanges"] / last["updates"] > OPTIMISER_STEPS / 8
+        assert last["gossip/exchanges"] / last["updates"] > optimiser_steps / 8
         assert last["gossip/staleness_timeouts"] == 0
 
 
