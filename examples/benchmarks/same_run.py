@@ -6,7 +6,8 @@
 
 Real nodes start a second apart on this machine, and their simulators sleep in every step. The program counts env_steps per node, which
 are proportional to the time if each node has a machine of its own. The speed-up compares the first points at which the mean curves of the
-seeds reach 80 % of one node's final return.
+seeds reach 80 % of one node's final return. Several nodes may need more env_steps for that than one node makes. ``--more-env-steps``
+lengthens their runs.
 
 Runs are appended to the data file, and those that it has already are not repeated. ``--picture`` draws the curves.
 """
@@ -220,14 +221,14 @@ def level_to_reach(returns: NDArray[Any]) -> float:
 
 
 def table(arms: dict[Arm, list[Result]]) -> str:
-    """Returns a Markdown table. The first arm has one node."""
-    alone = next(iter(arms.values()))
+    """Returns a Markdown table. The first arm has one node, and all returns are those after its env_steps."""
+    first_arm, alone = next(iter(arms.items()))
     level = level_to_reach(mean_curve(alone)[1])
     alone_env_steps = env_steps_until(alone, level) or 0.0
     lines = ["| nodes | final returns | speed-up | env_steps/s of the first node | simulating : learning : waiting |"]
     lines.append("|---|---|---|---|---|")
     for arm, results in arms.items():
-        returns = " / ".join(f"{mean_curve([result])[1][-1]:,.1f}" for result in results)
+        returns = " / ".join(f"{np.interp(first_arm.env_steps, *mean_curve([result])):,.1f}" for result in results)
         env_steps = env_steps_until(results, level)
         speed_up = f"{arm.nodes * alone_env_steps / (env_steps or arm.env_steps):.1f}"
         if env_steps is None:
@@ -276,6 +277,7 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, nargs="*", default=[4, 8], help="one node always runs, too")
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])
     parser.add_argument("--env-steps", type=int, help="instead of the task's")
+    parser.add_argument("--more-env-steps", type=int, default=0, help="added to the runs with several nodes")
     parser.add_argument("--step-ms", type=float, help="instead of the task's")
     parser.add_argument("--trouble", choices=TROUBLES, default="", help="the last node is slow or is killed, or half of them join late")
     parser.add_argument("--round-trip-ms", type=float, default=0.0, help="added to every connection")
@@ -286,6 +288,7 @@ def main() -> None:
     env_steps = options.env_steps or task.env_steps
     step_ms = options.step_ms or task.step_ms
     arms: dict[Arm, list[Result]] = {Arm(options.task, env_steps, 1, task.alone_step_ms): []}
+    env_steps += options.more_env_steps
     arms |= {Arm(options.task, env_steps, nodes, step_ms, options.trouble, options.round_trip_ms): [] for nodes in options.nodes}
     for seed in options.seeds:
         for arm, results in arms.items():
