@@ -7,6 +7,7 @@ import random
 import socket
 import struct
 import threading
+from contextlib import suppress
 from typing import Literal, Self
 
 LIMIT_S = 20.0
@@ -68,7 +69,8 @@ class BadLink:
             await asyncio.gather(self._carry(near, to_far), self._carry(far, to_near, from_target=True))
         except OSError:
             for writer in writers:
-                writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                with suppress(OSError):  # The side that has failed may be closed already.
+                    writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
                 writer.transport.abort()
         finally:
             for writer in writers:
