@@ -161,6 +161,30 @@ def test_the_target_does_not_wait_for_the_episodes_of_a_restarted_node() -> None
     assert {node.protocol._node.finish_reason for node in cluster.nodes} == {"target"}
 
 
+def test_the_old_episodes_of_a_slow_node_do_not_delay_the_target() -> None:
+    cluster = VirtualCluster(4, 5, periods=[0.05, 0.05, 0.05, 0.5], target_return=475.0)
+    assert cluster.run(20.0, cluster.all_started)
+    cluster.run(10.0)
+    # The slow node makes 1/31 of the episodes, so the mean is 490. With a quarter of them, it would be 425.
+    for node, return_mean in zip(cluster.nodes, (500.0, 500.0, 500.0, 200.0), strict=True):
+        node.return_mean = return_mean
+    drained(cluster, 10.0)
+    assert {node.protocol._node.finish_reason for node in cluster.nodes} == {"target"}
+
+
+def test_the_survivors_of_a_crash_do_not_report_their_old_episodes() -> None:
+    cluster = VirtualCluster(8, 5, periods=0.2)
+    assert cluster.run(20.0, cluster.all_started)
+    cluster.run(10.0)
+    cluster.kill(7)
+    shares = []
+    for _ in range(200):
+        cluster.run(0.05)
+        shares += [node.learner.view.return_share for node in cluster.nodes[:7] if node.learner.view]
+    assert (shares[0], shares[-1]) == (13, 15), "100 episodes of eight nodes, then of seven"
+    assert max(shares) <= 2 * 15 + 1
+
+
 def test_the_target_waits_for_the_first_episodes_of_every_node_but_not_for_ever() -> None:
     cluster = VirtualCluster(2, 5, periods=0.2, target_return=475.0)
     cluster.nodes[0].return_mean = 500.0

@@ -110,8 +110,8 @@ class KnownProcesses:
         self._newest_incarnations: dict[int, int] = {}  # The keys are ranks.
         self._cursor = 0  # The next heartbeat reports the processes from this position on.
         self._growth = 0  # The env_steps by which known counts have grown.
-        # ``rate`` keeps samples of (time, growth).
-        self._samples: deque[tuple[float, int]] = deque()
+        # ``rate`` keeps samples of (time, growth, env_steps of this process).
+        self._samples: deque[tuple[float, int, int]] = deque()
         # The time at which ``rate`` last saw this process's env_steps change, and their number.
         self._last_update: tuple[float, int] | None = None
         self._window_s = RATE_WINDOW_S
@@ -120,6 +120,11 @@ class KnownProcesses:
     def _own_key(self) -> tuple[int, int]:
         """The (rank, restart number) under which the table lists this process."""
         return self._node.rank, self._node.incarnation
+
+    @property
+    def _own_env_steps(self) -> int:
+        """The environment steps that the table lists for this process."""
+        return self._processes.get(self._own_key, Process()).env_steps
 
     def follow_run(self) -> None:
         """Resets the table of processes if this node's run id has changed.
@@ -343,17 +348,28 @@ class KnownProcesses:
         The rate is measured over 5 s, or over four updates of this node if they take longer. It is
         0.0 until time has passed since the first sample.
         """
-        env_steps = self._processes.get(self._own_key, Process()).env_steps
+        env_steps = self._own_env_steps
         updated_at, env_steps_before = self._last_update or (now, -1)
         if env_steps != env_steps_before:
             self._last_update = (now, env_steps)
             self._window_s = max(RATE_WINDOW_S, RATE_WINDOW_UPDATES * (now - updated_at))
         if not self._samples or now - self._samples[-1][0] >= RATE_SAMPLE_S:
-            self._samples.append((now, self._growth))
+            self._samples.append((now, self._growth, env_steps))
         while len(self._samples) > 2 and now - self._samples[1][0] >= self._window_s:
             self._samples.popleft()
-        since, growth_before = self._samples[0]
+        since, growth_before, _ = self._samples[0]
         return (self._growth - growth_before) / (now - since) if now > since else 0.0
+
+    def own_fraction(self) -> float:
+        """Returns this process's fraction of the cluster's env_steps in the window of ``rate``.
+
+        It is 1.0 if the window has no env_steps.
+        """
+        if not self._samples:
+            return 1.0
+        _, growth_before, own_before = self._samples[0]
+        growth = self._growth - growth_before
+        return (self._own_env_steps - own_before) / growth if growth else 1.0
 
 
 class Heartbeats:
@@ -450,7 +466,7 @@ class Heartbeats:
             return_mean=episodes.return_mean(),
             return_count=episodes.count,
             crashed_share=episodes.crashed_share(),
-            return_share=episodes.share,
+            return_share=episodes.own_share(known.own_fraction()),
             decides=known.decides(now),
             decision=known.decision,
             finish_reason=node.finish_reason,

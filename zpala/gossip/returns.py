@@ -1,6 +1,6 @@
 """Combines the episodes of all live nodes into the cluster's last 100 episodes.
 
-Each node contributes an equal share of them.
+Each node contributes an equal share of them, unless it is much slower than the others.
 """
 
 from __future__ import annotations
@@ -13,26 +13,36 @@ from zpala.gossip.messages import RETURNS, EpisodeMeans
 # The largest tolerated share of crashed episodes. Above it, the remaining episodes say too little
 # about a model.
 CRASHED_MAX = 0.1
+# A node's fraction of the episodes is at most this multiple of its fraction of the env_steps. The
+# margin keeps the shares of equally fast nodes equal, although their measured speeds vary.
+SPEED_MARGIN = 2.0
 
 
 class ClusterEpisodes:
     """Combines the nodes' episode statistics into means over the cluster's last 100 episodes.
 
     Attributes:
-        share: The number of episodes that each node should report: 100 divided by the number of
-            nodes. Nodes with too few episodes, such as restarted ones, are left out of that number.
         count: The number of episodes in the means.
     """
 
     def __init__(self, nodes: Sequence[EpisodeMeans]) -> None:
         with_enough = [node for node in nodes if node.return_count * len(nodes) >= RETURNS]
-        self.share = ceil(RETURNS / max(len(with_enough), 1))
+        # Nodes with too few episodes, such as restarted or slow ones, leave the rest to others.
+        self._share = ceil(RETURNS / max(len(with_enough), 1))
         # A node that doesn't know the share yet reports more episodes. It must not outweigh the
         # others.
         self._counted = [
-            (node, min(node.return_count, self.share)) for node in nodes if node.return_count
+            (node, min(node.return_count, self._share)) for node in nodes if node.return_count
         ]
         self.count = sum(count for _, count in self._counted)
+
+    def own_share(self, fraction: float) -> int:
+        """Returns the number of its last episodes that this node should report, at least 1.
+
+        ``fraction`` is this node's fraction of the cluster's recent env_steps. A slow node reports
+        fewer episodes than the others, because an equal share would reach far into the past.
+        """
+        return max(1, min(self._share, ceil(SPEED_MARGIN * fraction * RETURNS)))
 
     def return_mean(self) -> float:
         """Returns the mean return of the episodes, or 0.0 if there are none."""
