@@ -49,6 +49,7 @@ def test_all_classes_together() -> None:
     assert {name for name, count in happened.items() if count} == set(NAMES)
 
 
+@pytest.mark.timeout(180)
 def test_without_faults_no_node_is_suspected() -> None:
     outcome = simulate(Scenario(seed=7, seconds=60.0, faults=(), topology="full"))
     assert outcome.violations == []
