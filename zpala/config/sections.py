@@ -303,10 +303,11 @@ class EnvironmentConfig(Section):
         description="Truncate episodes after this many env_steps; replaces a registered limit.",
     )
     timeout_s: float = Field(
-        60.0,
+        300.0,
         gt=0,
-        description="Timeout of one step or reset, in seconds. It adapts to environments that "
-        "have been slower before.",
+        description="Timeout of one call of a simulator, in seconds. Starting one may take 10 "
+        "times as long, and a node gives up when none has worked for 20 times as long. The "
+        "timeout grows to 4 times the longest call so far.",
     )
     crash_penalty: float | None = Field(
         None,
