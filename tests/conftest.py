@@ -15,6 +15,7 @@ import torch
 from zmq.utils import garbage
 
 from tests.end_to_end.processes import Processes
+from tests.simulators.pools import OPEN_POOLS
 from zpala.system.threads import Supervisor
 
 PROGRESS_BAR = "tqdm_monitor"  # a thread that PyTorch's exporter starts once
@@ -72,6 +73,8 @@ def _no_thread_left() -> Iterator[None]:
     """A thread that outlives its test would run into the next one."""
     before = set(threading.enumerate())
     yield
+    while OPEN_POOLS:
+        OPEN_POOLS.pop().close()
     new = [thread for thread in threading.enumerate() if thread not in before and thread.name != PROGRESS_BAR]
     for thread in new:
         thread.join(LEAVE_LIMIT_S)

@@ -44,7 +44,7 @@ if typing.TYPE_CHECKING:
     from zpala.rl.algorithms.nstep_q import NStepQ, NStepQSettings
     from zpala.rl.algorithms.ppo import PPO, PPOSettings
     from zpala.rl.algorithms.sac import SAC, SACSettings
-    from zpala.rl.environments.instances import Instance
+    from zpala.simulators.instances import Instance
     from zpala.rl.learning.algorithm import Algorithm, Statistics
     from zpala.rl.learning.hyperparameters import AlgorithmSettings, Schedule
     from zpala.rl.learning.optimizers import Optimizer, clip_gradient_norm
@@ -131,7 +131,7 @@ _NAMES_BY_MODULE = {
     "zpala.rl.algorithms.nstep_q": ["NStepQ", "NStepQSettings"],
     "zpala.rl.algorithms.ppo": ["PPO", "PPOSettings"],
     "zpala.rl.algorithms.sac": ["SAC", "SACSettings"],
-    "zpala.rl.environments.instances": ["Instance"],
+    "zpala.simulators.instances": ["Instance"],
     "zpala.rl.learning.algorithm": ["Algorithm", "Statistics"],
     "zpala.rl.learning.hyperparameters": ["AlgorithmSettings", "Schedule"],
     "zpala.rl.learning.optimizers": ["Optimizer", "clip_gradient_norm"],

@@ -78,10 +78,15 @@ def with_sb3(task: Task, seed: int) -> tuple[float, float]:
     from stable_baselines3.common.env_util import make_vec_env
     from stable_baselines3.common.evaluation import evaluate_policy
 
-    from zpala.rl.environments.simulators import plain_environment
+    from zpala.simulators.create import create_simulator
+    from zpala.simulators.instances import Instance, temporary_folder
+    from zpala.simulators.settings import EnvironmentConfig
+
+    # With a worker in the settings, a Gymnasium id gives a single environment instead of its vector form.
+    settings = EnvironmentConfig(id=task.environment, wrappers=(task.flat_wrapper,) if task.flat_wrapper else (), workers=1)
 
     def make() -> Any:
-        return plain_environment(task.environment, wrappers=[task.flat_wrapper] if task.flat_wrapper else [])
+        return create_simulator(settings, Instance(0, temporary_folder())).env
 
     torch.set_num_threads(1)
     model = {"ppo": PPO, "sac": SAC}[task.algorithm]("MlpPolicy", make(), seed=seed, device="cpu")

@@ -9,12 +9,13 @@ from examples.benchmarks.speeds import append_row
 from zpala.config.sections import Config
 from zpala.node.build import build_parts, choose_device
 from zpala.node.metrics import Report
-from zpala.node.probe import specification
-from zpala.rl.environments.make import make_environments
 from zpala.rl.learning.algorithm import learn_from, start_run
 from zpala.rl.learning.hyperparameters import value_at
 from zpala.rl.rollout import Rollout
 from zpala.rl.seeding import environment_seeds
+from zpala.simulators.instances import numbered_instances, temporary_folder
+from zpala.simulators.pool import Options, Pool
+from zpala.simulators.trial import find_format
 from zpala.system.tuning import prepare_process, share_of_cores
 
 
@@ -22,13 +23,14 @@ class Learner:
     """Learner number ``rank`` of ``learners`` on this machine.
 
     Raises:
-        ConfigError: ``specification`` or ``build_parts`` rejects the settings.
+        ConfigError: ``find_format`` or ``build_parts`` rejects the settings.
     """
 
     def __init__(self, config: Config, rank: int = 0, learners: int = 1) -> None:
         e = config.environment
         device = choose_device(config.node, rank)
-        spec = specification(e)
+        stored_format = find_format(e)
+        spec = stored_format.spec
         threads = config.node.threads
         if threads == "auto":  # as in a node
             threads = share_of_cores(learners) if spec.images else 1
@@ -47,15 +49,14 @@ class Learner:
         self._name = f"n{rank}"
         self._env_steps = 0
         self._learning_rate = value_at(config.algorithm.lr, 0.0)
-        self._environments = make_environments(
-            e.id,
-            e.num_envs,
-            seeds=environment_seeds(config.run.seed, rank, 0, e.num_envs),
-            num_threads=threads,
-            action_masks=spec.masked is not None,
-            **e.options(),
+        self._environments = Pool(
+            e,
+            numbered_instances(0, e.num_envs, temporary_folder()),
+            environment_seeds(config.run.seed, rank, 0, e.num_envs),
+            Options(workers=0, threads=threads, format=stored_format, strict=True),
         )
-        self._environments.reset(self.rollout.observation(0, 0, e.num_envs))
+        self._environments.start()
+        self.rollout.observation(0, 0, e.num_envs)[...] = self._environments.row.next_observation
         start_run(self.parts.algorithm, self.rollout)
 
     def update(self) -> None:

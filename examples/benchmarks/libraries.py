@@ -35,8 +35,9 @@ from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.diagnostics.bench import ENDLESS, machine, machine_text
 from zpala.network.binding import free_ports
-from zpala.rl.environments.atari import atari_vector
-from zpala.rl.environments.names import AtariGame, resolve
+from zpala.simulators.atari import atari_vector
+from zpala.simulators.names import AtariGame
+from zpala.simulators.names import resolve
 from zpala.runs.checkpoints import load_checkpoint
 
 ROOT = Path(__file__).parents[2]

@@ -12,9 +12,9 @@ from tests.config.helpers import error_of, write
 from zpala.config.precedence import load_config
 from zpala.config.sections import fields
 from zpala.config.toml_files import preset_names
-from zpala.rl.environments.make import environment_spec
 from zpala.rl.learning.optimizers import optimizer_settings
 from zpala.rl.models.networks import build_network
+from zpala.simulators.trial import find_format
 
 PRESETS = Path(__file__).parents[2] / "zpala/config/presets"
 
@@ -50,6 +50,6 @@ def test_paac_has_the_network_of_its_code() -> None:
     """train.py: --arch is NIPS unless told otherwise; networks.py: 16 filters 8 x 8, 32 filters 4 x 4, 256 units; both heads on them."""
     paac = load_config(None, {"preset": "paac"}, {})
     n = paac.network
-    spec = environment_spec(paac.environment.id, {}, paac.environment.atari_settings())
+    spec = find_format(paac.environment).spec
     network = build_network(spec, n.name, n.hidden_sizes, n.activation, False, 1, separate_critic=n.separate_critic)
     assert network.describe() == "nips_cnn 4-16-32-2592-256 relu, policy 6, value 1"

@@ -11,11 +11,13 @@ import pytest
 import torch
 from gymnasium.envs.classic_control import CartPoleEnv
 
+from tests.simulators.pools import environment_spec
 from zpala import PPO, ConfigError
 from zpala.config.precedence import load_config
 from zpala.config.python_values import as_settings
-from zpala.rl.environments.make import environment_spec
-from zpala.rl.environments.simulators import plain_environment
+from zpala.simulators.create import create_simulator
+from zpala.simulators.instances import Instance
+from zpala.simulators.settings import EnvironmentConfig
 
 
 def cart_pole(**arguments: Any) -> CartPoleEnv:
@@ -46,13 +48,12 @@ def test_other_objects_in_arguments_do_not_become_strings(value: object) -> None
         as_settings({"environment.args": {"rewards": [1, value]}})
 
 
-def test_an_id_keeps_its_meaning_when_the_program_registers_it_again() -> None:
+def test_an_id_keeps_its_meaning_when_the_program_registers_it_again(tmp_path: Path) -> None:
     gymnasium.register("Again-v0", entry_point=cart_pole, max_episode_steps=3)
     name = str(as_settings({"environment.id": "Again-v0"})["environment.id"])
     del gymnasium.registry["Again-v0"]
     gymnasium.register("Again-v0", entry_point=cart_pole, max_episode_steps=9)
-    env = plain_environment(name)
-    assert env is not None
+    env = create_simulator(EnvironmentConfig(id=name), Instance(0, tmp_path)).env
     assert env.get_wrapper_attr("_max_episode_steps") == 3
     assert gymnasium.registry.pop("Again-v0").max_episode_steps == 9
 

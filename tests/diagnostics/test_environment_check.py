@@ -10,14 +10,14 @@ from typing import Any
 import gymnasium
 import numpy as np
 import pytest
+from zpala.simulators.make import make_environments
 
 from tests.diagnostics.broken_environments import Hangs, Walk
-from zpala.config.sections import EnvironmentConfig
 from zpala.diagnostics.environment_check import examine
 from zpala.diagnostics.environment_report import Examination
 from zpala.errors import ConfigError
-from zpala.rl.environments.make import make_environments
 from zpala.rl.rollout import Rollout
+from zpala.simulators.settings import EnvironmentConfig
 
 BROKEN = "tests.diagnostics.broken_environments"
 

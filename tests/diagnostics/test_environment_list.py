@@ -7,11 +7,11 @@ import json
 import gymnasium
 import pytest
 from ale_py import roms
+from zpala.simulators.make import environment_spec
 
 from zpala.diagnostics.environment_list import listing
 from zpala.errors import ConfigError
-from zpala.rl.environments.make import environment_spec
-from zpala.rl.environments.names import AtariGame, resolve
+from zpala.simulators.names import AtariGame, resolve
 
 
 def test_every_name_of_a_game_means_the_game() -> None:

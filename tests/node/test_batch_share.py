@@ -12,7 +12,7 @@ from zpala.gossip.events import View
 from zpala.node.batch_share import BatchShare, own_environments
 from zpala.node.build import build_parts
 from zpala.rl.algorithms.ppo import PPO
-from zpala.rl.environments.make import environment_spec
+from zpala.simulators.make import environment_spec
 from zpala.rl.learning.algorithm import Statistics
 from zpala.rl.rollout import Rollout
 

@@ -15,7 +15,7 @@ from zpala.errors import ConfigError, Error, ExitCode
 from zpala.gossip.events import View
 from zpala.gossip.messages import UNDECIDED, Decision
 from zpala.node.callbacks import Callbacks, find_callback
-from zpala.rl.environments.stepping import Episode
+from zpala.simulators.episodes import Episode
 
 CODE = """
 import numpy as np

@@ -22,9 +22,9 @@ from zpala.node.collectors import Collector, FirstReady, LockStep
 from zpala.node.metrics import Report
 from zpala.rl import step_queue
 from zpala.rl.algorithms.ppo import PPO
-from zpala.rl.environments.make import environment_spec
-from zpala.rl.environments.plain import PlainEnvironments
-from zpala.rl.environments.stepping import Environments
+from zpala.simulators.make import environment_spec
+from zpala.simulators.plain import PlainEnvironments
+from zpala.simulators.stepping import Environments
 from zpala.rl.learning.policy_gradient import LOG_PROBABILITIES, VALUES
 from zpala.rl.learning.replay_buffer import Replay
 from zpala.rl.rollout import Rollout

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 from zpala.node.episode_order import HELD_MAX, EpisodeOrder
-from zpala.rl.environments.stepping import Episode
+from zpala.simulators.episodes import Episode
 
 
 def test_short_successes_do_not_raise_the_success_rate() -> None:

@@ -17,7 +17,7 @@ from zpala.config.options_and_variables import parse_argument
 from zpala.config.sections import RunConfig
 from zpala.node import evaluation
 from zpala.node.evaluation import Evaluations
-from zpala.rl.environments.instances import numbered_instances
+from zpala.simulators.instances import numbered_instances
 from zpala.runs.checkpoints import CheckpointFolder, Content, best_checkpoint, checkpoint_paths, load_checkpoint
 
 # In place of ``zpala eval``: the model's only parameter is its return; -1 fails, -2 hangs.

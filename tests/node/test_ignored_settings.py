@@ -12,7 +12,7 @@ from zpala.config.precedence import load_config
 from zpala.config.toml_files import preset_names
 from zpala.gossip.hosts import parse_hosts
 from zpala.node.ignored_settings import warn_of_ignored_settings
-from zpala.rl.environments.action_spaces import Box
+from zpala.rl.action_spaces import Box
 from zpala.rl.models.networks import build_network
 
 IMAGES = spec((1, 8, 8), "uint8")

@@ -10,7 +10,7 @@ import pytest
 from zpala.config.measures import Measure
 from zpala.gossip.events import View
 from zpala.node.metrics import Report, gossip_row
-from zpala.rl.environments.stepping import Episode
+from zpala.simulators.episodes import Episode
 from zpala.rl.learning.algorithm import Statistics
 from zpala.runs.metrics_log import format_line
 

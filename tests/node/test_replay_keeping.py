@@ -12,8 +12,8 @@ import pytest
 
 from zpala.config.precedence import load_config
 from zpala.node.replay_keeping import ReplayKeeping
-from zpala.rl.environments.action_spaces import Discrete
-from zpala.rl.environments.stepping import EnvironmentSpec
+from zpala.rl.action_spaces import Discrete
+from zpala.rl.spec import EnvironmentSpec
 from zpala.runs.checkpoints import CheckpointFolder, Content
 
 GB = 10**9

@@ -17,13 +17,13 @@ from typer.main import get_command
 import zpala
 from tests.pages.markdown import DOCS, MANUAL, PAGES, ROOT, blocks, commands
 from tests.pages.reference import GENERATORS, page
+from tests.simulators.pools import environment_spec
 from zpala.cli.commands import app
 from zpala.config.precedence import load_config
 from zpala.config.sections import NETWORK_NAMES
 from zpala.config.toml_files import preset_names
 from zpala.gossip.hosts import parse_hosts
 from zpala.network.topology_files import shipped_topologies
-from zpala.rl.environments.make import environment_spec
 from zpala.rl.models.networks import build_network
 
 COMMAND = get_command(app)

@@ -26,7 +26,7 @@ from zpala.node.init_from import weights
 from zpala.results import evaluate
 from zpala.results.agent import specification_here
 from zpala.results.evaluate import MEAN, evaluate_runs, play, relative_distance
-from zpala.rl.environments.make import environment_spec
+from zpala.simulators.make import environment_spec
 from zpala.rl.models.networks import build_network
 from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, Content, load_checkpoint
 from zpala.runs.directory import create_node_directory, node_directories
@@ -276,7 +276,7 @@ def test_the_games_are_as_many_as_asked_for() -> None:
 
 
 def test_a_vector_environment_that_has_only_the_size_of_training_is_evaluated(tmp_path: Path) -> None:
-    config = load_config(None, {"environment.id": "tests.rl.environments.test_own_size:only_three", "environment.num_envs": 3}, {})
+    config = load_config(None, {"environment.id": "tests.simulators.test_own_size:only_three", "environment.num_envs": 3}, {})
     save(tmp_path, "n0", config, parameters_of(configure().model_copy(update={"network": config.network}), 0))
     result = CliRunner().invoke(app, ["eval", str(tmp_path), "--num-envs", "2", "--episodes", "4"], catch_exceptions=False)
     assert result.exit_code == 0
@@ -430,7 +430,7 @@ def test_the_best_model_is_found_on_any_node_and_plays_elsewhere(tmp_path: Path,
 
 
 def test_an_evaluation_replaces_a_simulator_that_crashes() -> None:
-    config = configure("tests.rl.environments.fragile:Buggy", chance=0.05, length=5)
+    config = configure("tests.simulators.fragile:Buggy", chance=0.05, length=5)
     games = play(config, parameters_of(config, 0), episodes=40)
     assert {game.crashed for game in games} == {False, True}
     assert all(game.crashed == (game.length < 5) for game in games)

@@ -19,8 +19,8 @@ from zpala.config.sections import Config
 from zpala.errors import ConfigError
 from zpala.results.agent import load_agent
 from zpala.results.export import export
-from zpala.rl.environments.action_spaces import sizes
-from zpala.rl.environments.make import environment_spec
+from zpala.simulators.actions import sizes
+from zpala.simulators.make import environment_spec
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.models.networks import build_network
 from zpala.rl.registry import find_algorithm

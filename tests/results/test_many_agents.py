@@ -11,13 +11,13 @@ import pytest
 import zpala
 from tests.results.test_evaluate import save
 from tests.results.test_export import parameters_of
-from tests.rl.environments.test_agents import RETURN, SCRIPTED
+from tests.simulators.test_agents import RETURN, SCRIPTED
 from zpala.config.precedence import load_config
 from zpala.errors import UnsupportedEnvironment
 from zpala.results.export import export
 from zpala.results.video import record_video
 
-OWN_SIZE = "tests.rl.environments.test_own_size"
+OWN_SIZE = "tests.simulators.test_own_size"
 
 
 def untrained(folder: Path, env_id: str, settings: dict[str, Any] | None = None) -> Path:

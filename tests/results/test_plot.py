@@ -19,7 +19,7 @@ from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.results.curves import COLUMNS, POINTS_MAX, csv_text, curve, iqm_curve, mean_curve, read_runs, speed, title
 from zpala.results.plot import draw, plot_runs
-from zpala.rl.environments.make import environment_spec
+from zpala.simulators.make import environment_spec
 from zpala.runs.directory import create_node_directory
 from zpala.runs.record import add_revision, make_record
 

@@ -18,8 +18,8 @@ from zpala.cli.commands import app
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError
 from zpala.results.video import RgbConverter, ScoreOverlay, _open, record_video
-from zpala.rl.environments.instances import Instance
-from zpala.rl.environments.make import environment_spec
+from zpala.simulators.instances import Instance
+from zpala.simulators.make import environment_spec
 
 
 def with_any_arguments(**arguments: Any) -> gymnasium.Env[Any, Any]:

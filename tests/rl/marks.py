@@ -8,7 +8,7 @@ import gymnasium
 import numpy as np
 from gymnasium import spaces
 
-from zpala.rl.environments.make import make_environments
+from tests.simulators.pools import started
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.learning.policy_gradient import PolicyGradient
 from zpala.rl.models.flat_parameters import FlatParameters
@@ -74,8 +74,8 @@ class Parts(Two):
 
 
 def agent_for(kind: type[PolicyGradient], settings: Any, name: str, **network_options: Any) -> tuple[PolicyGradient, Any]:
-    environments = make_environments(f"tests.rl.marks:{name}", 16, seeds=list(range(16)))
-    network = build_network(environments.spec, "nips_cnn" if name == "Parts" else "mlp", (32,), "tanh", False, 1, **network_options)
+    environments = started(f"tests.rl.marks:{name}", 16, seeds=list(range(16)))
+    network = build_network(environments.format.spec, "nips_cnn" if name == "Parts" else "mlp", (32,), "tanh", False, 1, **network_options)
     flat = FlatParameters(network)
     optimizer = build_optimizer(OptimizerSettings(name="adam"), flat.numel)
     return kind(network, flat, optimizer, settings, seed=3), environments

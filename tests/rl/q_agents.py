@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TypeVar
 
 from tests.rl.rollouts import spec
-from zpala.rl.environments.stepping import EnvironmentSpec
+from zpala.rl.spec import EnvironmentSpec
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters

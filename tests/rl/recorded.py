@@ -15,8 +15,9 @@ from numpy.typing import NDArray
 
 from tests.rl.rollouts import spec
 from tests.rl.scripted import Game
-from zpala.rl.environments.stepping import EnvironmentSpec
-from zpala.rl.environments.vector import VectorEnvironments
+from tests.simulators.pools import started_vector
+from zpala.rl.spec import EnvironmentSpec
+from zpala.simulators.pool import Pool
 
 
 class Told(NamedTuple):
@@ -86,12 +87,14 @@ class RecordedEnv(gymnasium.Env[NDArray[Any], np.int64]):
 
 def recorded(
     scripts: Sequence[Sequence[Game]], mode: AutoresetMode, size: int = 0, noise_only: bool = False
-) -> tuple[VectorEnvironments, list[list[Told]]]:
+) -> tuple[Pool, list[list[Told]]]:
     """One environment for each script, and where they write."""
     envs = [RecordedEnv(number, games, size, noise_only) for number, games in enumerate(scripts)]
     left = list(reversed(envs))
     vector = SyncVectorEnv([left.pop for _ in envs], autoreset_mode=mode)
-    return VectorEnvironments(vector, spec_of(size), None), [env.told for env in envs]
+    pool = started_vector(vector)
+    pool.format.spec = spec_of(size)
+    return pool, [env.told for env in envs]
 
 
 def spec_of(size: int) -> EnvironmentSpec:

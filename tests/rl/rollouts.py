@@ -8,8 +8,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from zpala.rl.environments.action_spaces import Discrete
-from zpala.rl.environments.stepping import EnvironmentSpec
+from zpala.rl.action_spaces import Discrete
+from zpala.rl.spec import EnvironmentSpec
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.models.distributions import Categorical, Evaluated

@@ -17,8 +17,8 @@ from tests.rl.rollouts import spec
 from zpala.config.precedence import load_config
 from zpala.node.build import build_parts
 from zpala.results.agent import load_agent, specification_here
-from zpala.rl.environments.action_spaces import Box
-from zpala.rl.environments.stepping import EnvironmentSpec
+from zpala.rl.action_spaces import Box
+from zpala.rl.spec import EnvironmentSpec
 
 UPDATES = 3  # without an end of an episode in time, with some, and with reset steps
 

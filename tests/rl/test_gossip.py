@@ -13,8 +13,8 @@ from tests.rl.rollouts import assert_views
 from tests.sim.cluster import VirtualCluster
 from tests.sim.learner import Learner
 from tests.sim.node import SimulatedNode
+from tests.simulators.pools import started
 from zpala.config.precedence import load_config
-from zpala.rl.environments.make import make_environments
 from zpala.rl.learning.algorithm import Algorithm, learn_from
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
@@ -31,14 +31,14 @@ class Agent:
 
     def __init__(self, name: str, rank: int, **overrides: object) -> None:
         config = load_config(None, {"algorithm.name": name, "network.hidden_sizes": [16], **overrides}, {})
-        self.environments = make_environments("tests.rl.scripted:GuessEnv", ENVS, seeds=[100 * rank + i for i in range(ENVS)])
-        spec = self.environments.spec
+        self.environments = started("tests.rl.scripted:GuessEnv", ENVS, seeds=[100 * rank + i for i in range(ENVS)])
+        spec = self.environments.format.spec
         network = build_network(spec, channels_last=False, seed=1, heads=ALGORITHMS[name].HEADS, **config.network.values())
         self.flat = FlatParameters(network)
         optimizer = build_optimizer(OptimizerSettings(name="adam"), self.flat.numel)
         self.algorithm: Algorithm = build_algorithm(config.algorithm, network, self.flat, optimizer, seed=rank)
         self.rollout = Rollout(spec, STEPS, ENVS, extra=self.algorithm.per_step())
-        self.environments.reset(self.rollout.observation(0, 0, ENVS))
+        self.rollout.observation(0, 0, ENVS)[...] = self.environments.row.next_observation
 
     def learn(self) -> None:
         """One turn of the learner's loop, without gossip."""

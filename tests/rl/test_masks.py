@@ -17,18 +17,18 @@ from tests.rl.connect_four import COLUMNS, ROWS, ConnectFour
 from tests.rl.models.test_inputs import PACKED
 from tests.rl.models.test_inputs import rows as rows_of_parts
 from tests.rl.rollouts import spec
+from tests.simulators.pools import environment_spec, started
 from zpala.errors import EnvironmentFailed, UnsupportedEnvironment
-from zpala.rl.environments.action_spaces import MultiDiscrete
-from zpala.rl.environments.make import environment_spec, make_environments
-from zpala.rl.environments.observations import unpack
-from zpala.rl.environments.stepping import EnvironmentSpec
+from zpala.rl.action_spaces import MultiDiscrete
 from zpala.rl.learning.algorithm import Algorithm, learn_from
 from zpala.rl.learning.exploration import epsilon_greedy_actions
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import ILLEGAL, ActionValues, ActorCritic, build_network
+from zpala.rl.observations import unpack
 from zpala.rl.registry import ALGORITHMS, build_algorithm
 from zpala.rl.rollout import Rollout
+from zpala.rl.spec import EnvironmentSpec
 
 GAME = "tests.rl.connect_four:make"
 ENVS = 4
@@ -86,10 +86,10 @@ def agent_for(name: str, given: EnvironmentSpec, **network: Any) -> Algorithm:
 )
 def test_every_observation_has_its_own_mask(name: str, args: dict[str, Any]) -> None:
     """A column is legal while its highest place is empty, and all are after the end. The environment raises at an illegal action."""
-    given = environment_spec(name, args)
-    environments = make_environments(name, ENVS, seeds=[1, 2, 3, 4], args=args, action_masks=given.masked is not None)
+    given = environment_spec(name, args=args)
+    environments = started(name, ENVS, seeds=[1, 2, 3, 4], args=args)
     rollout, agent = Rollout(given, 200, ENVS), agent_for("nstep_q", given)
-    environments.reset(rollout.observation(0, 0, ENVS))
+    rollout.observation(0, 0, ENVS)[...] = environments.row.next_observation
     agent.begin(rollout, 0.0)  # epsilon is 1
     for t in range(rollout.num_steps):
         rollout.set_actions(t, 0, ENVS, agent.act(rollout, t, 0, ENVS))
@@ -123,9 +123,9 @@ def test_algorithms_take_only_legal_actions(name: str, network: dict[str, Any], 
     if isinstance(given.actions, MultiDiscrete) and ALGORITHMS[name].HEADS == "action_values":
         return
     agent = agent_for(name, given, **network)
-    environments = make_environments(game, ENVS, seeds=[1, 2, 3, 4], action_masks=True)
+    environments = started(game, ENVS, seeds=[1, 2, 3, 4])
     rollout = Rollout(given, 16, ENVS, extra=agent.per_step())
-    environments.reset(rollout.observation(0, 0, ENVS))
+    rollout.observation(0, 0, ENVS)[...] = environments.row.next_observation
     for update in range(12):
         agent.begin(rollout, 0.05)
         sampler = [None, torch.Generator().manual_seed(1)][update % 2]
@@ -210,13 +210,13 @@ def test_exploration_takes_all_legal_actions_alike() -> None:
 
 
 def test_a_choice_without_a_legal_action_may_take_any() -> None:
-    environments = make_environments(f"{__name__}:make_locks", 1, seeds=[1], args={"mask": [1, 0, 0, 0, 0]}, action_masks=True)
-    rollout = Rollout(environments.spec, 2, 1)
-    environments.reset(rollout.observation(0, 0, 1))
+    environments = started(f"{__name__}:make_locks", 1, seeds=[1], args={"mask": [1, 0, 0, 0, 0]})
+    rollout = Rollout(environments.format.spec, 2, 1)
+    rollout.observation(0, 0, 1)[...] = environments.row.next_observation
     for t in range(2):
         environments.step(np.zeros((1, 2), np.int64), rollout.row(t, 0, 1))
-    assert environments.spec.masked is not None
-    assert unpack(environments.spec.masked, rollout.observation(2, 0, 1))["action_mask"].tolist() == [[1, 0, 1, 1, 1]]
+    assert environments.format.spec.masked is not None
+    assert unpack(environments.format.spec.masked, rollout.observation(2, 0, 1))["action_mask"].tolist() == [[1, 0, 1, 1, 1]]
 
 
 @pytest.mark.parametrize(
@@ -228,9 +228,9 @@ def test_a_choice_without_a_legal_action_may_take_any() -> None:
 )
 def test_a_wrong_mask_is_rejected_with_its_place(mask: Any, text: str) -> None:
     name = f"{__name__}:make_locks"
-    environments = make_environments(name, 1, seeds=[1], args={"mask": mask}, action_masks=True)
-    rollout = Rollout(environments.spec, 1, 1)
-    environments.reset(rollout.observation(0, 0, 1))
+    environments = started(name, 1, seeds=[1], args={"mask": mask})
+    rollout = Rollout(environments.format.spec, 1, 1)
+    rollout.observation(0, 0, 1)[...] = environments.row.next_observation
     environments.step(np.zeros((1, 2), np.int64), rollout.row(0, 0, 1))
     with pytest.raises((UnsupportedEnvironment, EnvironmentFailed), match=rf"environment 0 \({name}\), env_step 2: .*{re.escape(text)}"):
         environments.step(np.zeros((1, 2), np.int64), rollout.row(0, 0, 1))

@@ -24,7 +24,7 @@ from zpala.node.callbacks import find_callback
 from zpala.node.init_from import weights
 from zpala.results.agent import specification_here
 from zpala.results.curves import read_runs
-from zpala.rl.environments.observations import Packing
+from zpala.simulators.observations import Packing
 from zpala.runs.checkpoints import EVALUATION, CheckpointFolder, Content, best_checkpoint
 from zpala.runs.record import Record, add_revision, make_record, newest_record, parse_record, read_revisions
 from zpala.system.user_code.objects import names_of

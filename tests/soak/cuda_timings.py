@@ -19,8 +19,8 @@ from tests.rl.tape import TapeRecorder
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.node.build import Parts, build_parts
-from zpala.rl.environments.action_spaces import Discrete
-from zpala.rl.environments.stepping import EnvironmentSpec
+from zpala.rl.action_spaces import Discrete
+from zpala.rl.spec import EnvironmentSpec
 from zpala.rl.learning.cuda_graphs import Graphs
 from zpala.rl.rollout import Rollout
 

@@ -17,15 +17,18 @@ import torch
 from gymnasium import spaces
 
 from tests.rl.rollouts import act_everywhere, fill_with_noise, spec
-from zpala.rl.environments.action_spaces import Box
-from zpala.rl.environments.make import make_environments
-from zpala.rl.environments.stepping import EnvironmentSpec
+from tests.simulators.pools import started
+from zpala.rl.action_spaces import Box
 from zpala.rl.learning.algorithm import Algorithm, learn_from
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import build_network
 from zpala.rl.registry import ALGORITHMS, build_algorithm
 from zpala.rl.rollout import Rollout
+from zpala.rl.spec import EnvironmentSpec
+from zpala.simulators.create import create_simulator
+from zpala.simulators.instances import Instance
+from zpala.simulators.settings import EnvironmentConfig
 from zpala.system import global_state
 
 
@@ -92,7 +95,10 @@ def settings() -> list[object]:
 def test_a_constructor_changes_nothing_for_zpala(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(global_state, "_directory_of_environments", None)
     before = settings()
-    make_environments(f"{__name__}:Strict", 2, seeds=[1, 2], args={"folder": str(tmp_path)}).close()
+    # In this thread, as in a worker: only a main thread can set signal handlers, and some settings belong to one thread.
+    environment = EnvironmentConfig(id=f"{__name__}:Strict", args={"folder": str(tmp_path)})
+    for index in range(2):
+        create_simulator(environment, Instance(index, tmp_path)).env.close()
     assert settings() == before
 
 
@@ -106,5 +112,5 @@ def test_a_module_finds_its_files_from_the_folder_that_it_changed_to(tmp_path: P
     monkeypatch.setattr(global_state, "_directory_of_environments", None)
     before = Path.cwd()
     for _ in range(2):
-        make_environments(f"{module}:make", 2, seeds=[1, 2]).close()
+        started(f"{module}:make", 2, seeds=[1, 2]).close()
         assert Path.cwd() == before

@@ -293,9 +293,6 @@ def evaluate(
             help="Number of environments that run at once (default: as in training, at most 16).",
         ),
     ] = None,
-    # A node passes these two options when it starts an evaluation during training.
-    first_instance: Annotated[int | None, typer.Option("--first-instance", hidden=True)] = None,
-    instance_folder: Annotated[Path | None, typer.Option("--instance-folder", hidden=True)] = None,
     as_json: Json = False,
     trust: Trust = False,
 ) -> None:
@@ -305,12 +302,6 @@ def evaluate(
     overrides = dict(parse_argument("environment.args", text) for text in env_arg or [])
     with progress("loading PyTorch"):
         from zpala.results.evaluate import evaluate_runs
-        from zpala.rl.environments.instances import EVALUATION_MAX, numbered_instances
-    instances = []
-    if first_instance is not None and instance_folder is not None:
-        instances = numbered_instances(
-            first_instance, EVALUATION_MAX, instance_folder, evaluation=True
-        )
     evaluation = evaluate_runs(
         runs,
         episodes=episodes,
@@ -321,7 +312,6 @@ def evaluate(
         seed=seed,
         device=device,
         num_envs=num_envs,
-        instances=instances,
         trust=trust,
     )
     print_result(evaluation.json() if as_json else evaluation.table())
@@ -667,10 +657,13 @@ def env_check(
     overrides.update(parse_argument("environment.args", text) for text in env_arg or [])
     overrides.update(parse_assignment(text) for text in set_ or [])
     settings = load_config(None, overrides, os.environ).environment
-    from zpala.diagnostics.environment_check import examine_in_child
+    from zpala.diagnostics.environment_check import examine
 
-    examination = examine_in_child(settings, steps)
-    print_result(examination.json() if as_json else examination.text())
+    if as_json:
+        examination = examine(settings, steps)
+        print_result(examination.json())
+    else:
+        examination = examine(settings, steps, print_result)
     raise typer.Exit(ExitCode.FINISHED if examination.usable else ExitCode.USAGE)
 
 

@@ -45,7 +45,7 @@ from zpala.system.stdio import own_stdout
 from zpala.system.tables_and_progress import progress
 
 if TYPE_CHECKING:
-    from zpala.node.probe import Probe
+    from zpala.simulators.trial import Trial
 
 # After a signal, the nodes have this much time to save a checkpoint before they are killed.
 STOP_LIMIT_S = 25.0
@@ -142,10 +142,8 @@ def launch(
     load_topology(config.gossip.topology, size)
     preload_nodes()  # the fork server prepares while the settings are checked
     with progress("loading PyTorch"):
-        probe, record = _check_before_start(
-            config, size, bool(resume), local=isinstance(nodes, int)
-        )
-    spec = probe.spec
+        trial, record = _check_before_start(config, size, resume, local=isinstance(nodes, int))
+    spec = trial.spec
     images = "images " if spec.images else ""
     spaces = f"observations {images}{spec.observation()}, actions {spec.actions.describe()}"
     command = Command(config, record, hosts_text, node=None)
@@ -178,7 +176,7 @@ def launch(
             )
         _write_run(command, run, resume)
         with signals() as received, display, closing(Watch(display, received, limit_s)) as watch:
-            start = partial(_start_child, node_main, probe, limit_s)
+            start = partial(_start_child, node_main, trial, limit_s)
             for rank, name in enumerate(names):
                 files = NodeFollower(node_path(run, name))
                 process = start(_node_arguments(config, run, rank, name, resume))
@@ -259,17 +257,17 @@ def _follow_remote_node(
 
 
 def _start_child(
-    node_main: NodeMain, probe: Probe, limit_s: float, arguments: Sequence[str]
+    node_main: NodeMain, trial: Trial, limit_s: float, arguments: Sequence[str]
 ) -> ChildProcess:
     """Starts a local node as a child process that calls ``node_main`` with the CLI ``arguments``.
 
-    ``probe`` is the result of testing the environment, so that the node needn't repeat the test. If
+    ``trial`` is the result of testing the environment, so that the node needn't repeat the test. If
     this process is killed, the node has ``limit_s`` seconds to save a checkpoint and exit.
     """
     return ChildProcess(
         _run_node,
         node_main,
-        probe,
+        trial,
         arguments,
         start_method=preload_nodes(),
         stdout=subprocess.DEVNULL,
@@ -353,8 +351,8 @@ def _write_run(command: Command, run: Path, resume: bool) -> None:
 
 
 def _check_before_start(
-    config: Config, nodes: int, resume: bool, *, local: bool
-) -> tuple[Probe, Record]:
+    config: Config, nodes: int, resume: bool | None, *, local: bool
+) -> tuple[Trial, Record]:
     """Raises early if the environment, neural network, callbacks or checkpoint would fail a node.
 
     With ``local``, it also checks that this number of ``nodes`` fits into this machine's memory. It
@@ -364,14 +362,15 @@ def _check_before_start(
         The result of testing the environment, and a snapshot of the run's settings and source
         files.
     """
-    from zpala.node.build import check_environment, check_memory, check_parts
+    from zpala.node.build import check_memory, check_parts
     from zpala.node.callbacks import find_callback
+    from zpala.node.environments import check_environment
     from zpala.node.init_from import weights
     from zpala.node.save_and_restore import check_resumable
     from zpala.system.memory import free_bytes
 
-    probe = check_environment(config, 0)
-    spec = probe.spec
+    trial = check_environment(config, 0, _RESUME[resume], nodes_here=nodes if local else 1)
+    spec = trial.spec
     # With more threads, a worker that is forked later would wait forever for its parent's OpenMP
     # threads.
     with torch_threads(1):
@@ -393,20 +392,20 @@ def _check_before_start(
     note_as_trusted(record)
     if local:  # other machines have their own memory
         check_memory(config, spec, nodes, free_bytes())
-    return probe, record
+    return trial, record
 
 
 def _run_node(
-    connection: Connection, node_main: NodeMain, probe: Probe, arguments: Sequence[str]
+    connection: Connection, node_main: NodeMain, trial: Trial, arguments: Sequence[str]
 ) -> None:
     """Runs in a local node's child process, and calls ``node_main`` with the CLI ``arguments``.
 
-    ``probe`` is the parent's result of testing the environment, so the node needn't repeat the
+    ``trial`` is the parent's result of testing the environment, so the node needn't repeat the
     test.
     """
-    from zpala.node.probe import inherit_probe
+    from zpala.node.environments import inherited_trials
 
-    inherit_probe(probe)
+    inherited_trials.append(trial)
     node_main(connection, arguments)
 
 

@@ -1,8 +1,9 @@
 """The settings of a run, with their defaults and descriptions.
 
-Each section of the run file has one class, and ``Config`` combines them. Two sections are declared
-elsewhere: ``[gossip]`` in ``zpala/gossip/settings.py``, and ``[algorithm]`` by the algorithm that
-it names, in ``zpala/rl/algorithms/``.
+Each section of the run file has one class, and ``Config`` combines them. Three sections are declared
+elsewhere: ``[environment]`` in ``zpala/simulators/settings.py``, ``[gossip]`` in
+``zpala/gossip/settings.py``, and ``[algorithm]`` by the algorithm that it names, in
+``zpala/rl/algorithms/``.
 
 A name contains its unit: ``_s`` means seconds, and ``env_steps`` means decisions of the agent. The
 manual's reference of settings is generated from these classes.
@@ -14,7 +15,7 @@ import difflib
 import os
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Any, Literal
 
 from pydantic import (
     AfterValidator,
@@ -31,11 +32,9 @@ from zpala.gossip.messages import METRICS_MAX
 from zpala.gossip.settings import GossipSettings
 from zpala.rl.learning.hyperparameters import AlgorithmSettings
 from zpala.settings_base import Section
+from zpala.simulators.settings import EnvironmentConfig
 from zpala.system.paths import user_path
-from zpala.system.user_code.files import absolute_file, file_label
-
-if TYPE_CHECKING:
-    from zpala.rl.environments.atari import AtariSettings
+from zpala.system.user_code.files import absolute_calls, absolute_file
 
 # The names of the built-in networks, which ``zpala.rl.models.trunks`` defines.
 NETWORK_NAMES = ("auto", "mlp", "nature_cnn", "nips_cnn", "impala_resnet")
@@ -200,7 +199,7 @@ class RunConfig(Section):
                     raise ValueError(
                         f"{text!r} has no colon: write path/to/mine.py:Class or module:Class"
                     )
-        return _absolute_calls(callbacks)
+        return absolute_calls(callbacks)
 
     @model_validator(mode="after")
     def _check_evaluation(self) -> RunConfig:
@@ -255,120 +254,6 @@ class RunConfig(Section):
         if self.target_return is not None:
             targets.insert(0, Target(Measure(RETURN), self.target_return))
         return targets
-
-
-class EnvironmentConfig(Section):
-    """The section ``[environment]``: which environment to train on, and how to step it."""
-
-    id: str = Field(
-        "CartPole-v1",
-        min_length=1,
-        description="Gymnasium id, package:id, Atari id, module:factory or "
-        "path/to/file.py:factory.",
-    )
-    args: dict[str, Any] = Field(
-        default_factory=dict,
-        description="Keyword arguments of the environment; --env-arg key=value sets one.",
-    )
-    wrappers: tuple[str, ...] = Field(
-        (),
-        description="Wrappers of single environments, the innermost first: a name of "
-        "gymnasium.wrappers, module:Class or path/to/file.py:Class, each with arguments if "
-        "needed: FrameStackObservation(stack_size=4). Reported returns stay those of the "
-        "environment without them.",
-    )
-    num_envs: int = Field(
-        16,
-        ge=1,
-        le=65_536,
-        description="Number of environments per node. With a2c and nstep_q, if a node would have "
-        "to step them in turns, the nodes divide this number among themselves.",
-    )
-    workers: Annotated[int, Field(ge=0, le=1024)] | Literal["auto"] = Field(
-        "auto",
-        description="Number of processes that step a node's environments. 0: the node steps them "
-        "itself. auto: one process for each environment if steps are slow.",
-    )
-    sticky_action_probability: float = Field(
-        0.0, ge=0, lt=1, description="Atari: probability that the last action is repeated."
-    )
-    life_loss: bool = Field(
-        False,
-        description="Atari: treat a lost life as terminated when learning. Reported returns "
-        "still cover whole episodes.",
-    )
-    max_episode_steps: int | None = Field(
-        None,
-        ge=1,
-        description="Truncate episodes after this many env_steps; replaces a registered limit.",
-    )
-    timeout_s: float = Field(
-        300.0,
-        gt=0,
-        description="Timeout of one call of a simulator, in seconds. Starting one may take 10 "
-        "times as long, and a node gives up when none has worked for 20 times as long. The "
-        "timeout grows to 4 times the longest call so far.",
-    )
-    crash_penalty: float | None = Field(
-        None,
-        ge=0,
-        allow_inf_nan=False,
-        description="Makes a crash of the simulator a terminal step with the reward "
-        "-crash_penalty, for crashes that actions cause. Without it, the episode is truncated.",
-    )
-
-    @field_validator("id")
-    @classmethod
-    def _make_id_absolute(cls, name: str) -> str:
-        """Makes the path in an id such as "file.py:make" absolute. Other ids stay unchanged."""
-        return absolute_file(name)
-
-    @field_validator("wrappers")
-    @classmethod
-    def _check_wrappers(cls, wrappers: tuple[str, ...]) -> tuple[str, ...]:
-        """Checks the syntax and the Gymnasium names of wrappers, and makes file paths absolute."""
-        if wrappers:
-            from zpala.rl.environments.wrappers import parse_wrapper
-
-            for text in wrappers:
-                parse_wrapper(text)
-        return _absolute_calls(wrappers)
-
-    @property
-    def label(self) -> str:
-        """The environment's id for messages, without the folder if it names a file."""
-        return file_label(self.id)
-
-    @property
-    def worker_count(self) -> int:
-        """The number of worker processes that step environments; 0 while it is still "auto"."""
-        return 0 if self.workers == "auto" else self.workers
-
-    def with_args(self, args: Mapping[str, Any]) -> EnvironmentConfig:
-        """Returns a copy in which ``args`` add to or replace the environment's arguments."""
-        return self.model_copy(update={"args": {**self.args, **args}})
-
-    def options(self) -> dict[str, Any]:
-        """Returns this section's settings as keyword arguments for creating environments.
-
-        Both ``make_environments`` and ``environment_spec`` accept them.
-        """
-        return {
-            "args": self.args,
-            "atari": self.atari_settings(),
-            "max_episode_steps": self.max_episode_steps,
-            "wrappers": self.wrappers,
-            "workers": self.worker_count,
-            "node_envs": self.num_envs,
-        }
-
-    def atari_settings(self) -> AtariSettings:
-        """Returns ``AtariSettings`` with this section's sticky actions and ``life_loss``."""
-        from zpala.rl.environments.atari import AtariSettings
-
-        return AtariSettings(
-            sticky_action_probability=self.sticky_action_probability, life_loss=self.life_loss
-        )
 
 
 class NetworkConfig(Section):
@@ -497,14 +382,6 @@ class NodeConfig(Section):
     )
 
     _expand_home = field_validator("key")(lambda path: None if path is None else user_path(path))
-
-
-def _absolute_calls(calls: tuple[str, ...]) -> tuple[str, ...]:
-    """Makes the file path absolute in each string such as ``path/to/file.py:Class(1)``."""
-    return tuple(
-        absolute_file(name.strip()) + bracket + rest
-        for name, bracket, rest in (text.partition("(") for text in calls)
-    )
 
 
 def _check_network_name(network: str) -> str:

@@ -12,9 +12,10 @@ import gymnasium
 from ale_py import roms
 
 from zpala.errors import ConfigError, UnsupportedEnvironment, suggest_names
-from zpala.rl.environments.make import environment_spec
-from zpala.rl.environments.names import PACKAGE_EXAMPLE
-from zpala.rl.environments.simulators import plain_environment
+from zpala.simulators.create import create_simulator, describe_simulator
+from zpala.simulators.instances import temporary_instances
+from zpala.simulators.names import PACKAGE_EXAMPLE
+from zpala.simulators.settings import EnvironmentConfig
 
 CUSTOM = (
     "module:factory or path/to/file.py:factory; the factory returns a gymnasium.Env, a VectorEnv "
@@ -147,21 +148,20 @@ def _inspect(name: str) -> Registered | None:
 
     The result is None if it can't be created.
     """
-    with warnings.catch_warnings():
+    # With a worker in the settings, Gymnasium creates the single environment and not a vector.
+    settings = EnvironmentConfig(id=name, workers=1)
+    with warnings.catch_warnings(), temporary_instances(1) as (instance,):
         warnings.simplefilter("ignore")  # Gymnasium warns about old versions of environments.
         try:
-            env = plain_environment(name)
+            simulator = create_simulator(settings, instance)
         except Exception:  # Missing packages cause many types of exceptions.
             return None
-        if env is None:
-            return None
-        observation = str(env.observation_space).replace("\n", "")
-        action = str(env.action_space)
-        env.close()
         try:
-            spec = environment_spec(name)
+            spec = describe_simulator(settings, simulator).spec
         except UnsupportedEnvironment as error:
-            # The reason is the first sentence after the environment's name.
-            problem = str(error).partition(": ")[2].partition(". ")[0]
-            return Registered(name, observation, action, problem)
+            observation = str(simulator.observation_space).replace("\n", "")
+            problem = str(error).partition(". ")[0]
+            return Registered(name, observation, str(simulator.action_space), problem)
+        finally:
+            simulator.env.close()
         return Registered(name, spec.observation(), spec.actions.describe(), "")

@@ -14,9 +14,10 @@ class Examination:
         agents: Number of agents in each environment.
         workers: The number of worker processes that ``workers = "auto"`` chose, with the reason.
         steps: Number of random steps that the check has made.
+        steps_per_s: The speed of one simulator, in env_steps per second.
         errors: Problems that would stop a run or make it learn from wrong data.
         warnings: Problems with which a run can still train.
-        use: Command-line options with which the environment works despite ``errors``.
+        not_checked: The checks that were skipped, with the reason.
     """
 
     id: str
@@ -36,21 +37,23 @@ class Examination:
     steps_per_s: float | None = None
     errors: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
-    use: list[str] = field(default_factory=list)
+    not_checked: str | None = None
 
     @property
     def usable(self) -> bool:
         """Whether zpala can train on the environment."""
         return not self.errors
 
-    def text(self) -> str:
-        """Returns the report as text: the properties first, then errors and warnings."""
+    def lines(self) -> list[str]:
+        """Returns a line for each finding so far: the properties, then warnings and errors."""
         agents = rewards = episodes = speed = None
         if self.agents > 1:
             agents = f"{self.agents} in each environment, with one policy"
         if self.steps:
             rewards = f"{self.reward_min:g} to {self.reward_max:g} in {self.steps:,} random steps"
-            speed = f"{self.steps_per_s:,.0f} env_steps/s with {self.num_envs} environments"
+        if self.steps_per_s is not None:
+            digits = ",.0f" if self.steps_per_s >= 10 else ".2g"
+            speed = f"{self.steps_per_s:{digits}} env_steps/s in one simulator"
         if self.episodes:
             unit = "steps" if self.agents > 1 else "env_steps"
             episodes = (
@@ -59,20 +62,27 @@ class Examination:
             )
         rows: list[tuple[str, str | None]] = [
             ("environment", " in ".join([self.id, *self.wrappers])),
-            ("usable", "yes" if self.usable else "no"),
+            ("workers", self.workers),
             ("agents", agents),
             ("observation", self.observation),
             ("action", self.action),
+            ("speed", speed),
             ("reward", rewards),
             ("episodes", episodes),
-            ("workers", self.workers),
-            ("speed", speed),
-            *(("error", text) for text in self.errors),
-            *(("works with", text) for text in self.use),
             *(("warning", text) for text in self.warnings),
+            *(("error", text) for text in self.errors),
+            ("not checked", self.not_checked),
         ]
-        return "\n".join(f"{name:<12} {text}" for name, text in rows if text is not None)
+        return [_line(name, text) for name, text in rows if text is not None]
+
+    def verdict(self) -> str:
+        """Returns the last line of the report."""
+        return _line("usable", "yes" if self.usable else "no")
 
     def json(self) -> str:
         """Returns the report as one JSON document."""
         return json.dumps({**asdict(self), "usable": self.usable}, indent=2)
+
+
+def _line(name: str, text: str) -> str:
+    return f"{name:<12} {text}"

@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 import torch
+from ale_py import roms
 from rich import box
 from rich.table import Table
 
-from zpala.diagnostics.environment_list import listing
 from zpala.system.cgroups import available_cores, cpu_quota
 from zpala.system.memory import available_bytes
 from zpala.system.tables_and_progress import render_table
@@ -60,7 +60,7 @@ def examine(root: Path = Path("/")) -> list[Finding]:
             "" if memory >= MEMORY_MIN_BYTES else "a node for images needs about 0.6 GB",
         ),
         Finding("CUDA devices", ", ".join(devices) or "none, nodes use the CPU"),
-        Finding("Atari games", str(len(listing("").atari))),
+        Finding("Atari games", str(len(roms.get_all_rom_ids()))),
         Finding(
             "open files",
             f"{files:,}",

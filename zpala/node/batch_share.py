@@ -17,10 +17,10 @@ import math
 
 from zpala.config.sections import Config
 from zpala.gossip.events import View
-from zpala.rl.environments.stepping import EnvironmentSpec
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.registry import find_algorithm
 from zpala.rl.rollout import Rollout
+from zpala.rl.spec import EnvironmentSpec
 
 # A rollout has room for this multiple of a node's share, so that fast nodes make up for slow ones.
 ROOM = 1.5
@@ -59,7 +59,7 @@ def own_environments(config: Config, spec: EnvironmentSpec, nodes: int, cores: i
     """
     num_envs = config.environment.num_envs
     workers = config.environment.worker_count
-    if spec.fixed_num_envs or not scales_with_nodes(config):
+    if not scales_with_nodes(config):
         return num_envs
     if not find_algorithm(config.algorithm.name).ONE_STEP:
         return num_envs

@@ -1,4 +1,4 @@
-"""Builds the parts of a node from its settings: network, optimiser, algorithm and actors.
+"""Builds the parts of a node from its settings: network, optimiser, algorithm and collector.
 
 It also lists the settings that must be equal on all nodes.
 """
@@ -6,39 +6,22 @@ It also lists the settings that must be equal on all nodes.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, replace
-from functools import partial
+from collections.abc import Mapping
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import torch
 
-from zpala.config.sections import NETWORK_NAMES, Config, EnvironmentConfig, NodeConfig
-from zpala.errors import ConfigError, Error, ExitCode, RunDirectoryError, UnsupportedEnvironment
+from zpala.config.sections import NETWORK_NAMES, Config, NodeConfig
+from zpala.errors import ConfigError, Error, ExitCode
 from zpala.gossip.codec import shortened
 from zpala.gossip.hosts import HostList
 from zpala.gossip.messages import WORD_MAX
 from zpala.gossip.schema import Schema
 from zpala.gossip.topology import Topology
-from zpala.node.actor import Actor, shards
 from zpala.node.collectors import Collector, FirstReady, LockStep
 from zpala.node.metrics import Report
-from zpala.node.probe import Probe, probe_environment, specification
 from zpala.rl.compatibility import refuse_combinations
-from zpala.rl.environments.crashes import CrashMonitor
-from zpala.rl.environments.instances import (
-    BLOCK,
-    EVALUATION_MAX,
-    TRAINING_MAX,
-    Instance,
-    numbered_instances,
-    temporary_instances,
-)
-from zpala.rl.environments.make import make_environments
-from zpala.rl.environments.stepping import Environments, EnvironmentSpec
-from zpala.rl.environments.wrapper_state import WrapperState
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.cuda_graphs import CudaRecorder, Graphs
 from zpala.rl.learning.hyperparameters import AlgorithmSettings, check_functions
@@ -47,11 +30,10 @@ from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import Network, build_network
 from zpala.rl.registry import ALGORITHMS, build_algorithm, find_algorithm
 from zpala.rl.rollout import Rollout
-from zpala.rl.seeding import environment_seeds, seed_process, torch_seed
-from zpala.runs.record import Record, make_record, newest_record
+from zpala.rl.seeding import torch_seed
+from zpala.rl.spec import EnvironmentSpec
 from zpala.system.locks import ForkSafeLock
 from zpala.system.memory import STOP_SHARE
-from zpala.system.threads import Supervisor
 from zpala.system.user_code.files import file_label
 from zpala.system.user_code.sources import checksum, source_files
 
@@ -62,120 +44,8 @@ network_lock = ForkSafeLock()
 NODE_BYTES = 500_000_000
 # At most this many source files get their own field in the agreement, which must fit in a message.
 NAMED_SOURCES_MAX = 24
-# Each actor needs about five file descriptors, and a process is often limited to 1,024.
-ACTORS_MAX = 128
-_DECIDED_BEFORE = "the run has decided so before"
 
 _log = logging.getLogger(__name__)
-
-
-def check_environment(config: Config, rank: int) -> Probe:
-    """Creates the environment on trial, and returns its spaces and need for worker processes.
-
-    The node's ``rank`` gives the trial a simulator index that no other node uses. Raises
-    ConfigError if the environment can't be created, or has other spaces with ``run.eval_args``.
-    """
-    probe = _probe_for_resuming(config, rank) or probe_environment(config, BLOCK * rank)
-    evaluation_config = config.with_workers(1) if probe.needs_workers else config
-    check_evaluation(evaluation_config, probe.spec, rank)
-    return probe
-
-
-def choose_workers(
-    config: Config, probe: Probe, record: Record, earlier: Record | None, free_bytes: int
-) -> tuple[int, str]:
-    """Returns the number of processes that step the environments, and the reason for the log.
-
-    With ``environment.workers = "auto"``, a resumed node keeps its earlier number if the
-    environments are the same, and for other nodes ``probe`` decides. A number in the settings wins.
-
-    Args:
-        probe: The result of creating the environment on trial.
-        record: The current settings.
-        earlier: The settings of the checkpoint that the node resumes from, if there is one.
-        free_bytes: This node's share of the free memory.
-    """
-    settings = config.environment
-    if settings.workers != "auto":
-        return settings.workers, probe.reason
-    if earlier is not None and _decision_holds(earlier, record):
-        return earlier.workers, _DECIDED_BEFORE
-    return probe.workers(settings.num_envs, free_bytes), probe.reason
-
-
-def _decision_holds(earlier: Record, current: Record) -> bool:
-    """Returns whether a run that resumes with ``current`` can keep ``earlier``'s number of workers.
-
-    It can if the environment, ``workers``, ``num_envs`` and ``deterministic`` are unchanged.
-    """
-    deciding = {"environment.workers", "environment.num_envs", "run.deterministic"}
-    return earlier.task == current.task and deciding.isdisjoint(earlier.differences(current))
-
-
-def _probe_for_resuming(config: Config, rank: int) -> Probe | None:
-    """Finds the environment's spaces for a resumed run, without timing its steps again.
-
-    Steps may be expensive. Returns None unless ``environment.workers`` is "auto" and the run
-    directory records a number of worker processes for the same environment and settings.
-    """
-    if config.environment.workers != "auto" or config.run.directory is None:
-        return None
-    earlier = None
-    with suppress(RunDirectoryError):  # The node that owns the record reports the error.
-        nodes = sorted(config.run.directory.glob("nodes/*"))
-        earlier = next(filter(None, map(newest_record, nodes)), None)
-    if earlier is None:
-        return None
-    probe = probe_environment(config.with_workers(earlier.workers), BLOCK * rank)
-    if not _decision_holds(earlier, make_record(config, probe.spec)):
-        return None
-    return replace(probe, reason=_DECIDED_BEFORE)
-
-
-def evaluation_instances(config: Config, rank: int, folder: Path) -> list[Instance]:
-    """Returns a unique index and a directory in ``folder`` for each evaluation environment.
-
-    ``run.eval_envs`` sets their number. With worker processes, the default is one, because such a
-    simulator may be large or need a licence.
-    """
-    settings = config.environment
-    default = 1 if settings.worker_count else min(settings.num_envs, EVALUATION_MAX)
-    return numbered_instances(
-        BLOCK * rank + TRAINING_MAX, config.run.eval_envs or default, folder, evaluation=True
-    )
-
-
-def check_evaluation(config: Config, spec: EnvironmentSpec, rank: int = 0) -> None:
-    """Raises ConfigError unless the environment works with ``run.eval_args`` and keeps its spaces.
-
-    ``spec`` has the spaces of training. The node's ``rank`` gives the trial environment a simulator
-    index that no other node uses.
-    """
-    if not config.run.eval_args:
-        return
-    try:
-        with temporary_instances(1, BLOCK * rank + TRAINING_MAX, evaluation=True) as (instance,):
-            evaluation_spec = specification(
-                config.environment.with_args(config.run.eval_args), instance
-            )
-    except ConfigError as error:
-        raise ConfigError(
-            f"run.eval_args: {str(error).replace('--env-arg', '--eval-arg')}"
-        ) from error
-    spaces = (
-        ("observations", evaluation_spec.observation(), spec.observation()),
-        ("actions", evaluation_spec.actions.describe(), spec.actions.describe()),
-    )
-    differences = [
-        f"{name} {evaluated} instead of {trained}"
-        for name, evaluated, trained in spaces
-        if evaluated != trained
-    ]
-    if differences:
-        raise ConfigError(
-            f"run.eval_args: with them, the environment has {'; '.join(differences)}, so the model "
-            "can't be evaluated in it. Use only arguments that keep observations and actions."
-        )
 
 
 def automatic_device(node: int, gpus: int) -> str:
@@ -335,7 +205,7 @@ def check_memory(config: Config, spec: EnvironmentSpec, nodes_here: int, availab
     algorithm_class.check_memory(
         config.algorithm,
         spec,
-        spec.node_columns(config.environment.num_envs),
+        spec.columns(config.environment.num_envs),
         max(0, share - NODE_BYTES),
     )
 
@@ -351,7 +221,7 @@ def build_collector(
     """
     settings = config.environment
     device = algorithm.device
-    columns = spec.node_columns(settings.num_envs)
+    columns = spec.columns(settings.num_envs)
     rollout = Rollout(
         spec,
         config.algorithm.num_steps,
@@ -370,109 +240,6 @@ def build_collector(
         )
         return LockStep(algorithm, rollout, report)
     return FirstReady(algorithm, rollout, report)
-
-
-def build_actors(
-    config: Config,
-    spec: EnvironmentSpec,
-    supervisor: Supervisor,
-    collector: Collector,
-    rank: int,
-    folder: Path,
-    threads: int,
-    interrupted: Callable[[], bool],
-    updates: int = 0,
-    wrapper_states: Sequence[WrapperState] = (),
-    args: Mapping[str, Any] | None = None,
-) -> list[Actor]:
-    """Creates the threads that step the node's environments, without starting them.
-
-    They write into ``collector.buffer``. It also seeds the process's global random generators.
-
-    Args:
-        folder: The folder in which every environment gets its own directory.
-        threads: The number of CPU threads that the environments of all actors may use together.
-        interrupted: Returns true if the node has to stop, which ends every wait for an actor.
-        updates: The number of updates before these environments start. Their seeds depend on it, so
-            that a resumed node gets new episodes.
-        wrapper_states: The wrapper states of earlier environments. If there are more environments
-            now, some states are used several times.
-        args: The attributes of the environments that callbacks have set.
-    """
-    settings = config.environment
-    count = _number_of_actors(settings, collector)
-    seed_process(environment_seeds(config.run.seed, rank, 0, 1, updates)[0])
-    monitor = CrashMonitor(spec.fixed_num_envs or settings.num_envs, settings.crash_penalty)
-
-    def make(
-        seeds: list[int], instances: list[Instance], workers: int, alive: Callable[[], None]
-    ) -> Environments:
-        """Creates one actor's environments, which call ``alive`` after each of their calls."""
-        environments = make_environments(
-            settings.id,
-            len(seeds),
-            seeds=seeds,
-            instances=instances,
-            num_threads=max(1, threads // count),
-            action_masks=spec.masked is not None,
-            monitor=monitor,
-            timeout_s=settings.timeout_s,
-            alive=alive,
-            **{**settings.options(), "workers": workers},
-        )
-        if environments.num_envs != (spec.fixed_num_envs or len(seeds)):
-            environments.close()
-            raise UnsupportedEnvironment(
-                f"environment {settings.id!r}: for num_envs={len(seeds)}, the factory returned "
-                f"{environments.num_envs} environments "
-                f"instead of {spec.fixed_num_envs or len(seeds)}. "
-                f"Use --num-envs {environments.num_envs}."
-            )
-        return environments
-
-    actors = []
-    worker_shares = shards(max(settings.worker_count, count), count)
-    for number, share in enumerate(shards(settings.num_envs, count)):
-        seeds = environment_seeds(config.run.seed, rank, number, len(share), updates)
-        environments = range(spec.fixed_num_envs) or share
-        states = []
-        if wrapper_states:
-            states = [
-                wrapper_states[environment % len(wrapper_states)] for environment in environments
-            ]
-        instances = numbered_instances(BLOCK * rank + share.start, len(share), folder)
-        name = f"actor {number}"
-        workers = len(worker_shares[number]) if settings.worker_count else 0
-        create = partial(make, seeds, instances, workers)
-        columns = range(spec.columns(environments.start), spec.columns(environments.stop))
-        actors.append(
-            Actor(
-                supervisor,
-                name,
-                create,
-                collector.buffer,
-                columns,
-                settings.timeout_s,
-                interrupted,
-                states,
-                args,
-                uses_workers=workers > 0,
-            )
-        )
-    return actors
-
-
-def _number_of_actors(settings: EnvironmentConfig, collector: Collector) -> int:
-    """Returns the number of threads that step the environments.
-
-    If the worker processes step at their own pace, each gets a thread. Otherwise one thread is
-    enough. With a GPU there are two, so that it chooses actions for one while the other steps.
-    """
-    if isinstance(collector, FirstReady):
-        return min(settings.worker_count, settings.num_envs, ACTORS_MAX)
-    if collector.algorithm.device.type == "cuda" and not collector.rollout.spec.fixed_num_envs:
-        return min(2, settings.num_envs)
-    return 1
 
 
 def _without_folder(value: object) -> object:

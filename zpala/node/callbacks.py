@@ -10,16 +10,16 @@ import logging
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar
 
 from pydantic import TypeAdapter
 
 from zpala.averaging.connection import Connection
 from zpala.callback import Callback, FinishedEpisode
-from zpala.errors import ConfigError, EnvironmentFailed, Error, ExitCode, Interrupted
+from zpala.errors import ConfigError, Error, ExitCode
 from zpala.gossip.messages import ARGUMENTS_MAX_BYTES
-from zpala.node.actor import Actor, set_args_of
-from zpala.rl.environments.wrapper_state import decoded, encoded
+from zpala.simulators.attributes import Argument, Arguments
+from zpala.simulators.wrapper_state import decoded, encoded
 from zpala.system.global_state import preserve_global_state
 from zpala.system.user_code.files import file_label
 from zpala.system.user_code.imports import load, parse_call, raised_at
@@ -30,21 +30,8 @@ _METHODS = [name for name in vars(Callback) if name.startswith("on_")]
 _log = logging.getLogger(__name__)
 
 
-class _Argument(NamedTuple):
-    """An attribute that callbacks have set on the environments.
-
-    Attributes:
-        value: The attribute's value.
-        calls: The number of calls that have set it. By this count, other nodes notice a call that
-            sets the same value again.
-    """
-
-    value: Any
-    calls: int
-
-
 # Parses the JSON in ``Decision.args``. Raises ValueError.
-_parse_arguments = TypeAdapter(dict[str, _Argument]).validate_json
+_parse_arguments = TypeAdapter(dict[str, Argument]).validate_json
 
 
 class _Metrics(dict[str, Any]):
@@ -116,7 +103,7 @@ class Callbacks:
         self.state: dict[str, list[Any]] = {}
         self._args = "{}"  # the environments' arguments, as JSON like ``Decision.args``
         self._connection: Connection
-        self._actors: Sequence[Actor] = ()
+        self._set_args: Callable[[Arguments], None]
         self._callbacks: list[tuple[Callback, str]] = []  # every callback with its name
         for text in calls:
             create = find_callback(text)
@@ -146,12 +133,15 @@ class Callbacks:
             callback._run = self  # noqa: SLF001
             self._callbacks.append((callback, file_label(text)))
 
-    def connect(self, connection: Connection, actors: Sequence[Actor]) -> None:
-        """Connects the callbacks to the peers and the environments. Call it before ``start``.
+    def connect(self, connection: Connection, set_args: Callable[[Arguments], None]) -> None:
+        """Connects the callbacks to the peers, and to ``Pool.set_args``. Call it before ``start``."""
+        self._connection = connection
+        self._set_args = set_args
 
-        The node changes the list ``actors`` in place when it restarts its environments.
-        """
-        self._connection, self._actors = connection, actors
+    @property
+    def arguments(self) -> Arguments:
+        """The attributes that callbacks have set, for a new pool."""
+        return _parse_arguments(self._args)
 
     def load_state(self, state: Mapping[str, Sequence[Any]], args: str = "{}") -> None:
         """Restores the callbacks from a checkpoint, by calling their ``load_state_dict``.
@@ -245,11 +235,7 @@ class Callbacks:
 
         Raises ValueError if an environment lacks such an attribute.
         """
-        before = _parse_arguments(self._args)
-        after = _parse_arguments(args)
-        values = {name: argument.value for name, argument in after.items()}
-        kept = [name for name, argument in after.items() if argument == before.get(name)]
-        set_args_of(self._actors, values, kept)
+        self._set_args(_parse_arguments(args))
         self._args = args
 
     # ---- for the callbacks -----------------------------------------------------------------------
@@ -269,7 +255,7 @@ class Callbacks:
         arguments = _parse_arguments(self._args)
         for name, value in args.items():
             calls = arguments[name].calls if name in arguments else 0
-            arguments[name] = _Argument(value, calls + 1)
+            arguments[name] = Argument(value, calls + 1)
         try:
             text = json.dumps(
                 arguments,
@@ -320,9 +306,6 @@ def _callback_errors(callback: str, method: str) -> Iterator[None]:
     """Turns an exception of the block into an ``Error`` that names the callback and its method."""
     try:
         yield
-    except (Interrupted, EnvironmentFailed):
-        # The node raised these while the callback waited for it, as in ``set_env_args``.
-        raise
     except (Exception, SystemExit) as error:  # The user's code may raise anything.
         text = (
             f"callback {callback}: {method} raised {type(error).__name__}: "

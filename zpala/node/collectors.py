@@ -1,4 +1,4 @@
-"""Fills rollouts: lets the algorithm choose actions, and hands them to the actors.
+"""Fills rollouts: lets the algorithm choose actions, and hands them to the pool.
 
 ``LockStep`` steps all environments together. That is the fastest way for fast environments, and the
 only one whose results don't depend on timing. ``FirstReady`` lets no worker wait for another.
@@ -7,22 +7,21 @@ only one whose results don't depend on timing. ``FirstReady`` lets no worker wai
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Callable, Sequence
-from functools import partial
 
 import torch
 from torch import Tensor
 
-from zpala.node.actor import Actor, ready_actors
 from zpala.node.episode_order import EpisodeOrder
 from zpala.node.metrics import Report
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.rollout import Rollout
 from zpala.rl.step_queue import StepQueue
+from zpala.simulators.episodes import Episode
+from zpala.simulators.pool import Group, Pool
 from zpala.system.threads import POLL_INTERVAL_S
 
-# An optional optimiser step may delay an environment by this fraction of its mean step time.
-TOLERATED_DELAY = 0.05
 ROUND_LOOK_S = 0.01  # time between two checks whether a round is due, while all workers step
 
 # A collector calls this before every wait. The arguments are the env_steps of the rollout so far,
@@ -34,16 +33,19 @@ IsDue = Callable[[float], bool]
 
 
 class Collector(ABC):
-    """Fills ``rollout`` with the steps of the actors' environments, and reports their episodes.
+    """Fills ``rollout`` with the steps of a pool's environments, and reports their episodes.
 
     Only the learner's thread uses it. A *cell* of a rollout is one step (row) of one environment or
     agent (column).
 
     Attributes:
         rollout: The rollout that the algorithm learns from. ``shorten`` replaces it.
-        buffer: The rollout that the actors write into. Its row 0 gets their first observations.
+        buffer: The rollout that the pool writes into.
+        pool: The simulators, after ``attach``.
         steps: The mean number of steps, valid or not, in a column of the last rollout.
     """
+
+    pool: Pool
 
     def __init__(self, algorithm: Algorithm, rollout: Rollout, report: Report) -> None:
         self.algorithm = algorithm
@@ -60,14 +62,21 @@ class Collector(ABC):
         if num_steps != self.rollout.num_steps:
             self.rollout = self._whole.head(num_steps)
 
-    def collect(
-        self,
-        actors: Sequence[Actor],
-        progress: float,
-        meanwhile: Meanwhile,
-        is_due: IsDue | None = None,
-    ) -> None:
-        """Chooses actions and steps the environments of ``actors`` until ``rollout`` is full.
+    def attach(self, pool: Pool) -> None:
+        """Begins the next rollout with the first observations of ``pool``, which has started."""
+        self.pool = pool
+        self.release_episodes()
+        buffer = self.buffer
+        pool.write_into(buffer.row(buffer.num_steps - 1, 0, buffer.num_envs))
+        buffer.restarted()
+        buffer.carry()
+
+    def release_episodes(self) -> None:
+        """Gives the callbacks the episodes that wait for an earlier one, which won't end now."""
+        self._report.ended += self._order.restart()
+
+    def collect(self, progress: float, meanwhile: Meanwhile, is_due: IsDue | None = None) -> None:
+        """Chooses actions and steps the environments until ``rollout`` is full.
 
         Args:
             progress: The used fraction of ``run.total_env_steps``, for the algorithm's schedules.
@@ -81,12 +90,12 @@ class Collector(ABC):
             Interrupted: The node has to stop.
         """
 
-        def meanwhile_by_cells(cells: int, time_left: Callable[[], float]) -> None:
+        def meanwhile_by_cells(cells: int) -> None:
             """Calls ``meanwhile`` with the env_steps that ``cells`` filled cells probably hold."""
-            meanwhile(round(cells * self._valid_share), time_left)
+            meanwhile(round(cells * self._valid_share), self.pool.time_left)
 
         rollout = self.rollout
-        self.steps = self._fill(actors, progress, meanwhile_by_cells, is_due)
+        self.steps = self._fill(progress, meanwhile_by_cells, is_due)
         rollout.truncate_before_gaps()
         self._valid_share = rollout.valid_steps() / (self.steps * rollout.num_envs)
 
@@ -96,26 +105,17 @@ class Collector(ABC):
         By default it does nothing, for collectors whose ``buffer`` has them there already.
         """
 
-    def restarted(self) -> None:
-        """Forgets the running episodes after all environments were replaced by new ones.
-
-        Call it while no environment is stepping.
-        """
-        self._order = EpisodeOrder(self.rollout.num_envs // self.rollout.spec.agents)
-        self.buffer.restarted()
-        self.algorithm.restarted()
+    def _record(self, episodes: Sequence[Episode]) -> None:
+        in_order = self._order.step(episodes, self.pool.down() if episodes else ())
+        self._report.episodes(episodes, in_order)
 
     @abstractmethod
     def _fill(
-        self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile, is_due: IsDue | None
+        self, progress: float, meanwhile: Callable[[int], None], is_due: IsDue | None
     ) -> float:
         """Fills the rollout, and returns the mean number of steps per environment or agent.
 
-        Args:
-            progress: The used fraction of ``run.total_env_steps``.
-            meanwhile: Does other work before every wait. It gets the number of filled entries of
-                the rollout, valid or not, and a function that returns the seconds available.
-            is_due: Gets the mean number of steps so far, and returns true to end the rollout early.
+        ``meanwhile`` gets the number of filled cells, valid or not.
         """
 
 
@@ -140,43 +140,43 @@ class LockStep(Collector):
         self.buffer.carry()
 
     def _fill(
-        self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile, is_due: IsDue | None
+        self, progress: float, meanwhile: Callable[[int], None], is_due: IsDue | None
     ) -> float:
-        """Steps all environments together until the rollout is full or ``is_due`` returns true.
-
-        Returns the number of steps per environment. It calls ``meanwhile`` before every wait.
-        ``progress`` is the used fraction of ``run.total_env_steps``.
-        """
         algorithm = self.algorithm
+        pool = self.pool
         rollout = self.buffer
         report = self._report
+        batches = [pool.groups] if pool.uses_workers else [[group] for group in pool.groups]
 
-        def wait(actor: Actor, rows: int) -> None:
-            """Calls ``meanwhile`` for ``rows`` steps, waits for ``actor``, reports its episodes."""
-            meanwhile(rows * rollout.num_envs, actor.time_left)
-            with report.timed("env_step"):
-                report.episodes(self._order.step(actor.wait()))
+        def wait(groups: Sequence[Group], rows: int) -> None:
+            episodes: list[Episode] = []
+            try:
+                while not pool.has_stepped(groups):
+                    meanwhile(rows * rollout.num_envs)
+                    with report.timed("env_step"):
+                        episodes += pool.recv().episodes
+            finally:  # The workers answer in any order, but results must not depend on that.
+                self._record(sorted(episodes, key=lambda episode: episode.environment))
 
         with report.timed("inference"):
             algorithm.begin(rollout, progress)
         filled = self.rollout.num_steps
         for t in range(filled):
             if t > 0:
-                wait(actors[0], t)
+                wait(batches[0], t)
                 if is_due is not None and is_due(t):
                     filled = t
                     break
-            for actor in actors:
-                start, stop = actor.columns.start, actor.columns.stop
-                if t > 0 and actor.busy:
-                    wait(actor, t)
+            for groups in batches:
+                start, stop = groups[0].columns.start, groups[-1].columns.stop
+                if t > 0 and groups is not batches[0]:
+                    wait(groups, t)
                 with report.timed("inference"):
                     rollout.set_actions(t, start, stop, algorithm.act(rollout, t, start, stop))
                 with report.timed("env_step"):
-                    actor.send_actions(t)
-        for actor in actors:
-            if actor.busy:
-                wait(actor, filled)
+                    width = rollout.num_envs
+                    pool.send(groups, rollout.action(t, 0, width), rollout.row(t, 0, width))
+        wait(pool.groups, filled)
         if filled < rollout.num_steps:
             self._end_at(filled)
         return filled
@@ -204,71 +204,67 @@ class FirstReady(Collector):
         super().__init__(algorithm, rollout, report)
         self._queue = StepQueue(rollout, algorithm.per_step(), algorithm.device)
         self.buffer = self._queue.current
+        self._finished: deque[Group] = deque()  # groups whose step is not in the queue yet
         algorithm.reuse_activations = False  # Some activations would come from older parameters.
         algorithm.executor.acting_batches_vary = True
 
     def _fill(
-        self, actors: Sequence[Actor], progress: float, meanwhile: Meanwhile, is_due: IsDue | None
+        self, progress: float, meanwhile: Callable[[int], None], is_due: IsDue | None
     ) -> float:
-        """Steps each actor whenever it is idle, until the rollout is full or ``is_due`` is true.
-
-        Returns the mean number of steps per environment or agent. It calls ``meanwhile`` before
-        every wait. ``progress`` is the used fraction of ``run.total_env_steps``.
-        """
+        pool = self.pool
         queue = self._queue
         report = self._report
         queue.resize(self.rollout, ends_early=is_due is not None)
         poll_s = POLL_INTERVAL_S if is_due is None else ROUND_LOOK_S
         finished_cells = 0
         while not queue.is_full():
+            if self._finished:
+                group = self._finished.popleft()
+                columns = range(group.columns.start, group.columns.stop)
+                with report.timed("env_step"):
+                    queue.add(columns, pauses=not group.is_up)
+                finished_cells += len(columns)
+                continue
             if is_due is not None and is_due(queue.filled_steps()):
                 break
-            if idle := [actor for actor in actors if not actor.busy]:
-                with report.timed("inference"):
-                    self._act(idle, progress)
-                with report.timed("env_step"):
-                    for actor in idle:
-                        actor.send_actions(0)
-            meanwhile(min(finished_cells, self.rollout.valid.numel()), partial(_time_left, actors))
+            if idle := [group for group in pool.groups if group.is_ready]:
+                self._step(idle, progress)
+            meanwhile(min(finished_cells, self.rollout.valid.numel()))
             with report.timed("env_step"):
-                for actor in ready_actors(actors, poll_s):
-                    if queue.is_full():
-                        break
-                    report.episodes(self._order.step(actor.wait()))
-                    queue.add(actor.columns)
-                    finished_cells += len(actor.columns)
+                ready = pool.recv(poll_s)
+            self._record(ready.episodes)
+            self._finished += ready.groups
         steps = queue.filled_steps()
         with report.timed("env_step"):
             queue.fill_rollout()
         return steps
 
-    def _act(self, idle: Sequence[Actor], progress: float) -> None:
-        """Chooses actions for the ``idle`` actors' environments, and writes them to ``buffer``.
+    def _step(self, idle: Sequence[Group], progress: float) -> None:
+        """Chooses actions for the ``idle`` groups, and sends them.
 
-        It uses one forward pass, which may cover busy actors, too; their results are dropped.
-        ``progress`` is the used fraction of ``run.total_env_steps``.
+        It uses one forward pass, which may cover busy groups, too; their results are dropped.
         """
         algorithm = self.algorithm
         current = self.buffer
+        width = current.num_envs
+        row = current.row(0, 0, width)
         start, stop = idle[0].columns.start, idle[-1].columns.stop
         if algorithm.device.type == "cuda":  # Every other shape would need its own CUDA graph.
-            start, stop = 0, current.num_envs
-        busy = torch.ones(current.num_envs, dtype=torch.bool)
-        for actor in idle:
-            busy[actor.columns.start : actor.columns.stop] = False
-        extras_of_busy = {name: tensor[0, busy] for name, tensor in current.extra.items()}
-        algorithm.begin(current, progress)
-        actions = algorithm.act(current, 0, start, stop).cpu()
-        for name, values in extras_of_busy.items():
-            current.extra[name][0, busy] = values
-        for actor in idle:
-            first, last = actor.columns.start, actor.columns.stop
-            current.set_actions(0, first, last, actions[first - start : last - start])
-
-
-def _time_left(actors: Sequence[Actor]) -> float:
-    """Estimates the seconds that the learner has for other work until an actor needs actions."""
-    if ready_actors(actors, 0.0):
-        return 0.0
-    # A step that is overdue is a slow one, and will probably last as long again.
-    return min(max(abs(actor.time_left()), TOLERATED_DELAY * actor.step_s) for actor in actors)
+            start, stop = 0, width
+        with self._report.timed("inference"):
+            busy = torch.ones(width, dtype=torch.bool)
+            for group in idle:
+                busy[group.columns] = False
+                current.observation(0, 0, width)[group.columns] = row.next_observation[
+                    group.columns
+                ]
+            extras_of_busy = {name: tensor[0, busy] for name, tensor in current.extra.items()}
+            algorithm.begin(current, progress)
+            actions = algorithm.act(current, 0, start, stop).cpu()
+            for name, values in extras_of_busy.items():
+                current.extra[name][0, busy] = values
+            for group in idle:
+                first, last = group.columns.start, group.columns.stop
+                current.set_actions(0, first, last, actions[first - start : last - start])
+        with self._report.timed("env_step"):
+            self.pool.send(idle, current.action(0, 0, width), row)

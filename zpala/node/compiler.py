@@ -28,11 +28,11 @@ from typing import Any
 
 from zpala.config.sections import NETWORK_NAMES, Config
 from zpala.errors import Error, Interrupted
-from zpala.rl.environments.stepping import EnvironmentSpec
 from zpala.rl.learning.algorithm import Executor, Fixed, Inputs, Outputs
 from zpala.rl.learning.tracing import Arguments, Function, Program, Trace, build_library
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.registry import ALGORITHMS
+from zpala.rl.spec import EnvironmentSpec
 from zpala.system.cgroups import cpu_name
 from zpala.system.child_process import ChildProcess
 from zpala.system.memory import free_bytes

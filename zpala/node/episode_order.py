@@ -1,4 +1,4 @@
-"""Orders episodes by their beginning, so that the mean of the last ones doesn't favour short ones.
+"""Orders episodes by their beginning, so that targets and callbacks don't favour short ones.
 
 Environments begin their episodes together: at the start of a run, after resuming, and with new
 arguments from a callback. Then the short episodes end first. If they are the successful ones, the
@@ -11,7 +11,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Sequence
 
-from zpala.rl.environments.stepping import Episode
+from zpala.simulators.episodes import Episode
 
 # At most this many episodes per environment are held back for an earlier one. Beyond that, the
 # running episodes are less than 1 % of them.
@@ -31,11 +31,12 @@ class EpisodeOrder:
         # A heap of the episodes that are held back: (first step, environment, episode).
         self._held: list[tuple[int, int, Episode]] = []
 
-    def step(self, ended: Sequence[Episode]) -> list[Episode]:
+    def step(self, ended: Sequence[Episode], down: Sequence[int] = ()) -> list[Episode]:
         """Takes the episodes that have just ``ended``, and returns those that can be reported now.
 
         An episode can be reported once all episodes that began no later have ended. Call it after
-        every step of any environments.
+        every step of any environments. Those that are ``down`` are in no episode, so they hold none
+        back.
         """
         self._steps += 1
         if not ended:
@@ -44,6 +45,8 @@ class EpisodeOrder:
             began_at = self._began_at[episode.environment]
             heapq.heappush(self._held, (began_at, episode.environment, episode))
             self._began_at[episode.environment] = self._steps
+        for environment in down:
+            self._began_at[environment] = self._steps
         # The oldest running episode may never end, so it is treated as if it began now.
         if len(self._held) > HELD_MAX * len(self._began_at):
             oldest = min(self._began_at)
@@ -54,3 +57,9 @@ class EpisodeOrder:
             *_, episode = heapq.heappop(self._held)
             released.append(episode)
         return released
+
+    def restart(self) -> list[Episode]:
+        """Forgets the running episodes, and returns those that they have held back."""
+        held = [heapq.heappop(self._held)[-1] for _ in range(len(self._held))]
+        self._began_at = [self._steps] * len(self._began_at)
+        return held

@@ -1,19 +1,19 @@
 """Evaluates the model during training.
 
-``zpala eval`` plays whole episodes with a copy of the model, in a process with low priority. The
+``evaluate_runs`` plays whole episodes with a copy of the model, in a process with low priority. The
 learner copies its model and continues. A thread writes the copy, waits for the process and keeps
 the best model. A failed evaluation logs a warning, and never ends the run.
 """
 
 from __future__ import annotations
 
-import json
 import logging
 import math
 import os
 import shutil
 import threading
 import time
+import traceback
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -23,9 +23,8 @@ from typing import Any
 
 from zpala.config.measures import Measure
 from zpala.config.sections import RunConfig
-from zpala.config.toml_files import toml_value
 from zpala.node.metrics import Row
-from zpala.rl.environments.instances import Instance
+from zpala.results.evaluate import Evaluation, Played, evaluate_runs
 from zpala.runs.checkpoints import (
     EVALUATION,
     CheckpointFolder,
@@ -43,16 +42,22 @@ from zpala.runs.metrics_log import (
     format_evaluation,
 )
 from zpala.runs.ranking import best_of, is_measured
-from zpala.system.child_process import ChildProcess, StartMethod, run_command
+from zpala.simulators.instances import Instance
+from zpala.system.child_process import START_LIMIT_S, ChildProcess, StartMethod
+from zpala.system.threads import POLL_INTERVAL_S
+from zpala.system.waiting import Notices
 
 # This niceness gives the evaluation a quarter of a core that training uses, too. With less, loading
 # PyTorch alone would take minutes.
 NICE = 5
-TIMEOUTS = 10.0  # time limit of an evaluation's episode, as a multiple of the timeout of one step
+SIGN_OF_LIFE_S = 0.5  # The child reports its progress at most once in this interval.
 STOP_S = 2.0
 # No user gives this seed to ``zpala eval``. That matters, because the best model scores too high on
 # the episodes by which it was chosen.
 SEED = 2**32 - 1
+
+# The child sends its episodes and env_steps so far, and at the end its result or an error's text.
+Message = tuple[int, int] | Evaluation | str
 
 _log = logging.getLogger(__name__)
 
@@ -65,13 +70,11 @@ class Evaluations:
     Args:
         node: The node's directory.
         capture: Returns a copy of the model.
-        step_s: The timeout of one environment step. An evaluation may take ``TIMEOUTS`` times as
-            long for each episode that one environment plays.
+        limit_s: The evaluation's process is killed if it gives no sign of life for this long. It
+            gives them while it waits for a simulator, so an evaluation may take any time.
         instances: A unique index and a directory for each of the evaluation's environments.
         env_steps: The number of environment steps of all nodes when this node starts.
         start_method: The way in which the evaluation's process starts; see ``ChildProcess``.
-        child_main: Runs in the evaluation's process, with the arguments of the command ``zpala``.
-            Tests replace it.
     """
 
     def __init__(
@@ -81,20 +84,20 @@ class Evaluations:
         folder: CheckpointFolder,
         capture: Callable[[], Content],
         *,
-        step_s: float,
+        limit_s: float,
         instances: Sequence[Instance],
         env_steps: int = 0,
         start_method: StartMethod = "spawn",
-        child_main: Callable[[Connection, Sequence[str]], object] = run_command,
     ) -> None:
         self._run = run
         self._node = node
         self._folder = folder
         self._capture = capture
         self._instances = instances
-        self._limit_s = TIMEOUTS * step_s * math.ceil(run.eval_episodes / len(instances))
+        self._limit_s = limit_s
         self._start_method = start_method
-        self._child_main = child_main
+        self._output = node / "evaluation.txt"
+        self._progress = (0, 0)  # the episodes and env_steps of the running evaluation
         self._working_directory = Path.cwd()  # Environments may change it for a time.
         self._intervals_passed = env_steps // run.eval_every if run.eval_every else 0
         self._due = False
@@ -162,15 +165,18 @@ class Evaluations:
 
         Call it when training has ended normally. It returns early if ``interrupted`` returns true.
         """
-        announced = False
+        notices = Notices()
+        began = time.monotonic()
         while not interrupted():
             if not self._running():
                 self.updated(env_steps, self._is_lowest_rank)
             if self._thread is None or not self._thread.is_alive():
                 return
-            if not announced:
-                _log.info("waiting for the last evaluation")
-            announced = True
+            now = time.monotonic()
+            if notices.is_due(now - began, now):
+                episodes, steps = self._progress
+                played = f"{episodes} of {self._run.eval_episodes} episodes, {steps:,} env_steps"
+                notices.tell(f"the last evaluation ({played}; its log is {self._output})", now)
             self._thread.join(0.1)
 
     def stop(self) -> None:
@@ -195,7 +201,10 @@ class Evaluations:
         began = time.monotonic()
         try:
             path = self._folder.write_model(content)
-            self._run_process(path)
+            evaluation = self._run_process(path)
+            if evaluation.warning:
+                _log.warning("evaluation: %s", evaluation.warning)
+            (path / EVALUATION).write_text(evaluation.json(), encoding="utf-8")
             score = evaluated_score(path)
             if score is None:
                 raise RuntimeError(f"no result in {path / EVALUATION}")
@@ -253,49 +262,80 @@ class Evaluations:
         self._without_improvement = 0
         return "the best so far"
 
-    def _run_process(self, path: Path) -> None:
-        """Runs ``zpala eval`` on the checkpoint folder ``path``, and saves the JSON result there.
-
-        Raises:
-            RuntimeError: The process has failed or timed out.
-        """
-        arguments = [f"{name}={toml_value(value)}" for name, value in self._run.eval_args.items()]
-        first = self._instances[0]
-        options = ["--num-envs", str(len(self._instances)), "--first-instance", str(first.index)]
-        options += ["--instance-folder", str(first.directory.parent)]
-        options += ["--trust", "--seed", str(SEED), "--json"]
-        options += ["--episodes", str(self._run.eval_episodes)]
-        options += [word for argument in arguments for word in ("--env-arg", argument)]
-        output = self._node / "evaluation.txt"
-        with (path / EVALUATION).open("wb") as result, output.open("wb") as errors:
+    def _run_process(self, path: Path) -> Evaluation:
+        """Evaluates the checkpoint ``path`` in a child process. Raises RuntimeError if that fails."""
+        self._progress = (0, 0)
+        with self._output.open("wb") as output:
             process = self._process = ChildProcess(
-                self._child_main,
-                ["eval", str(path), *options],
+                _play,
+                path,
+                self._run.eval_episodes,
+                self._run.eval_args,
+                self._instances,
                 start_method=self._start_method,
-                stdout=result.fileno(),
-                stderr=errors.fileno(),
+                stdout=output.fileno(),
+                stderr=output.fileno(),
                 cwd=self._working_directory,
             )
         with process:
             with suppress(OSError):
                 niceness = min(19, os.getpriority(os.PRIO_PROCESS, 0) + NICE)
                 os.setpriority(os.PRIO_PROCESS, process.pid, niceness)
-            if self._stopped:
-                return
-            status = process.wait(self._limit_s)
-        if status is None:
-            raise RuntimeError(
-                f"it took longer than {self._limit_s:g} s. If the best actions never end an "
-                "episode, set environment.max_episode_steps. Otherwise reduce run.eval_episodes, "
-                "or increase environment.timeout_s"
-            )
-        if status != 0:
-            lines = output.read_text(encoding="utf-8", errors="replace").strip().splitlines()
-            raise RuntimeError(
-                f"exit status {status}: {lines[-1] if lines else 'no message'} (see {output})"
-            )
-        if warning := json.loads((path / EVALUATION).read_text(encoding="utf-8")).get("warning"):
-            _log.warning("evaluation: %s", warning)
+            limit_s = max(self._limit_s, START_LIMIT_S)  # The child first imports PyTorch.
+            while isinstance(message := self._receive(process, limit_s), tuple):
+                self._progress = message
+                limit_s = self._limit_s
+        if isinstance(message, str):
+            raise RuntimeError(f"{message} (see {self._output})")
+        return message
+
+    def _receive(self, process: ChildProcess, limit_s: float) -> Message:
+        """Returns the child's next message, or the reason why none has come."""
+        # Counting the polls leaves out any time in which all processes were paused.
+        for _ in range(math.ceil(limit_s / POLL_INTERVAL_S)):
+            has_ended = self._stopped or process.poll() is not None
+            with suppress(EOFError, OSError):
+                if process.connection.poll(POLL_INTERVAL_S):
+                    message: Message = process.connection.recv()
+                    return message
+                if not has_ended:
+                    continue
+            return f"its process ended with exit status {process.wait(STOP_S)}"
+        return f"its process gave no sign of life for {limit_s:g} s"
+
+
+def _play(
+    node: Connection,
+    path: Path,
+    episodes: int,
+    args: Mapping[str, Any],
+    instances: Sequence[Instance],
+) -> None:
+    """Evaluates the checkpoint ``path`` in the child process, and sends each ``Message``."""
+    sent_at = -math.inf
+
+    def send_progress(played: Played) -> None:
+        nonlocal sent_at
+        if time.monotonic() - sent_at >= SIGN_OF_LIFE_S:
+            sent_at = time.monotonic()
+            node.send((len(played.episodes), played.env_steps))
+
+    try:
+        evaluation = evaluate_runs(
+            [path],
+            episodes=episodes,
+            seed=SEED,
+            instances=instances,
+            overrides={f"environment.args.{name}": value for name, value in args.items()},
+            trust=True,
+            has_worked=True,
+            watch=send_progress,
+        )
+    except Exception as error:
+        traceback.print_exc()
+        node.send(f"{type(error).__name__}: {error}")
+    else:
+        node.send(evaluation)
 
 
 def describe_best(run: Path, measure: Measure) -> str:

@@ -16,12 +16,12 @@ from zpala.config.source import Source
 from zpala.config.toml_files import preset_source
 from zpala.gossip.hosts import HostList
 from zpala.rl.algorithms.nstep_q import NStepQSettings
-from zpala.rl.environments.stepping import EnvironmentSpec
 from zpala.rl.learning.off_policy import ReplaySettings
 from zpala.rl.models.critics import TwinMLP
 from zpala.rl.models.networks import Network
 from zpala.rl.models.trunks import MLP, Convolutions
 from zpala.rl.registry import find_algorithm
+from zpala.rl.spec import EnvironmentSpec
 
 _log = logging.getLogger(__name__)
 

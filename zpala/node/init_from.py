@@ -12,7 +12,6 @@ import torch
 from numpy.typing import NDArray
 
 from zpala.errors import ConfigError, Error
-from zpala.rl.environments.wrapper_state import WrapperState
 from zpala.rl.models.flat_parameters import matching
 from zpala.rl.models.networks import Network
 from zpala.rl.models.normalizer import STATISTICS
@@ -24,6 +23,7 @@ from zpala.runs.trained_models import (
     record_of,
     wrapper_states_of,
 )
+from zpala.simulators.wrapper_state import WrapperState
 
 
 @dataclass(frozen=True, slots=True)

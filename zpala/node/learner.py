@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +19,6 @@ from zpala.errors import ConfigError, Error, ExitCode
 from zpala.gossip.messages import EndReason
 from zpala.gossip.rounds import joining_limit_s
 from zpala.gossip.step_factor import StepFactor
-from zpala.node.actor import Actor
 from zpala.node.batch_share import BatchShare, scales_with_nodes
 from zpala.node.collectors import Collector
 from zpala.node.metrics import Report, Row
@@ -33,7 +32,6 @@ SAMPLE = 16_384  # number of parameters whose movement is measured, evenly sprea
 def train(
     config: Config,
     collector: Collector,
-    actors: Sequence[Actor],
     connection: Connection,
     report: Report,
     *,
@@ -45,8 +43,7 @@ def train(
     """Averages with peers, collects a rollout and learns from it, in a loop until the run ends.
 
     The run ends when all nodes together have made ``run.total_env_steps`` steps, or have reached a
-    target score. The actors must have started, so that ``collector.buffer`` has the first
-    observations.
+    target score. The collector must have a pool.
 
     Args:
         log: Is called with a row of metrics whenever one is due.
@@ -64,7 +61,7 @@ def train(
         Error: The loss or its gradient is not finite, the peers have rejected this node, or another
             thread of the node has failed.
     """
-    learner = Learner(config, collector, actors, connection, report, faults, environment_share)
+    learner = Learner(config, collector, connection, report, faults, environment_share)
     budget = config.run.total_env_steps
     stop_reason: EndReason | None = None
 
@@ -113,7 +110,6 @@ class Learner:
         self,
         config: Config,
         collector: Collector,
-        actors: Sequence[Actor],
         connection: Connection,
         report: Report,
         faults: Path,
@@ -125,7 +121,6 @@ class Learner:
         self.step_factor = 1.0
         self._config = config
         self._collector = collector
-        self._actors = actors
         self._connection = connection
         self._report = report
         self._faults = faults
@@ -185,11 +180,11 @@ class Learner:
         if not share.in_round:
             connection.leave_rounds()
             self.step_factor = self._scaling.begin(connection)
-            collector.collect(self._actors, self._run_progress, self._learn_meanwhile)
+            collector.collect(self._run_progress, self._learn_meanwhile)
             return time.monotonic() - began
 
         # Collect until the nodes have a batch together, then wait for them to begin the round.
-        collector.collect(self._actors, self._run_progress, self._learn_meanwhile, self._poll_round)
+        collector.collect(self._run_progress, self._learn_meanwhile, self._poll_round)
         simulating_s = time.monotonic() - began
         shares = collector.steps / share.num_steps
         limit_s = joining_limit_s(simulating_s, share.num_steps)

@@ -18,9 +18,9 @@ from zpala.averaging.connection import Connection
 from zpala.config.measures import RETURN, Measure
 from zpala.gossip.events import View
 from zpala.gossip.messages import MetricMean
-from zpala.rl.environments.episode_metrics import MetricFilter, metric_means
-from zpala.rl.environments.stepping import Episode
 from zpala.rl.learning.algorithm import Statistics
+from zpala.simulators.episode_metrics import MetricFilter, metric_means
+from zpala.simulators.episodes import Episode
 from zpala.system.memory import used_bytes
 
 EPISODES = 100  # returns are means over the last 100 finished episodes
@@ -68,6 +68,8 @@ class Report:
         self._row_requested = False
         self._last_cpu_s = time.process_time()
         self._episodes: deque[_EpisodeSummary] = deque(maxlen=EPISODES)
+        # The last episodes in the order of their beginning, which decide whether a target is met.
+        self._fair_episodes: deque[_EpisodeSummary] = deque(maxlen=EPISODES)
         self._targets = targets
         # The lowest merit of any episode so far, by the string of a target's measure.
         self._worst: dict[str, float] = {}
@@ -104,6 +106,7 @@ class Report:
         return {
             "time_s": round(self._before_s + self.elapsed_s(now), 3),
             "episodes": episodes,
+            "fair_episodes": [list(episode) for episode in self._fair_episodes],
             "worst": dict(self._worst),
         }
 
@@ -116,33 +119,46 @@ class Report:
         self._before_env_steps = env_steps
         self._before_updates = updates
         self._worst = {measure: float(merit) for measure, merit in state["worst"].items()}
-        for return_, length, metrics, crashed in state["episodes"]:
-            self._add(
-                _EpisodeSummary(float(return_), int(length), self._filter(metrics), bool(crashed))
-            )
+        self._episodes.extend(self._summary(*episode) for episode in state["episodes"])
+        for episode in state.get("fair_episodes", state["episodes"]):
+            self._add(self._summary(*episode))
 
     def forget_episodes(self) -> None:
         """Forgets the episodes so far. Call it if the environment has changed since they ended."""
         self._episodes.clear()
+        self._fair_episodes.clear()
         self._worst.clear()
 
-    def episodes(self, ended: Iterable[Episode]) -> None:
-        """Records episodes that have ended, for the means and in the list ``self.ended``."""
+    def episodes(self, ended: Iterable[Episode], in_order: Iterable[Episode]) -> None:
+        """Records episodes twice: when they have ``ended``, and when ``EpisodeOrder`` returns them.
+
+        The first are for this node's metrics. The others are for the targets and ``self.ended``.
+        """
         for episode in ended:
+            self._episodes.append(
+                self._summary(episode.return_, episode.length, episode.metrics, episode.crashed)
+            )
+        for episode in in_order:
             self.ended.append(episode)
-            metrics = self._filter(episode.metrics)
-            self._add(_EpisodeSummary(episode.return_, episode.length, metrics, episode.crashed))
+            self._add(
+                self._summary(episode.return_, episode.length, episode.metrics, episode.crashed)
+            )
+
+    def _summary(
+        self, return_: float, length: int, metrics: Mapping[str, float], crashed: bool
+    ) -> _EpisodeSummary:
+        return _EpisodeSummary(float(return_), int(length), self._filter(metrics), bool(crashed))
 
     def _add(self, episode: _EpisodeSummary) -> None:
         """Adds ``episode`` to the last 100, and tracks the worst value of each target metric."""
-        self._episodes.append(episode)
+        self._fair_episodes.append(episode)
         for measure in self._targets:
             if (merit := episode.merit(measure)) is not None:
                 self._worst[str(measure)] = min(merit, self._worst.get(str(measure), math.inf))
 
     def _last_episodes(self, count: int) -> Iterator[_EpisodeSummary]:
         """Returns at most ``count`` of the last episodes, the newest one first."""
-        return islice(reversed(self._episodes), count)
+        return islice(reversed(self._fair_episodes), count)
 
     def newest(self, count: int = EPISODES) -> tuple[float, int]:
         """Returns the mean raw return of the last ``count`` episodes, and their number.
@@ -239,7 +255,7 @@ class Report:
         if updates > self._last_updates:  # The last row of a run may cover no update.
             self._sps = round((env_steps - self._last_env_steps) / elapsed_s, 1)
         cpu_s = time.process_time()
-        return_mean, return_count = self.newest()
+        return_count = len(self._episodes)
         row: Row = {
             "time_s": round(self._before_s + self.elapsed_s(now), 3),
             "env_steps": self.env_steps(env_steps),
@@ -254,8 +270,10 @@ class Report:
         if return_count == EPISODES:
             self.check_targets()
         if return_count:
-            row["charts/episodic_return"] = round(return_mean, 3)
-            row["charts/crashed_share"] = round(self.crashes() / return_count, 4)
+            total_return = sum(episode.return_ for episode in self._episodes)
+            row["charts/episodic_return"] = round(total_return / return_count, 3)
+            crashes = len([episode for episode in self._episodes if episode.crashed])
+            row["charts/crashed_share"] = round(crashes / return_count, 4)
             total_length = sum(episode.length for episode in self._episodes)
             row["charts/episodic_length"] = round(total_length / return_count, 1)
             means = metric_means(episode.metrics for episode in self._episodes)

@@ -36,54 +36,47 @@ from zpala.gossip.settings import DRAIN_S
 from zpala.gossip.topology import Topology
 from zpala.network.binding import Claim, Machine, claim_rank
 from zpala.network.keys import secret_keys
+from zpala.network.status_client import ask
 from zpala.network.topology_files import load_topology
-from zpala.node.actor import (
-    STOP_LIMIT_S,
-    Actor,
-    start_actors,
-    stop_actors,
-    wrapper_states_of_actors,
-)
 from zpala.node.batch_share import own_environments
 from zpala.node.build import (
     Parts,
     agreement,
-    build_actors,
     build_collector,
     build_parts,
     check_deterministic,
-    check_environment,
     check_memory,
     choose_device,
-    choose_workers,
-    evaluation_instances,
 )
 from zpala.node.callbacks import Callbacks
 from zpala.node.compiler import build_compiler
 from zpala.node.console import FOLLOWED_VARIABLE, Console
+from zpala.node.environments import check_environment, evaluation_instances, inherited_trials
 from zpala.node.evaluation import Evaluations
 from zpala.node.ignored_settings import warn_of_ignored_settings
 from zpala.node.init_from import Weights, were_replaced_by_peer
 from zpala.node.learner import train
 from zpala.node.metrics import Report, Row, cluster_return_row, gossip_row
-from zpala.node.probe import inherited_probe
 from zpala.node.prometheus import Monitor
 from zpala.node.replay_keeping import ReplayKeeping
 from zpala.node.resume import Command, choose_run, known_nodes, starts_anew
 from zpala.node.save_and_restore import Saver, content_of, find_checkpoint, restore
 from zpala.node.shutdown import Ending, exit_code_of, log_error
-from zpala.rl.environments.names import resolve
-from zpala.rl.environments.stepping import EnvironmentSpec
-from zpala.rl.environments.wrapper_state import WrapperState
 from zpala.rl.learning.algorithm import start_run
 from zpala.rl.learning.hyperparameters import warn_of_rising_functions
+from zpala.rl.seeding import environment_seeds, seed_process
+from zpala.rl.spec import EnvironmentSpec
 from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, Content, checkpoint_paths
 from zpala.runs.directory import NodeDirectory, Resume, create_node_directory, node_path
 from zpala.runs.metrics_log import EVAL, MetricsLog
 from zpala.runs.record import Record, add_revision, make_record
-from zpala.runs.trained_models import record_of
 from zpala.runs.trust import note_as_trusted
 from zpala.runs.wandb_upload import WandbUpload
+from zpala.simulators.instances import BLOCK, numbered_instances
+from zpala.simulators.names import resolve
+from zpala.simulators.pool import Options, Pool
+from zpala.simulators.trial import Trial
+from zpala.simulators.wrapper_state import WrapperState
 from zpala.system.child_process import start_fork_server, stop_fork_server
 from zpala.system.logging_guard import restore_loggers
 from zpala.system.memory import MemoryLimit, available_bytes, free_bytes
@@ -169,9 +162,6 @@ def _log_setup(built: _Built, requested: Config, hosts: HostList, hosts_source: 
     _log.info(text, name, where, spec.id, built.device, built.threads, built.run)
     if spec.parallel:
         _log.info("%s: up to %d agents in each environment share the policy", name, spec.agents)
-    if spec.fixed_num_envs not in (0, num_envs):
-        text = "%s: the vector environment has %d environments, whatever num_envs says"
-        _log.info(text, name, spec.fixed_num_envs)
     if num_envs < built.run_envs:
         text = (
             "%s: with %d nodes, each steps %d of the %d environments, which would otherwise take "
@@ -182,7 +172,7 @@ def _log_setup(built: _Built, requested: Config, hosts: HostList, hosts_source: 
     text = "%s: observations: %s, %s; network: %s"
     _log.info(text, name, observation_type, spec.observation(), built.parts.network)
     if requested.environment.workers == "auto":
-        _log.info("%s: workers = %d, because %s", name, built.record.workers, built.workers_reason)
+        _log.info("%s: workers = %d, because %s", name, built.record.workers, built.trial.reason)
     if built.claim.key is not None:
         text = "connections are encrypted and authenticated with the secret key %s"
         _log.info(text, built.claim.key.path)
@@ -207,7 +197,7 @@ class _Built:
     config: Config
     run_envs: int
     config_toml: str
-    workers_reason: str
+    trial: Trial
     record: Record
     run: Path
     resumes: bool
@@ -247,13 +237,20 @@ def _build(
     claim = _claim(config, hosts, hosts_source, name, machine, known_nodes(config, hosts))
     stack.callback(claim.close)
     monitor = Monitor(config.node.metrics_port, claim.listener.getsockname()[0])
-    probe = inherited_probe() or check_environment(config, claim.rank)
-    # This imports the environment's module even if the launcher has probed it, because some modules
-    # expect the main thread.
-    resolve(config.environment.id)
-    spec = probe.spec
     local_ranks = [other.rank for other, address in machine.own_addresses(hosts).items() if address]
     nodes_here = max(1, len(local_ranks))
+    # This imports the environment's module even after a launcher's trial, because some modules
+    # expect the main thread.
+    resolve(config.environment.id)
+    if inherited_trials:
+        trial = inherited_trials.pop()
+    else:
+        peers = partial(_peers_have_stepped, hosts, claim)
+        trial = check_environment(
+            config, claim.rank, resume, nodes_here=nodes_here, keep=True, peers_have_stepped=peers
+        )
+    stack.callback(trial.close)
+    spec = trial.spec
     device = choose_device(config.node, sum(rank < claim.rank for rank in local_ranks))
     memory = MemoryLimit(config.node.max_memory_mb, available_bytes())
     # Other nodes on this machine may already have taken their share of the memory.
@@ -290,12 +287,9 @@ def _build(
         initial = weights.chosen(parts.algorithm.network, config.run.init_parts)
         weights.compare(record, config.run.init_parts)
     earlier = find_checkpoint(run, host.name, resume)
-    earlier_record = record_of(earlier) if earlier else None
-    workers, reason = choose_workers(
-        config, probe, record, earlier_record, free_bytes() // nodes_here
-    )
+    workers = trial.workers
     if not workers:
-        stop_fork_server()  # Only the probe has needed it.
+        stop_fork_server()  # Only the trial has needed it.
     num_envs = own_environments(
         config.with_workers(workers), spec, len(hosts), share_of_cores(nodes_here)
     )
@@ -303,7 +297,7 @@ def _build(
         config=config.with_workers(workers).with_num_envs(num_envs),
         run_envs=config.environment.num_envs,
         config_toml=config.to_toml(),
-        workers_reason=reason,
+        trial=trial,
         record=record.model_copy(update={"workers": workers}),
         run=run,
         resumes=resume is not Resume.NEVER,
@@ -360,7 +354,8 @@ class _Node:
         self._progress = Progress()
         self._trained_until = 0.0
         self._supervisor = Supervisor()
-        self._actors: list[Actor] = []
+        self._pool: Pool | None = None
+        self._hosts = hosts
         earlier = built.earlier
         weights = built.weights
         parts = built.parts
@@ -371,9 +366,9 @@ class _Node:
         )
 
         # The stack runs these steps in reverse order when the node ends.
-        stack.callback(self._stop_environments)
         stack.callback(ending.end_within)
-        # The upload closes before that timeout starts, because it has its own, longer one.
+        # The simulators and the upload close before that timeout starts, because they have their own.
+        stack.callback(self._stop_environments)
         if self._config.run.wandb is not None:
             stack.callback(WandbUpload(directory.path, self._config.run.wandb).close)
         stack.push(ending.take)
@@ -412,7 +407,7 @@ class _Node:
             _log.info("starting with the weights of %s", weights.source)
 
         self._connection = self._build_connection(hosts, topology, hosts_file, history)
-        self._callbacks.connect(self._connection, self._actors)
+        self._callbacks.connect(self._connection, lambda args: self._collector.pool.set_args(args))
 
         # Prepare checkpoints and evaluations.
         run = self._config.run
@@ -467,7 +462,7 @@ class _Node:
             self._directory.path,
             folder,
             self._capture_for_evaluation,
-            step_s=self._config.environment.timeout_s,
+            limit_s=self._config.environment.start_limit_s,
             instances=instances,
             env_steps=0 if built.earlier is None else int(built.earlier.state["cluster_env_steps"]),
             # The workers' fork server has already imported PyTorch.
@@ -481,31 +476,43 @@ class _Node:
     # ---- environments ----------------------------------------------------------------------------
 
     def _start_environments(self, updates: int) -> None:
-        """Creates and starts new actors with their environments, and waits for their first reset.
-
-        ``updates`` is the number of this process's updates so far. The seeds depend on it.
-        """
+        """Starts a new pool, whose seeds depend on the number of this process's ``updates``."""
         built = self._built
-        self._actors[:] = build_actors(
-            self._config,
-            built.spec,
-            self._supervisor,
-            self._collector,
-            built.claim.rank,
-            self._directory.instances_path,
-            built.threads,
-            self._interrupted,
-            self._report.updates(updates),
-            self._wrapper_states,
-            self._callbacks.env_args,
+        settings = self._config.environment
+        rank = built.claim.rank
+        seeds = environment_seeds(
+            self._config.run.seed, rank, settings.num_envs, self._report.updates(updates)
         )
-        start_actors(self._actors)
+        seed_process(seeds[0])
+        has_trained = updates > 0 or built.earlier is not None
+        options = Options(
+            # A GPU chooses actions for one half of the environments while the other half steps.
+            actors=2 if built.device.type == "cuda" else 1,
+            threads=built.threads,
+            format=built.trial.format,
+            kept=built.trial.take_kept(),
+            states=self._wrapper_states,
+            deterministic=self._config.run.deterministic,
+            has_worked=lambda: has_trained or _peers_have_stepped(self._hosts, built.claim),
+            check=self._check,
+        )
+        instances = numbered_instances(BLOCK * rank, len(seeds), self._directory.instances_path)
+        self._pool = Pool(settings, instances, seeds, options)
+        self._pool.start(self._callbacks.arguments)
+        self._collector.attach(self._pool)
         restore_loggers()  # Many simulators start in their first reset, and configure logging.
 
     def _stop_environments(self) -> None:
-        """Stops the actors. If one hangs, the process will exit without a normal shutdown."""
-        if not stop_actors(self._actors):
+        """Closes the pool. If a thread hangs, the process will exit without a normal shutdown."""
+        if self._pool is not None and not self._pool.close():
+            _log.warning("a simulator is still in a call; the process ends anyway")
             self._ending.abandoned = True
+
+    def _check(self) -> None:
+        """Raises the ``Error`` of any failed thread, or ``Interrupted`` if the node has to stop."""
+        self._supervisor.raise_if_failed()
+        if self._interrupted():
+            raise Interrupted
 
     # ---- training --------------------------------------------------------------------------------
 
@@ -538,7 +545,6 @@ class _Node:
                 reason, last_progress = train(
                     self._config,
                     self._collector,
-                    self._actors,
                     connection,
                     self._report,
                     log=self._log_row,
@@ -631,10 +637,10 @@ class _Node:
 
     def _restart_environments(self, updates: int) -> None:
         """Restarts the environments, exactly as a run that resumes at this update would."""
-        if not stop_actors(self._actors):
+        if not self._collector.pool.close():
             raise EnvironmentFailed("an environment did not stop for the checkpoint")
         self._start_environments(updates)
-        self._collector.restarted()
+        self._built.parts.algorithm.restarted()
 
     def _capture_for_checkpoint(self, reason: EndReason | None) -> Content:
         """Returns a copy of the node's state for a checkpoint.
@@ -666,8 +672,7 @@ class _Node:
             reason: Why training has ended, or None while it continues.
             complete: Whether to include optimiser, local state and replay buffer, for resuming.
         """
-        limit_s = self._config.environment.timeout_s if reason is None else STOP_LIMIT_S
-        self._wrapper_states = wrapper_states_of_actors(self._actors, limit_s)
+        self._wrapper_states = self._collector.pool.states()
         return content_of(
             self._record,
             self._built.parts,
@@ -692,6 +697,9 @@ class _Node:
             self._log_row(
                 self._report.row(ended_at, env_steps=progress.env_steps, updates=progress.updates)
             )
+        self._collector.release_episodes()
+        for episode in self._report.ended:
+            self._call_back(self._callbacks.call, "on_episode", episode)
         self._call_back(self._callbacks.keep_state)
         # Before its first update, a node has nothing to save, and a resumed one doesn't know its
         # run yet.
@@ -730,6 +738,15 @@ class _Node:
         except Error as error:
             log_error(error)
             self._ending.exit_code = self._ending.exit_code or error.exit_code
+
+
+def _peers_have_stepped(hosts: HostList, claim: Claim) -> bool:
+    """Asks the other nodes whether they have made any env_steps."""
+    if len(hosts) == 1:
+        return False
+    answers = ask(hosts, [claim.key] if claim.key else [])
+    conditions = [answer.status.condition for answer in answers if answer.status is not None]
+    return any(condition.env_steps or condition.version for condition in conditions)
 
 
 def _terminate(listener: int) -> None:

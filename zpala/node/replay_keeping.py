@@ -17,9 +17,9 @@ from torch import Tensor
 
 from zpala.config.sections import Config
 from zpala.errors import RunDirectoryError
-from zpala.rl.environments.stepping import EnvironmentSpec
 from zpala.rl.learning.off_policy import ReplaySettings
 from zpala.rl.learning.replay_buffer import bytes_needed
+from zpala.rl.spec import EnvironmentSpec
 from zpala.runs.checkpoints import checkpoint_with_replay, task_of, verified_replay
 
 BYTES_PER_S = 100e6  # assumed speed of the disk
@@ -66,7 +66,7 @@ class ReplayKeeping:
                 "false"
             )
             return
-        columns = spec.node_columns(self._config.environment.num_envs)
+        columns = spec.columns(self._config.environment.num_envs)
         size = bytes_needed(spec, min(settings.capacity, run.total_env_steps), columns)
         if self._fits_on_disk(size) and (pause_s := self._pause_s(size)):
             _log.log(

@@ -20,6 +20,7 @@ import os
 import platform
 import shlex
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -31,7 +32,13 @@ from zpala.network.discovery import read_hosts
 from zpala.runs.checkpoints import newest_state
 from zpala.runs.directory import Resume, directory_name, node_path, reserve_run
 from zpala.runs.node_state import read_process_facts
-from zpala.runs.record import Differences, Record, describe_differences, newest_record
+from zpala.runs.record import (
+    Differences,
+    Record,
+    describe_differences,
+    newest_record,
+    task_checksum,
+)
 from zpala.runs.trust import settings_for_resuming
 
 RUNS = Path("runs")
@@ -188,6 +195,25 @@ def starts_anew(run: Path, node: str, resume: Resume) -> bool:
     ]
     # ``Path.exists`` would raise an exception for the folders of other users.
     return any(os.path.exists(node_path(other, node)) for other in others)
+
+
+def earlier_record(config: Config, resume: Resume) -> Record | None:
+    """Returns the record of a checkpointed run with this environment that a command may continue.
+
+    It serves before the environment's trial, without which ``choose_run`` can't compare the spaces.
+    """
+    if resume is Resume.NEVER:
+        return None
+    runs = [config.run.directory] if config.run.directory else []
+    if not runs:
+        numbered = sorted(RUNS.glob(f"{_stem(config, '')}__*/"), reverse=True)
+        runs = [run for run in numbered if not _has_finished(run)]
+    for node in (node for run in runs for node in _node_directories(run)):
+        with suppress(RunDirectoryError):  # The node that owns the record reports the error.
+            record = newest_record(node)
+            if record and newest_state(node) and record.task == task_checksum(config):
+                return record
+    return None
 
 
 def known_nodes(config: Config, hosts: HostList) -> list[str]:
@@ -384,7 +410,7 @@ def _stem(config: Config, origin: str) -> str:
     ``origin`` is the name of the first node, or of the machine that runs ``zpala launch``.
     """
     parts = (config.environment.label, config.preset or "default", f"s{config.run.seed}", origin)
-    return "__".join(map(directory_name, parts))
+    return "__".join(directory_name(part) for part in parts if part)
 
 
 def _numbered_runs(stem: str) -> list[Path]:

@@ -27,7 +27,6 @@ from zpala.gossip.events import RunRecord
 from zpala.gossip.messages import Decision, EndReason
 from zpala.node.build import Parts
 from zpala.node.metrics import Report
-from zpala.rl.environments.wrapper_state import WrapperState
 from zpala.rl.learning.hyperparameters import schedules, value_at
 from zpala.rl.models.networks import Network
 from zpala.runs.checkpoints import (
@@ -46,6 +45,7 @@ from zpala.runs.record import (
     warn_of_changes,
 )
 from zpala.runs.trained_models import record_of
+from zpala.simulators.wrapper_state import WrapperState
 from zpala.system.user_code.files import file_label
 
 WRITE_LIMIT_S = 12.0  # timeout of the last checkpoint

@@ -46,8 +46,8 @@ def start_node(
     is_user_code = ":" in config.environment.id
     is_launched = FOLLOWED_VARIABLE in os.environ
     if is_user_code and config.environment.workers != 0 and not is_launched:
-        # The server imports PyTorch for the probe while this process imports it, too.
-        start_fork_server("zpala.node.probe")
+        # The server imports PyTorch for the trial while this process imports it, too.
+        start_fork_server("zpala.simulators.worker")
     text, hosts = hosts_at_start(
         peers, config.gossip.wait_for, config.gossip.start_timeout_s, environ
     )

@@ -3,27 +3,31 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from zpala.config.sections import Config, EnvironmentConfig
+from zpala.config.sections import Config
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.node.build import network_lock
-from zpala.node.probe import specification
-from zpala.rl.environments.instances import Instance, temporary_instances
-from zpala.rl.environments.stepping import Environments, EnvironmentSpec, Episode
-from zpala.rl.environments.wrapper_state import WrapperState
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import build_network
 from zpala.rl.registry import build_algorithm, find_algorithm
-from zpala.rl.rollout import Rollout
+from zpala.rl.spec import EnvironmentSpec
 from zpala.runs.record import Record, check_observation_parts, make_record, warn_of_changes
 from zpala.runs.trained_models import Parameters
+from zpala.simulators.create import is_vector
+from zpala.simulators.episodes import Episode
+from zpala.simulators.instances import EVALUATION_MAX, Instance
+from zpala.simulators.pool import Options, Pool
+from zpala.simulators.settings import EnvironmentConfig
+from zpala.simulators.trial import is_shipped
 
 
 class Turn(NamedTuple):
@@ -38,71 +42,46 @@ class Turn(NamedTuple):
     actions: NDArray[Any]
 
 
-def turns(
-    agent: Algorithm,
-    environments: Environments,
-    wrapper_states: Sequence[WrapperState],
-    sampler: torch.Generator | None,
-) -> Iterator[Turn]:
-    """Resets the environments, and lets ``agent`` play in them without end.
+def isolated(settings: EnvironmentConfig) -> EnvironmentConfig:
+    """Gives each simulator its own worker, unless training has shown that they can share a process."""
+    was_alone = settings.num_envs == 1 and not is_vector(settings) and not is_shipped(settings)
+    if settings.worker_count or was_alone:
+        return settings.model_copy(update={"workers": EVALUATION_MAX})
+    return settings
 
-    Before every step, it yields the chosen actions and the episodes that have just ended, so that
-    the caller can render or stop there.
 
-    Args:
-        agent: The algorithm that chooses the actions.
-        environments: The environments to step.
-        wrapper_states: The states of the environments' wrappers after training, such as the
-            statistics that normalise observations. They are loaded and stay frozen.
-        sampler: The random generator for sampling actions. With None, the agent takes its best
-            action.
+@contextmanager
+def playing_pool(
+    settings: EnvironmentConfig,
+    instances: Sequence[Instance],
+    seeds: Sequence[int],
+    options: Options,
+) -> Iterator[Pool]:
+    """Yields a started pool for a trained agent, whose wrappers keep their statistics frozen."""
+    with Pool(isolated(settings), instances, seeds, replace(options, frozen=True)) as pool:
+        pool.start()
+        # A simulator that joined late would make the results depend on timing.
+        lives = [life for group in pool.groups for life in group.lives]
+        while not all(life.is_up or life.failures or life.attempts > 1 for life in lives):
+            pool.recv()
+        yield pool
+
+
+def turns(agent: Algorithm, pool: Pool, sampler: torch.Generator | None) -> Iterator[Turn]:
+    """Lets ``agent`` play without end. It yields before every step, so the caller can render or stop.
+
+    ``sampler`` is the random generator for actions. With None, the agent takes its best action.
     """
-    columns = environments.spec.columns(environments.num_envs)
-    rollout = Rollout(environments.spec, 1, columns)
-    observations = rollout.observation(0, 0, columns)
-    environments.load_wrapper_states(wrapper_states, fixed=True)
-    environments.reset(observations)
-    episode_starts = torch.ones(columns, dtype=torch.bool)
+    row = pool.row
+    episode_starts = np.ones(len(row.valid), np.bool_)
     ended: list[Episode] = []
     while True:
+        observations = torch.from_numpy(row.next_observation)
         with torch.no_grad():
-            actions = agent.choose(torch.from_numpy(observations), episode_starts, sampler).numpy()
+            actions = agent.choose(observations, torch.from_numpy(episode_starts), sampler).numpy()
         yield Turn(ended, actions)
-        ended = environments.step(actions, rollout.row(0, 0, columns))
-        episode_starts = (rollout.terminated | rollout.truncated | ~rollout.valid)[0]
-        rollout.carry()
-
-
-def specification_here(
-    config: EnvironmentConfig, instance: Instance | None = None
-) -> EnvironmentSpec:
-    """Creates the environment briefly on this machine, and returns a description of its spaces.
-
-    ``instance`` gives the simulator its own folder, and an index from which it can derive a port.
-    The default is a temporary one.
-
-    Raises:
-        ConfigError: The environment can't be created, for example because its package is missing.
-    """
-    with temporary_instances(1, evaluation=True) as (temporary,):
-        return specification(config, instance or temporary, lambda create, limit_s: create())
-
-
-def checked_specification(
-    config: Config, record: Record, instance: Instance | None = None
-) -> EnvironmentSpec:
-    """Returns a description of the environment's spaces, and warns of changes since training.
-
-    It creates the environment briefly. ``record`` has the settings, spaces, code and package
-    versions of training. ``instance`` gives the simulator its own folder and port index.
-
-    Raises:
-        ConfigError: The environment can't be created, or its observations have other parts than in
-            training.
-    """
-    spec = specification_here(config.environment, instance)
-    compare_with_training(config, spec, record)
-    return spec
+        ended = pool.step(actions)
+        episode_starts = row.terminated | row.truncated | ~row.valid
 
 
 def compare_with_training(config: Config, spec: EnvironmentSpec, record: Record) -> None:

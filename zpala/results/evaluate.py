@@ -11,7 +11,6 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from types import MappingProxyType
@@ -20,25 +19,18 @@ from typing import Any
 import gymnasium
 import numpy as np
 import torch
+from gymnasium.wrappers import TimeLimit
 from rich import box
 from rich.table import Table
 
 from zpala.config.measures import RETURN
-from zpala.config.sections import Config, EnvironmentConfig
+from zpala.config.sections import Config
 from zpala.errors import ConfigError
-from zpala.results.agent import Turn, checked_specification, load_agent, specification_here, turns
-from zpala.results.hanging import call_unless_it_hangs
-from zpala.rl.environments.crashes import CrashMonitor
-from zpala.rl.environments.episode_metrics import MetricFilter, metric_means
-from zpala.rl.environments.instances import EVALUATION_MAX, Instance, temporary_instances
-from zpala.rl.environments.make import make_environments
-from zpala.rl.environments.names import AtariGame, resolve
-from zpala.rl.environments.stepping import Environments, EnvironmentSpec, Episode
-from zpala.rl.environments.wrapper_state import WrapperState
+from zpala.results.agent import Turn, compare_with_training, load_agent, playing_pool, turns
 from zpala.rl.models.normalizer import STATISTICS
-from zpala.runs.checkpoints import Checkpoint
 from zpala.runs.metrics_log import format_return
 from zpala.runs.ranking import Outcome
+from zpala.runs.record import Record
 from zpala.runs.trained_models import (
     Parameters,
     load_agents,
@@ -47,6 +39,21 @@ from zpala.runs.trained_models import (
     wrapper_states_of,
 )
 from zpala.runs.trust import settings_for_playing
+from zpala.simulators.create import takes_num_envs
+from zpala.simulators.episode_metrics import MetricFilter, metric_means
+from zpala.simulators.episodes import Episode
+from zpala.simulators.instances import (
+    EVALUATION_MAX,
+    Instance,
+    numbered_instances,
+    temporary_instances,
+)
+from zpala.simulators.layers import wrapped_by
+from zpala.simulators.names import AtariGame, resolve
+from zpala.simulators.pool import Options, Pool
+from zpala.simulators.settings import EnvironmentConfig
+from zpala.simulators.simulator import Simulator
+from zpala.simulators.wrapper_state import WrapperState
 from zpala.system.cgroups import available_cores
 from zpala.system.global_state import torch_threads
 from zpala.system.tables_and_progress import METRICS_SHOWN, progress, render_table
@@ -191,6 +198,21 @@ class Evaluation:
         return "\n".join(lines)
 
 
+@dataclass(slots=True)
+class Played:
+    """The episodes of one agent so far.
+
+    Attributes:
+        episodes: The episodes that count, including those that were cut off.
+        cut_off: The number of episodes that were cut off.
+        env_steps: The steps of these episodes, and of the running ones that will count.
+    """
+
+    episodes: list[Episode] = field(default_factory=list)
+    cut_off: int = 0
+    env_steps: int = 0
+
+
 def evaluate_runs(
     runs: Sequence[Path],
     *,
@@ -204,6 +226,8 @@ def evaluate_runs(
     instances: Sequence[Instance] = (),
     overrides: Mapping[str, object] = MappingProxyType({}),
     trust: bool = False,
+    has_worked: bool = False,
+    watch: Callable[[Played], None] = lambda played: None,
 ) -> Evaluation:
     """Plays episodes with the agent of every node that has a checkpoint, and with their average.
 
@@ -221,6 +245,8 @@ def evaluate_runs(
         overrides: Values that replace the run's settings, by dotted name.
         trust: Whether the code that the run names may be executed, even if this user has not
             trained it here.
+        has_worked: Whether the simulator is known to work, so that an outage is waited out.
+        watch: Is called in every step, and regularly in every wait for a simulator.
 
     Raises:
         RunDirectoryError: No node has a readable checkpoint, or the nodes' networks differ.
@@ -238,25 +264,32 @@ def evaluate_runs(
     checkpoints, missing = load_agents(runs, node, checkpoint)
     record = record_of(*checkpoints)
     config = settings_for_playing(record, runs[0], overrides, trust=trust)
-    spec = checked_specification(config, record, instances[0] if instances else None)
     mean = mean_parameters(checkpoints)
     agents: list[tuple[str, Parameters, Sequence[WrapperState]]] = [
         (saved.node, saved.model, saved.wrapper_states) for saved in checkpoints
     ]
     if len(agents) > 1:
         agents.append((MEAN, mean, wrapper_states_of(checkpoints)))
-    scores = []
+    scores: list[Score] = []
     metric_filter = MetricFilter()
     total = episodes * len(agents)
-    limit = _step_limit(config.environment, checkpoints)
+    lengths = [
+        int(length)
+        for saved in checkpoints
+        for _, length, *_ in saved.state.get("report", {}).get("episodes", ())
+    ]
+    # An episode that ends in training may be endless without exploration.
+    limit = max(CUT_OFF_STEPS, CUT_OFF_FACTOR * max(lengths, default=0))
+    expected_length = max(lengths, default=0) or config.environment.max_episode_steps or limit
     cut_off = 0
     with progress(f"evaluating {config.environment.label}") as advance:
-        for index, (name, parameters, wrapper_states) in enumerate(agents):
 
-            def report_progress(count: int, before: int = index * episodes) -> None:
-                """Shows that this agent has played ``count`` episodes, and others ``before``."""
-                advance((before + count) / total)
+        def show_progress(played: Played) -> None:
+            estimate = min(played.env_steps / expected_length, episodes - 0.1)
+            advance((len(scores) * episodes + max(len(played.episodes), estimate)) / total)
+            watch(played)
 
+        for name, parameters, wrapper_states in agents:
             played = play(
                 config,
                 parameters,
@@ -266,13 +299,15 @@ def evaluate_runs(
                 stochastic=stochastic,
                 seed=seed,
                 device=device,
-                on_episode=report_progress,
-                spec=spec,
                 num_envs=num_envs,
                 instances=instances,
+                record=None if scores else record,
+                has_worked=has_worked or bool(scores),
+                watch=show_progress,
             )
-            scores.append(_score(name, played, relative_distance(parameters, mean), metric_filter))
-            cut_off += len([episode for episode in played if episode.length >= limit])
+            distance = relative_distance(parameters, mean)
+            scores.append(_score(name, played.episodes, distance, metric_filter))
+            cut_off += played.cut_off
     warning = ""
     if cut_off:
         warning = (
@@ -281,26 +316,6 @@ def evaluate_runs(
             "Give the environment a time limit, for example with environment.max_episode_steps."
         )
     return Evaluation(config.environment.id, not stochastic, tuple(scores), tuple(missing), warning)
-
-
-def _step_limit(settings: EnvironmentConfig, checkpoints: Sequence[Checkpoint]) -> float:
-    """Returns the number of env_steps after which an evaluation cuts off an episode.
-
-    It is infinite if the environment is known to have a time limit. Otherwise it is a multiple of
-    the longest training episode in ``checkpoints``, and at least ``CUT_OFF_STEPS``, because an
-    episode that ends in training may be endless without exploration.
-    """
-    named = resolve(settings.id)
-    registered = gymnasium.registry.get(named) if isinstance(named, str) else None
-    has_registered_limit = registered and registered.max_episode_steps
-    if settings.max_episode_steps or isinstance(named, AtariGame) or has_registered_limit:
-        return math.inf
-    lengths = [
-        length
-        for checkpoint in checkpoints
-        for _, length, *_ in checkpoint.state.get("report", {}).get("episodes", ())
-    ]
-    return max(CUT_OFF_STEPS, CUT_OFF_FACTOR * int(max(lengths, default=0)))
 
 
 def relative_distance(parameters: Parameters, mean: Parameters) -> float:
@@ -326,134 +341,111 @@ def play(
     stochastic: bool = False,
     seed: int = 0,
     device: str = "cpu",
-    on_episode: Callable[[int], None] = lambda count: None,
-    spec: EnvironmentSpec | None = None,
     num_envs: int | None = None,
     instances: Sequence[Instance] = (),
-) -> list[Episode]:
-    """Plays exactly ``episodes`` episodes with the agent of ``parameters``, and returns them.
+    record: Record | None = None,
+    has_worked: bool = False,
+    watch: Callable[[Played], None] = lambda played: None,
+) -> Played:
+    """Plays exactly ``episodes`` episodes with one agent. See ``evaluate_runs`` for most arguments.
 
     Args:
-        config: The run's settings.
-        parameters: The network's parameters by name.
-        wrapper_states: The states of the wrappers after training. Their running statistics stay
-            frozen.
-        episodes: Number of episodes to play.
-        limit: An episode is cut off after this many env_steps.
-        stochastic: Whether to sample from the policy instead of taking its most probable action.
-        seed: Seed of the environments and of sampled actions.
-        device: The PyTorch device for the network.
-        on_episode: Called after every episode, with the number of episodes that have ended.
-        spec: The description of the environment's spaces, if the caller has it already.
-        num_envs: Number of environments that run at once, up to ``EVALUATION_MAX``. The default is
-            ``environment.num_envs``.
-        instances: A folder and a port index for each of ``EVALUATION_MAX`` simulators. The default
-            is temporary ones.
+        wrapper_states: The states of the wrappers after training.
+        limit: An episode without a declared end is cut off after this many env_steps.
+        num_envs: Number of environments that run at once. The default is ``environment.num_envs``.
+        record: The record of training, with which the environment is compared.
 
     Raises:
-        EnvironmentFailed: Simulators crash too often to be replaced, or one hangs and there are no
-            workers.
+        ConfigError: The environment can't be created, or doesn't fit ``record``.
+        EnvironmentFailed: The pool gives its simulators up.
     """
     settings = config.environment
-    spec = spec or specification_here(settings)
-    # Small networks gain nothing from a second thread, and would wait for it on a busy machine.
-    if len(spec.observation_shape) <= 1:
-        threads = 1
-    else:
-        threads = min(torch.get_num_threads(), available_cores())
-    with torch_threads(threads):
-        agent = load_agent(config, spec, parameters, torch.device(device))
-
-    def play_all(alive: Callable[[], None]) -> list[Episode]:
-        """Plays and returns all episodes. The environments call ``alive`` to show progress."""
-        played: list[Episode] = []
-        with (
-            torch_threads(threads),
-            temporary_instances(EVALUATION_MAX, evaluation=True) as temporary,
-        ):
-            # If environments were cut off, new ones play the episodes that are still missing.
-            while remaining := episodes - len(played):
-                count = min(remaining, num_envs or settings.num_envs, EVALUATION_MAX)
-                used = (instances or temporary)[:count]
-                environments, sampler = _environments_and_sampler(
-                    settings, spec, used, (seed, len(played)), alive
-                )
-                with closing(environments):
-                    steps = turns(
-                        agent, environments, wrapper_states, sampler if stochastic else None
-                    )
-                    for episode in _equal_shares(steps, environments, remaining, limit):
-                        played.append(episode)
-                        on_episode(len(played))
-        return played
-
-    if settings.worker_count:
-        return play_all(lambda: None)
-    return call_unless_it_hangs(play_all, settings.timeout_s)
+    played = Played()
+    options = Options(
+        threads=min(torch.get_num_threads(), available_cores()),
+        states=wrapper_states,
+        has_worked=lambda: has_worked or bool(played.episodes),
+        check=lambda: watch(played),
+    )
+    with temporary_instances(EVALUATION_MAX, evaluation=True) as temporary:
+        instances = instances or temporary
+        # If episodes were cut off, new simulators play those that are still missing.
+        while missing := episodes - len(played.episodes):
+            count = num_envs or settings.num_envs
+            if not takes_num_envs(settings.id):  # The user's vector factory may have only one size.
+                count = min(count, missing, len(instances))
+            first = instances[0]
+            used = numbered_instances(first.index, count, first.directory.parent, evaluation=True)
+            sequence = np.random.SeedSequence([_SEED_SALT, seed, len(played.episodes)])
+            *words, sampler_seed = sequence.generate_state(count + 1).tolist()
+            sampler = torch.Generator().manual_seed(sampler_seed) if stochastic else None
+            seeds = [word & 0x7FFFFFFF for word in words]
+            with playing_pool(settings, used, seeds, options) as pool:
+                spec = pool.format.spec
+                if record is not None and not played.episodes:
+                    compare_with_training(config, spec, record)
+                if _has_declared_end(settings, pool):
+                    limit = math.inf
+                # Small networks gain nothing from a second thread, and would wait for it.
+                with torch_threads(options.threads if len(spec.observation_shape) > 1 else 1):
+                    agent = load_agent(config, spec, parameters, torch.device(device))
+                    _play_equal_shares(turns(agent, pool, sampler), pool, missing, limit, played)
+    return played
 
 
-def _equal_shares(
-    steps: Iterator[Turn], environments: Environments, episodes: int, limit: float
-) -> Iterator[Episode]:
-    """Plays by iterating ``steps``, and yields up to ``episodes`` finished episodes.
+def _play_equal_shares(
+    steps: Iterator[Turn], pool: Pool, episodes: int, limit: float, played: Played
+) -> None:
+    """Iterates ``steps``, and adds up to ``episodes`` episodes to ``played``.
 
     Each environment contributes an equal share, so that short episodes don't count more often. An
-    episode that reaches ``limit`` env_steps is yielded unfinished, and its environment contributes
-    no more.
+    episode that reaches ``limit`` env_steps is added unfinished, and ends its environment's share.
     """
-    count = environments.num_envs
-    remaining = [len(range(index, episodes, count)) for index in range(count)]
-    began_at = [0] * count
-    for step, turn in enumerate(steps):
+    count = min(pool.num_envs, episodes)
+    shares = {index: len(range(index, episodes, count)) for index in range(count)}
+    ended_steps = sum(episode.length for episode in played.episodes)
+    for turn in steps:
+        down = pool.down()
         for episode in turn.ended:
-            began_at[episode.environment] = step + 1 if environments.resets_on_next_step else step
-            if remaining[episode.environment]:
-                remaining[episode.environment] -= 1
-                yield episode
-        for index in range(count):
-            length = step - began_at[index]
-            if remaining[index] and length >= limit:
-                remaining[index] = 0
-                yield Episode(index, environments.running(index).return_, length)
-        if not any(remaining):
+            if shares.get(episode.environment):
+                shares[episode.environment] -= 1
+                played.episodes.append(episode)
+                ended_steps += episode.length
+            # An episode is handed over before it begins, so its length can't bias the choice.
+            debtor = next((index for index in down if shares.get(index)), None)
+            is_free = shares.get(episode.environment) == 0 and episode.environment not in down
+            if debtor is not None and is_free:
+                shares[debtor] -= 1
+                shares[episode.environment] += 1
+        running = [pool.running(index) for index in shares]
+        endless = [episode for episode in running if episode.length >= limit]
+        for episode in endless:
+            if shares[episode.environment]:
+                shares[episode.environment] = 0
+                played.episodes.append(episode)
+                played.cut_off += 1
+                ended_steps += episode.length
+        counting = [episode.length for episode in running if shares[episode.environment]]
+        played.env_steps = ended_steps + sum(counting)
+        if not counting or (endless and len(endless) + len(down) >= count):
             return
 
 
-def _environments_and_sampler(
-    settings: EnvironmentConfig,
-    spec: EnvironmentSpec,
-    instances: Sequence[Instance],
-    seed: Sequence[int],
-    alive: Callable[[], None],
-) -> tuple[Environments, torch.Generator]:
-    """Creates an evaluation's environments and its random generator for actions, from ``seed``.
+def _has_declared_end(settings: EnvironmentConfig, pool: Pool) -> bool:
+    """Returns whether the settings, the registry or a wrapper limit the length of an episode."""
+    named = resolve(settings.id)
+    if settings.max_episode_steps or isinstance(named, AtariGame):
+        return True
+    if isinstance(named, str) and gymnasium.registry[named].max_episode_steps:
+        return True
+    return 0 not in pool.down() and bool(pool.inspect(_has_time_limit))
 
-    There is one environment for each of ``instances``, which give simulators their own folders and
-    ports. The environments call ``alive`` to show that they don't hang. If several can't be created
-    in this process, it tries a single one.
-    """
-    count = len(instances)
-    seed_sequence = np.random.SeedSequence([_SEED_SALT, *seed])
-    *words, sampler_seed = seed_sequence.generate_state(count + 1).tolist()
-    try:
-        environments = make_environments(
-            settings.id,
-            count,
-            seeds=[word & 0x7FFFFFFF for word in words],
-            instances=instances,
-            num_threads=torch.get_num_threads(),
-            action_masks=spec.masked is not None,
-            monitor=CrashMonitor(count, settings.crash_penalty),
-            timeout_s=settings.timeout_s,
-            alive=alive,
-            **settings.options(),
-        )
-    except Exception:
-        if count == 1 or settings.worker_count:
-            raise
-        # Some emulators allow only one instance per process.
-        return _environments_and_sampler(settings, spec, instances[:1], seed, alive)
-    return environments, torch.Generator().manual_seed(sampler_seed)
+
+def _has_time_limit(simulator: Simulator) -> bool:
+    env = simulator.env
+    while env is not None and not isinstance(env, TimeLimit):
+        env = wrapped_by(env)
+    return env is not None
 
 
 def _score(

@@ -11,46 +11,35 @@ from __future__ import annotations
 import logging
 import math
 import secrets
-import time
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from itertools import count, islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from gymnasium import spaces
-from gymnasium.vector import VectorEnv
-from gymnasium.vector.utils import batch_space, iterate
 from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.onnx.errors import OnnxExporterError
 
 from zpala.errors import ConfigError, RunDirectoryError
-from zpala.node.step_timing import legal_action
 from zpala.results.agent import load_agent
 from zpala.results.policy import Policy
-from zpala.rl.environments.action_spaces import sizes, starts
-from zpala.rl.environments.agents import Simulation
-from zpala.rl.environments.instances import FIRST_OF_COMMANDS, temporary_instances
-from zpala.rl.environments.observations import Choices, Leaf, Numbers, Packing
-from zpala.rl.environments.plain import mask_of
-from zpala.rl.environments.simulators import plain_environment, vector_environment
-from zpala.rl.environments.stepping import MASK
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.models.networks import ILLEGAL, ActionValues, ActorCritic
+from zpala.rl.spec import MASK
 from zpala.runs.directory import create_folder_of
 from zpala.runs.trained_models import load_trained
+from zpala.simulators.actions import sizes, starts
+from zpala.simulators.observations import Choices, Leaf, Numbers, Packing
 from zpala.system.global_state import torch_threads
 
 OBSERVATIONS = 200  # number of observations for the comparison with PyTorch
-STEPPING_S = 20.0  # Slow environments give only the observations that fit into this time.
+EPISODE_STEPS = 20  # An LSTM's state is reset after this many observations.
+RANGE_MAX = 1000.0  # Wider bounds of a Box say nothing about its usual values.
 TOLERANCE = 1e-4  # The tolerance is absolute for values below 1, and relative above.
-
-# A raw observation, its action mask or None, and the action of ``zpala.load_policy``
-Decision = tuple[Any, Any, Any]
 
 
 class Graph(nn.Module):
@@ -113,7 +102,7 @@ class Graph(nn.Module):
             policy = self._network.policies(observation)
         if mask is not None:
             choices = torch.split(mask != 0, list(sizes(self._space)), dim=-1)
-            # A mask without a legal action allows all actions, as in ``Environments.pack_mask``.
+            # A mask without a legal action allows all actions, as in ``Format.pack_mask``.
             legal = [choice | ~choice.any(dim=-1, keepdim=True) for choice in choices]
             policy = torch.where(torch.cat(legal, dim=-1), policy, ILLEGAL)
         return self.decide(policy), policy, *state_outputs
@@ -129,7 +118,7 @@ class Graph(nn.Module):
         else:
             actions = self._network.distribution.actions(self._network.distribution.mode(policy))
         if isinstance(space, spaces.Box):
-            # ``action_spaces.for_simulator`` clips in the same dtype.
+            # ``actions.for_simulator`` clips in the same dtype.
             clip_dtype = np.result_type(np.float32, dtype)
             low, high = (
                 torch.from_numpy(bound.reshape(-1).astype(clip_dtype))
@@ -207,33 +196,12 @@ def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool =
     agent = load_trained(run, checkpoint=checkpoint, trust=trust)
     settings = agent.config.environment
     policy = Policy(agent)
-    spec = policy.spec
-    masked = spec.masked is not None
-    # The policy's environment has used the first index. This one takes the next, because a
-    # simulator's port may stay in use for a while after its end.
-    with temporary_instances(1, FIRST_OF_COMMANDS + 1, evaluation=True) as (instance,):
-        env: Any = plain_environment(
-            settings.id, settings.args, settings.max_episode_steps, settings.wrappers, instance
-        )
-        if env is None:
-            env = vector_environment(
-                settings.id,
-                1,
-                args=settings.args,
-                atari=settings.atari_settings(),
-                instance=instance,
-                node_envs=settings.num_envs,
-            )
-        try:
-            single = "single_" if isinstance(env, VectorEnv) else ""
-            packing = Packing(getattr(env, f"{single}observation_space"))
-            space = getattr(env, f"{single}action_space")
-            algorithm = load_agent(agent.config, spec, agent.parameters, torch.device("cpu"))
-            graph = Graph(algorithm, packing, space, masked).eval()
-            policy.restore(env)
-            steps = list(islice(_samples(env, policy, packing), OBSERVATIONS))
-        finally:
-            env.close()
+    masked = policy.spec.masked is not None
+    algorithm = load_agent(agent.config, policy.spec, agent.parameters, torch.device("cpu"))
+    graph = Graph(algorithm, policy.format.packing, policy.format.action_space, masked).eval()
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "in training")  # The summary names these statistics.
+        steps = list(_samples(policy))
     partial = out.with_name(f".{out.name}-{secrets.token_hex(4)}.tmp")
     try:
         create_folder_of(out)  # PyTorch's exporter needs temporary files
@@ -272,89 +240,43 @@ def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool =
     )
 
 
-def _samples(env: Any, policy: Policy, packing: Packing) -> Iterator[Sample]:
-    """Plays ``policy`` in ``env`` for ``STEPPING_S`` seconds; yields test cases for the ONNX file.
-
-    Each has the file's inputs for one step, and the policy's action. ``packing`` describes the
-    arrays of an observation, each of which is one input. It steps ``env`` directly, as a user
-    would, because the file must be checked on observations that zpala has not converted.
-    """
-    play: Callable[[Any, Policy, int], Iterator[Decision]] = _single_episode
-    if isinstance(env, VectorEnv):
-        play = _vector_episode
-    elif isinstance(env, Simulation):
-        play = _agent_episode
-    deadline = time.monotonic() + STEPPING_S
-    for seed in count():
-        policy.reset()
-        for step, (observation, mask, action) in enumerate(play(env, policy, seed)):
-            inputs = {}
-            for leaf in packing.leaves:
-                name = f"observation.{leaf.name}" if leaf.name else "observation"
-                # astype makes a copy, which is needed because simulators reuse their arrays.
-                inputs[name] = leaf.read(observation, 1).astype(leaf.space_dtype)
-            if policy.spec.masked is not None:
-                inputs[MASK] = np.hstack(mask)[np.newaxis].astype(np.int8)
-            yield Sample(inputs, action, begins=step == 0)
-            if time.monotonic() > deadline:
-                return
+def _samples(policy: Policy) -> Iterator[Sample]:
+    """Yields test cases for the ONNX file: random observations and masks, and the policy's actions."""
+    format = policy.format
+    generator = np.random.default_rng(0)
+    for step in range(OBSERVATIONS):
+        begins = step % EPISODE_STEPS == 0
+        if begins:
+            policy.reset()
+        observation = _random_observation(format.observation_space, generator)
+        inputs = {}
+        for leaf in format.packing.leaves:
+            name = f"observation.{leaf.name}" if leaf.name else "observation"
+            inputs[name] = leaf.read(observation, 1).astype(leaf.space_dtype)
+        mask = None
+        if policy.spec.masked is not None:
+            mask = generator.integers(2, size=sum(sizes(format.action_space)), dtype=np.int8)
+            inputs[MASK] = mask[np.newaxis]
+        if format.agents:
+            agent = format.agents[0]
+            yield Sample(inputs, policy({agent: observation}, {agent: mask})[agent], begins)
+        else:
+            yield Sample(inputs, policy(observation, mask), begins)
 
 
-def _single_episode(env: Any, policy: Policy, seed: int) -> Iterator[Decision]:
-    """Plays one episode in a Gymnasium environment, and yields (observation, mask, action)."""
-    observation, info = env.reset(seed=seed)
-    terminated = truncated = False
-    while not (terminated or truncated):
-        mask = mask_of(env, observation, info) if policy.spec.masked else None
-        action = policy(observation, mask)
-        yield observation, mask, action
-        observation, _, terminated, truncated, info = env.step(action)
-
-
-def _vector_episode(env: Any, policy: Policy, seed: int) -> Iterator[Decision]:
-    """Plays in a vector environment; yields (observation, mask, action) of sub-environment 0.
-
-    It stops when an episode ends in any sub-environment. The others take the same action, or the
-    next legal one.
-    """
-    observations, info = env.reset(seed=seed)
-    batched = batch_space(env.single_observation_space, env.num_envs)
-    first_values: Any = 0
-    if policy.spec.masked is not None:
-        first_values = starts(env.single_action_space).reshape(env.single_action_space.shape)
-    terminated = truncated = False
-    while not (np.any(terminated) or np.any(truncated)):
-        observation = next(iterate(batched, observations))
-        masks: list[Any] = (
-            [np.hstack(info[MASK][i]) for i in range(env.num_envs)]
-            if policy.spec.masked
-            else [None]
-        )
-        action = policy(observation, masks[0])
-        yield observation, masks[0], action
-        actions = np.stack([action] * env.num_envs)
-        for other in range(1, len(masks)):
-            actions[other] = first_values + legal_action(
-                action - first_values, masks[other], policy.spec.actions
-            )
-        observations, _, terminated, truncated, info = env.step(actions)
-
-
-def _agent_episode(simulation: Any, policy: Policy, seed: int) -> Iterator[Decision]:
-    """Plays a multi-agent episode, and yields (observation, mask, action) of one agent.
-
-    It follows the first active agent, until that leaves the episode.
-    """
-    scene, _ = simulation.reset(seed=seed)
-    names = simulation.possible_agents
-    followed = int(scene.active.argmax())
-    while scene.active[followed]:
-        active = np.flatnonzero(scene.active)
-        observations = {names[number]: scene.observations[number] for number in active}
-        actions = policy(observations, {names[number]: scene.masks[number] for number in active})
-        action = actions[names[followed]]
-        yield scene.observations[followed], scene.masks[followed], action
-        scene, *_ = simulation.step([actions.get(name, action) for name in names])
+def _random_observation(space: spaces.Space[Any], generator: np.random.Generator) -> Any:
+    """Samples ``space``, without the huge numbers whose rounding errors would fail the comparison."""
+    match space:
+        case spaces.Dict():
+            return {key: _random_observation(inner, generator) for key, inner in space.items()}
+        case spaces.Tuple():
+            return tuple(_random_observation(inner, generator) for inner in space.spaces)
+        case spaces.Box() if (space.high > space.low.astype(np.float64) + RANGE_MAX).any():
+            values = np.clip(generator.normal(size=space.shape), space.low, space.high)
+            return np.asarray(values, space.dtype)
+        case _:
+            space.seed(int(generator.integers(2**31)))
+            return space.sample()
 
 
 def _write(graph: Graph, example: dict[str, NDArray[Any]], path: Path) -> None:

@@ -12,13 +12,11 @@ import torch
 from numpy.typing import NDArray
 
 from zpala.errors import UnsupportedEnvironment
-from zpala.node.probe import creation_errors
-from zpala.results.agent import compare_with_training, load_agent
-from zpala.rl.environments.instances import temporary_instances
-from zpala.rl.environments.make import probed_environment
-from zpala.rl.environments.stepping import MASK
-from zpala.rl.environments.wrapper_state import load_wrapper_state
+from zpala.results.agent import compare_with_training, isolated, load_agent
+from zpala.rl.spec import MASK
 from zpala.runs.trained_models import Trained
+from zpala.simulators.trial import find_format
+from zpala.simulators.wrapper_state import load_wrapper_state
 
 
 class Policy:
@@ -42,6 +40,7 @@ class Policy:
     Attributes:
         module: The PyTorch network with the trained parameters.
         spec: The description of the environment's observations and actions.
+        format: The environment's Gymnasium spaces, and their conversion for the network.
         statistics: Names of the running statistics that the environment's wrappers collected in
             training, and that may change observations. If there are any, call ``restore``.
 
@@ -63,24 +62,10 @@ class Policy:
             if not re.search("reward|return", name, re.IGNORECASE)
         ]
         self._restored = not self.statistics
-        settings = config.environment
+        self.format = find_format(isolated(config.environment), evaluation=True)
         # Each PettingZoo agent has a column (an index in the batch). Gymnasium leaves this empty.
-        self._columns: dict[Hashable, int] = {}
-        with (
-            temporary_instances(1, evaluation=True) as (instance,),
-            creation_errors(settings),
-            probed_environment(
-                settings.id, instance=instance, **settings.options()
-            ) as environments,
-        ):
-            if environments.spec.parallel:
-                self._columns = {
-                    name: column
-                    for column, name in enumerate(environments.first_simulator.possible_agents)
-                }
-        # The environment is closed by now, but it can still convert observations and actions.
-        self._environments = environments
-        spec = self.spec = environments.spec
+        self._columns = {name: column for column, name in enumerate(self.format.agents)}
+        spec = self.spec = self.format.spec
         compare_with_training(config, spec, record)
         self._agent = load_agent(config, spec, parameters, torch.device("cpu"))
         self.module: torch.nn.Module = self._agent.network
@@ -152,10 +137,10 @@ class Policy:
 
     def _store(self, column: int, observation: Any, mask: Any) -> None:
         """Writes one agent's observation and action mask into row ``column`` of the input batch."""
-        self._environments.pack(observation, self._observations[column : column + 1])
+        self.format.pack(observation, self._observations[column : column + 1])
         if mask is None and isinstance(observation, Mapping):
             mask = observation.get(MASK)
-        self._environments.pack_mask(self._observations[column], mask)
+        self.format.pack_mask(self._observations[column], mask)
 
     def _choose(self, active_columns: list[int]) -> NDArray[Any]:
         """Runs the network on the input batch, and returns each row's action for ``env.step``.
@@ -168,4 +153,4 @@ class Policy:
         )
         self._episode_starts = torch.ones(len(self._observations), dtype=torch.bool)
         self._episode_starts[active_columns] = False
-        return self._environments.for_simulator(actions.numpy())
+        return self.format.for_simulator(actions.numpy())

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import inspect
+import itertools
 import math
 import secrets
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, suppress
-from itertools import chain
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -17,18 +17,16 @@ import torch
 from gymnasium.vector import VectorEnv
 from numpy.typing import NDArray
 
-from zpala.config.sections import Config, EnvironmentConfig
 from zpala.errors import ConfigError, RunDirectoryError
-from zpala.results.agent import checked_specification, load_agent, turns
-from zpala.rl.environments.agents import AgentEnvironments
-from zpala.rl.environments.atari import atari_vector
-from zpala.rl.environments.instances import Instance, temporary_instances
-from zpala.rl.environments.make import make_environments
-from zpala.rl.environments.names import AtariGame, Factory, resolve
-from zpala.rl.environments.plain import PlainEnvironments
-from zpala.rl.environments.simulators import plain_environment, takes_num_envs
-from zpala.rl.environments.stepping import Environments, EnvironmentSpec
+from zpala.results.agent import compare_with_training, load_agent, playing_pool, turns
 from zpala.runs.trained_models import load_trained
+from zpala.simulators.atari import atari_vector
+from zpala.simulators.create import takes_num_envs
+from zpala.simulators.instances import temporary_instances
+from zpala.simulators.names import AtariGame, Factory, resolve
+from zpala.simulators.pool import Options, Pool
+from zpala.simulators.settings import EnvironmentConfig
+from zpala.simulators.simulator import Simulator
 from zpala.system.global_state import default_variables
 from zpala.system.tables_and_progress import progress
 from zpala.system.user_code.imports import describe
@@ -40,6 +38,8 @@ GIF_SECONDS = 20  # A longer GIF would be too large for a web page.
 SUFFIXES = (".mp4", ".gif")
 
 Frame = NDArray[np.uint8]  # [height, width, 3]
+# It is called before every step with that step's actions, and returns None if nothing is drawn yet.
+Render = Callable[[NDArray[Any]], Frame | None]
 
 
 # With these variables, pygame draws without a window, and SIGTERM still ends the process.
@@ -87,9 +87,17 @@ def record_video(
     config, parameters, wrapper_states, record = load_trained(
         run, checkpoint=checkpoint, overrides=overrides, trust=trust
     )
-    spec = checked_specification(config, record)
-    with temporary_instances(1, evaluation=True) as (instance,):
-        environments, render, fps = _open(config, spec, seed, instance)
+    settings = _with_render_mode(config.environment)
+    count = settings.num_envs if takes_num_envs(settings.id) else 1
+    seeds = [(seed + index) % 2**31 for index in range(count)]
+    with (
+        progress(f"recording {settings.label}") as advance,
+        temporary_instances(count, evaluation=True) as instances,
+        playing_pool(settings, instances, seeds, Options(states=wrapper_states)) as pool,
+    ):
+        spec = pool.format.spec
+        compare_with_training(config, spec, record)
+        render, fps = _renderer(settings, pool, seeds[0])
         is_gif = out.suffix.lower() == ".gif"
         if is_gif:
             seconds = min(seconds, GIF_SECONDS)
@@ -102,30 +110,26 @@ def record_video(
         frame_count = 0
         add_score = ScoreOverlay()
 
-        def frames(advance: Callable[[float], None]) -> Iterator[Frame]:
-            """Plays, and yields frames with the score. ``advance`` gets the progress, 0 to 1."""
+        def frames() -> Iterator[Frame]:
+            """Plays, and yields frames with the score."""
             nonlocal score, frame_count
-            for turn in turns(agent, environments, wrapper_states, sampler):
+            for turn in turns(agent, pool, sampler):
                 returns.extend(
                     episode.return_ for episode in turn.ended if episode.environment == 0
                 )
-                score = environments.running(0).return_
-                if len(returns) >= episodes or frame_count >= max_frames:
+                score = pool.running(0).return_
+                if frame_count and (len(returns) >= episodes or frame_count >= max_frames):
                     return
-                frame_count += 1
                 advance(max(frame_count / max_frames, len(returns) / episodes))
                 frame = render(turn.actions)
                 if frame is not None:
+                    frame_count += 1
                     yield add_score(frame, score)
 
         partial = out.with_name(f".{secrets.token_hex(4)}-{out.name}")
         try:
             out.parent.mkdir(parents=True, exist_ok=True)
-            with (
-                closing(environments),
-                progress(f"recording {config.environment.label}") as advance,
-            ):
-                write(partial, frames(advance), fps)
+            write(partial, frames(), fps)
             partial.replace(out)
         except OSError as error:
             reason = error.strerror or str(error).partition("\n")[0]
@@ -158,7 +162,7 @@ def _write_mp4(path: Path, frames: Iterator[Frame], fps: float) -> None:
         write_frames(path, first.shape[1::-1], fps=fps, codec="libx264", macro_block_size=2)
     ) as writer:
         writer.send(None)
-        for frame in chain([first], frames):
+        for frame in itertools.chain([first], frames):
             writer.send(frame)
     try:
         with closing(read_frames(path)) as reader:
@@ -168,177 +172,85 @@ def _write_mp4(path: Path, frames: Iterator[Frame], fps: float) -> None:
         raise OSError("ffmpeg did not finish the file") from None
 
 
-def _open(
-    config: Config, spec: EnvironmentSpec, seed: int, instance: Instance
-) -> tuple[Environments, Callable[[NDArray[Any]], Frame | None], float]:
-    """Creates the environment for a video, and a function that renders it.
-
-    ``instance`` gives the simulator its own folder and port index.
-
-    Returns:
-        The environment, the render function, and the frames per second. Call the function before
-            every step, with the actions of that step.
-
-    Raises:
-        ConfigError: The environment doesn't support ``render_mode="rgb_array"``.
-    """
-    settings = config.environment
+def _with_render_mode(settings: EnvironmentConfig) -> EnvironmentConfig:
+    """Returns the settings of an environment that draws frames."""
     named = resolve(settings.id)
     if isinstance(named, AtariGame):
-        # The agent's emulator has only small grey frames. So a second one, in colour, takes the
-        # same actions with the same seed.
-        atari = settings.atari_settings()
-        coloured = atari_vector(named.rom, 1, 1, atari, colour=True)
-        last, _ = coloured.reset(seed=seed)
-        steps = 0  # in the current episode
-
-        def step(actions: NDArray[Any]) -> Frame:
-            """Steps the colour emulator with ``actions``, and returns the previous frame."""
-            nonlocal last, steps
-            frame: Frame = last[0, -1]
-            last, _, terminated, truncated, _ = coloured.step(actions)
-            steps = 0 if terminated[0] or truncated[0] else steps + 1
-            if steps == settings.max_episode_steps:  # The emulator doesn't know this limit.
-                last, _ = coloured.reset(options={"reset_mask": np.ones(1, np.bool_)})
-                steps = 0
-            return frame
-
-        atari_environments = make_environments(settings.id, 1, seeds=[seed], **settings.options())
-        return atari_environments, step, 60 / atari.frame_skip
-    if isinstance(named, Factory) and not _accepts_render_mode(named):
+        return settings
+    if isinstance(named, Factory) and not any(
+        parameter.name == "render_mode" or parameter.kind == parameter.VAR_KEYWORD
+        for parameter in inspect.signature(named.make).parameters.values()
+    ):
         raise ConfigError(
             f"{settings.label}: can't be recorded. "
             'Give its factory a parameter render_mode, which gets the value "rgb_array".'
         )
-    args = {**settings.args, "render_mode": "rgb_array"}
-    try:
-        environments = _environment_with_args(settings, spec, args, seed, instance)
-    except Exception as error:  # The environment has worked without render_mode.
-        raise ConfigError(
-            f"{settings.label}: can't be recorded, "
-            f'render_mode="rgb_array" raised {describe(error)}.'
-        ) from None
-    env = environments.first_simulator
-    to_rgb = RgbConverter()
+    return settings.with_args({"render_mode": "rgb_array"})
+
+
+def _renderer(settings: EnvironmentConfig, pool: Pool, seed: int) -> tuple[Render, float]:
+    """Returns a function that draws the pool's first environment, and the frames per second."""
+    named = resolve(settings.id)
+    if isinstance(named, AtariGame):
+        return _atari_renderer(named, settings, seed), 60 / settings.atari_settings().frame_skip
+    has_drawn = False
+    blank_frames = itertools.count()  # Some environments draw nothing before their first step.
 
     def render(actions: NDArray[Any]) -> Frame | None:
-        """Returns the current RGB frame, or None if there is none yet. It ignores ``actions``."""
-        try:
-            frame = env.render()
-            # A vector environment returns one frame for each of its environments.
-            if isinstance(env, VectorEnv) and isinstance(frame, tuple | list):
-                frame = frame[0]
-        except Exception as error:  # The user's code may raise anything.
+        nonlocal has_drawn
+        frame: Frame | str | None = pool.inspect(_draw)
+        if frame is None and not has_drawn and next(blank_frames) > 0:
+            frame = "returned None"
+        if isinstance(frame, str):
             raise ConfigError(
-                f"{settings.label}: can't be recorded, its render() raised {describe(error)}."
-            ) from None
-        try:
-            return to_rgb(frame)
-        except ValueError as error:
-            raise ConfigError(
-                f"{settings.label}: can't be recorded, "
-                f"its render() returned {error} instead of an image. "
-                'With render_mode="rgb_array" it must return an array of height x width x 3 '
-                "numbers from 0 to 255."
-            ) from None
+                f"{settings.label}: can't be recorded, its render() {frame}. With "
+                'render_mode="rgb_array" it must return a uint8 array of height x width x 3.'
+            )
+        has_drawn = has_drawn or frame is not None
+        return frame
 
-    return environments, render, float(env.metadata.get("render_fps") or 30)
+    return render, pool.inspect(_frames_per_second)
 
 
-def _accepts_render_mode(factory: Factory) -> bool:
-    """Returns whether the user's environment factory takes ``render_mode`` or ``**kwargs``."""
-    parameters = inspect.signature(factory.make).parameters
-    return "render_mode" in parameters or any(
-        parameter.kind == parameter.VAR_KEYWORD for parameter in parameters.values()
-    )
+def _atari_renderer(game: AtariGame, settings: EnvironmentConfig, seed: int) -> Render:
+    """Repeats the actions in an emulator in colour, because the agent's has small grey frames."""
+    coloured = atari_vector(game.rom, 1, 1, settings.atari_settings(), colour=True)
+    last, _ = coloured.reset(seed=seed)
+    steps = 0  # in the current episode
+
+    def render(actions: NDArray[Any]) -> Frame:
+        nonlocal last, steps
+        frame: Frame = last[0, -1]
+        last, _, terminated, truncated, _ = coloured.step(actions)
+        steps = 0 if terminated[0] or truncated[0] else steps + 1
+        if steps == settings.max_episode_steps:  # The emulator doesn't know this limit.
+            last, _ = coloured.reset(options={"reset_mask": np.ones(1, np.bool_)})
+            steps = 0
+        return frame
+
+    return render
 
 
-def _environment_with_args(
-    settings: EnvironmentConfig,
-    spec: EnvironmentSpec,
-    args: Mapping[str, Any],
-    seed: int,
-    instance: Instance,
-) -> Environments:
-    """Creates the run's environment in this process, with ``args`` as its keyword arguments.
-
-    The result holds one environment, or as few as a factory of vector environments allows.
-    ``instance`` gives the simulator its own folder and port index.
-    """
-    if spec.fixed_num_envs or takes_num_envs(settings.id):
-        options = settings.options() | {"args": args}
-        return make_environments(
-            settings.id,
-            1,
-            seeds=[seed],
-            instances=[instance],
-            action_masks=spec.masked is not None,
-            **options,
-        )
-    env: Any = plain_environment(
-        settings.id, args, settings.max_episode_steps, settings.wrappers, instance
-    )
-    if spec.parallel:
-        return AgentEnvironments([env], spec, [seed])
-    return PlainEnvironments([env], spec, [seed])
+def _frames_per_second(simulator: Simulator) -> float:
+    return float(getattr(simulator.env, "metadata", {}).get("render_fps") or 30)
 
 
-class RgbConverter:
-    """Converts the results of ``env.render()`` to RGB frames of uint8.
-
-    They may be grey or coloured, with or without transparency, and range from 0 to 255 or, as
-    floats, from 0 to 1.
-    """
-
-    def __init__(self) -> None:
-        # The largest value in all float frames so far. One dark frame doesn't tell the range.
-        self._brightest = 0.0
-        self._last: Frame | None = None
-        self._calls = 0
-
-    def __call__(self, rendered: Any) -> Frame | None:
-        """Returns ``rendered`` as an RGB frame, or the previous frame if there is no new one.
-
-        The first call may return None, because some environments have drawn nothing by then.
-
-        Raises:
-            ValueError: ``rendered`` is not an image. The message describes what it is.
-        """
-        self._calls += 1
-        is_frame_list = isinstance(rendered, list | tuple) and not (
-            rendered and isinstance(rendered[-1], list | tuple)
-        )
-        if is_frame_list and len(rendered):
-            rendered = rendered[-1]  # The list has all frames since the last call.
-        elif (is_frame_list or rendered is None) and (self._last is not None or self._calls == 1):
-            return self._last
-        try:
-            frame: NDArray[Any] = np.asarray(rendered)
-        except Exception as error:  # For example, a tensor on a GPU raises TypeError.
-            raise ValueError(f"{type(rendered).__name__} ({error})") from None
-        if frame.ndim == 2:
-            frame = frame[..., np.newaxis]
-        if frame.ndim == 3 and frame.shape[2] > 4 and frame.shape[0] <= 4:
-            frame = frame.transpose(1, 2, 0)  # The channels came first, as in PyTorch.
-        if (
-            frame.ndim != 3
-            or not 1 <= frame.shape[2] <= 4
-            or not frame.size
-            or frame.dtype.kind not in "biuf"
-        ):
-            description = type(rendered).__name__
-            if frame.ndim:
-                description += f" of shape {frame.shape} and type {frame.dtype}"
-            raise ValueError(description)
-        if frame.dtype.kind == "f":
-            frame = np.nan_to_num(frame.astype(np.float32))
-            self._brightest = max(self._brightest, float(frame.max()))
-        # Floats from 0 to 1 may exceed 1 by rounding errors, so the threshold is 2.
-        if frame.dtype.kind == "b" or (frame.dtype.kind == "f" and self._brightest < 2):
-            frame = np.round(frame * np.float32(255))
-        colours = frame[..., :3] if frame.shape[2] >= 3 else frame[..., :1].repeat(3, axis=2)
-        self._last = colours.clip(0, 255).astype(np.uint8)
-        return self._last
+def _draw(simulator: Simulator) -> Frame | str | None:
+    """Returns the simulator's frame, None if it has none, or the words for what went wrong."""
+    try:
+        rendered = simulator.env.render()
+        if isinstance(simulator.env, VectorEnv) and isinstance(rendered, tuple | list):
+            rendered = rendered[0]
+        if rendered is None:
+            return None
+        frame = np.asarray(rendered)
+    except Exception as error:  # The user's code may raise anything.
+        return f"raised {describe(error)}"
+    is_image = frame.ndim == 2 or frame.shape[2:] in ((1,), (3,), (4,))
+    if frame.dtype != np.uint8 or not frame.size or not is_image:
+        return f"returned {type(rendered).__name__} of shape {frame.shape} and type {frame.dtype}"
+    # Grey is repeated, and transparency is dropped.
+    return np.broadcast_to(np.atleast_3d(frame)[..., :3], (*frame.shape[:2], 3))
 
 
 class ScoreOverlay:

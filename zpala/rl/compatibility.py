@@ -10,10 +10,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from zpala.errors import ConfigError
-from zpala.rl.environments.action_spaces import NO_BOUND, Box, Discrete
-from zpala.rl.environments.stepping import EnvironmentSpec
+from zpala.rl.action_spaces import NO_BOUND, Box, Discrete
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.registry import ALGORITHMS
+from zpala.rl.spec import EnvironmentSpec
 
 
 def refuse_combinations(

@@ -1,6 +1,7 @@
 """The rollout buffer of a node. Actors write their columns of it, and the learner reads all.
 
-Messages between their threads determine which thread may access which rows (see ``node/actor.py``).
+Messages between their threads determine which thread may access which rows (see
+``simulators/actor.py``).
 """
 
 from __future__ import annotations
@@ -9,15 +10,15 @@ from collections.abc import Mapping
 from copy import copy
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from zpala.rl.environments.action_spaces import Box
-from zpala.rl.environments.stepping import EnvironmentSpec, StepRow
+from zpala.rl.action_spaces import Box
+from zpala.rl.spec import EnvironmentSpec
 
 NO_STEP = -(2**62)  # The value in ``Rollout.predecessors`` for a step without a predecessor.
 
@@ -41,6 +42,24 @@ class PerStep:
 
     dtype: torch.dtype = torch.float32
     shape: tuple[int, ...] = ()
+
+
+class StepRow(NamedTuple):
+    """The output arrays that receive the results of one step of n environments.
+
+    They are usually views of one time step of the rollout, so the environments write in place.
+    """
+
+    next_observation: NDArray[Any]  # [n, ...]
+    reward: NDArray[np.float32]  # [n], not clipped.
+    terminated: NDArray[np.bool_]  # [n]
+    truncated: NDArray[np.bool_]  # [n]
+    valid: NDArray[np.bool_]  # [n], False for a reset, a crash or an absent agent.
+    final_observation: NDArray[Any]  # [n, ...], written only where terminated or truncated.
+
+    def part(self, columns: slice) -> StepRow:
+        """Returns views of the ``columns`` of all arrays."""
+        return StepRow._make([array[columns] for array in self])
 
 
 class Rollout:

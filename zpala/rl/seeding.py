@@ -1,7 +1,7 @@
 """Derives all seeds of a run from one root seed, so that they differ and are reproducible.
 
-A seed is a path in the tree of ``numpy.random.SeedSequence`` spawn keys, such as (purpose, node,
-actor). The network's initial parameters use the root seed itself, and so are equal on every node.
+A seed is a path in the tree of ``numpy.random.SeedSequence`` spawn keys, such as (purpose,
+node). The network's initial parameters use the root seed itself, and so are equal on every node.
 All other seeds differ between nodes.
 """
 
@@ -13,27 +13,23 @@ import numpy as np
 import torch
 
 # The first element of a spawn key is its purpose, so that different purposes get different seeds.
-_ACTOR = 1
+_ENVIRONMENTS = 1
 _TORCH = 2
 _REPLACEMENT = 3
 
 
-def environment_seeds(
-    seed: int, node_index: int, actor: int, count: int, updates: int = 0
-) -> list[int]:
-    """Returns a seed for each environment of one actor, a thread that steps environments.
+def environment_seeds(seed: int, node_index: int, count: int, updates: int = 0) -> list[int]:
+    """Returns a seed for each of a node's ``count`` environments.
 
     The seeds are in [0, 2**31), because every simulator accepts an integer of 31 bits.
 
     Args:
         seed: The root seed, at least 0.
         node_index: The node's rank.
-        actor: The actor's index on its node, from 0.
-        count: Number of environments of the actor.
         updates: Number of updates before the environments start. It is above 0 when the node
             resumes.
     """
-    spawn_key = [_ACTOR, node_index, actor]
+    spawn_key = [_ENVIRONMENTS, node_index, 0]
     if updates:
         spawn_key.append(updates)
     sequence = np.random.SeedSequence(seed, spawn_key=tuple(spawn_key))

@@ -76,6 +76,7 @@ class StepQueue:
         # (waiting), and of those that have one (admitted).
         self._waiting = np.zeros(columns, np.int64)
         self._admitted = np.zeros(columns, np.int64)
+        self._pauses = np.zeros(columns, np.bool_)
         # The cell of each column's last step, counted from the first cell of the next rollout.
         self._last_cells = np.full(columns, NO_STEP)
 
@@ -108,17 +109,17 @@ class StepQueue:
         """Returns whether enough queued steps are ready to fill the whole next rollout."""
         return bool(self._admitted.sum() == self._cells)
 
-    def add(self, columns: range) -> None:
+    def add(self, columns: range, pauses: bool = False) -> None:
         """Queues the step that the environments with the indices ``columns`` have just finished.
 
-        The step is copied from ``current``, where its next observation then becomes the current
-        one. The queue must not be full.
+        The step is copied from ``current``. The queue must not be full. With ``pauses``, their
+        simulator is down, so their steps don't wait for the rest of a segment.
         """
         source = slice(columns.start, columns.stop)
         target = slice(self._size, self._size + len(columns))
         for finished, current in zip(_tensors(self._finished), _tensors(self.current), strict=True):
             finished[:, target] = current[:, source]
-        self.current.observations[0, source] = self.current.observations[1, source]
+        self._pauses[source] = pauses
         self._origins[target] = columns
         self._size += len(columns)
         self._waiting[source] += 1
@@ -150,7 +151,7 @@ class StepQueue:
 
         Only environments with at least ``steps_min`` waiting steps get places. No data is copied.
         """
-        for column in np.flatnonzero(self._waiting >= steps_min):
+        for column in np.flatnonzero((self._waiting >= steps_min) | self._pauses):
             count = min(self._waiting[column], self._cells - self._admitted.sum())
             self._waiting[column] -= count
             self._admitted[column] += count

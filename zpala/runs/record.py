@@ -29,7 +29,7 @@ from zpala.system.user_code.objects import comparable_name, is_stored_object, pi
 from zpala.system.user_code.sources import checksum, source_files
 
 if TYPE_CHECKING:
-    from zpala.rl.environments.stepping import EnvironmentSpec
+    from zpala.rl.spec import EnvironmentSpec
 
 Differences = dict[str, tuple[object, object]]  # name -> (old value, new value)
 
@@ -128,7 +128,7 @@ def make_record(config: Config, spec: EnvironmentSpec) -> Record:
     """
     names = config.user_code_names()
     return Record(
-        task=_task_checksum(config),
+        task=task_checksum(config),
         settings=config.values(),
         workers=config.environment.worker_count,
         spaces={name: shortened(space) for name, space in spec.spaces.items()},
@@ -257,7 +257,7 @@ def digest(value: object) -> str:
     return hashlib.sha256(json.dumps(value, sort_keys=True, default=repr).encode()).hexdigest()
 
 
-def _task_checksum(config: Config) -> str:
+def task_checksum(config: Config) -> str:
     """Returns a checksum of the environment's settings and code, which decide a policy's return.
 
     It includes wrappers and evaluation arguments, but not ``num_envs``, workers or the timeout.

@@ -15,7 +15,6 @@ from zpala.config.sections import Config, RunConfig
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.messages import FINISH_REASONS
 from zpala.network.discovery import read_hosts
-from zpala.rl.environments.wrapper_state import WrapperState
 from zpala.runs.checkpoints import (
     BEST,
     Checkpoint,
@@ -29,6 +28,7 @@ from zpala.runs.checkpoints import (
 from zpala.runs.directory import directory_name, node_directories
 from zpala.runs.record import Record, parse_record
 from zpala.runs.trust import settings_for_playing
+from zpala.simulators.wrapper_state import WrapperState
 
 LATE_S = 600.0  # running nodes write their checkpoints at most this much later than planned
 Parameters = Mapping[str, NDArray[np.float32]]

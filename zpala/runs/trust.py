@@ -27,8 +27,8 @@ from zpala.config.source import Source
 from zpala.config.toml_files import file_source
 from zpala.errors import RunDirectoryError
 from zpala.network.topology_files import shipped_topologies
-from zpala.rl.environments.instances import EVALUATION_MAX
 from zpala.runs.record import Record, digest, newest_record
+from zpala.simulators.instances import EVALUATION_MAX
 from zpala.system.paths import state_folder
 from zpala.system.user_code.files import absolute_file, import_root
 from zpala.system.user_code.imports import parse_call

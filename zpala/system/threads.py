@@ -6,7 +6,6 @@ import logging
 import threading
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 import torch
 
@@ -15,7 +14,6 @@ from zpala.errors import Error
 POLL_INTERVAL_S = 0.1  # interval at which a wait checks whether it should end
 
 _log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 
 class Supervisor:
@@ -134,37 +132,3 @@ class Worker:
         failure = self._failure(f"{self.name}: {type(error).__name__}: {error}", exit_code)
         failure.__cause__ = error
         return failure
-
-
-def call_in_thread(
-    function: Callable[[], T], limit_s: float, progress: Callable[[], bool] = lambda: False
-) -> T:
-    """Calls ``function`` in a new thread with a timeout. Returns its result or raises its error.
-
-    It is meant for calls to an environment, which also run outside the main thread in training.
-
-    Args:
-        limit_s: The timeout in seconds.
-        progress: A function that tells whether ``function`` has made progress. It is polled, and
-            True restarts the timeout.
-
-    Raises:
-        TimeoutError: ``limit_s`` seconds have passed without progress. The thread keeps running.
-    """
-    results: list[T] = []
-
-    def body(worker: Worker) -> None:
-        """Calls ``function``, stores its result, and wakes the waiting caller."""
-        results.append(function())
-        worker.stopping.set()  # this thread may end
-        worker.ready()
-
-    try:
-        Worker("environment", body, Supervisor()).start(limit_s, progress)
-    except Error as failed:
-        text = (
-            f"the environment has not returned from a call for {limit_s:g} s. "
-            "If it is just slow, increase environment.timeout_s"
-        )
-        raise failed.__cause__ or TimeoutError(text) from None
-    return results[0]

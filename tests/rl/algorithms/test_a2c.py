@@ -9,15 +9,15 @@ from torch import Tensor
 
 from tests.rl.marks import agent_for
 from tests.rl.rollouts import categorical
+from zpala.rl.action_spaces import Discrete
 from zpala.rl.algorithms.a2c import A2C, A2CLoss, A2CSettings, a2c_loss
-from zpala.rl.environments.action_spaces import Discrete
-from zpala.rl.environments.stepping import EnvironmentSpec
 from zpala.rl.learning.algorithm import learn_from
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.learning.policy_gradient import DRAWS
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import build_network
 from zpala.rl.rollout import Rollout
+from zpala.rl.spec import EnvironmentSpec
 
 
 def spec(shape: tuple[int, ...] = (3,), dtype: str = "float32", num_actions: int = 2) -> EnvironmentSpec:
@@ -321,8 +321,8 @@ def test_generalised_advantages_reach_the_loss() -> None:
 
 def test_with_squashing_the_rollout_has_actions_and_draws() -> None:
     agent, environments = agent_for(A2C, A2CSettings(), "Aim", squash_actions=True)
-    rollout = Rollout(environments.spec, 4, 16, extra=agent.per_step())
-    environments.reset(rollout.observation(0, 0, 16))
+    rollout = Rollout(environments.format.spec, 4, 16, extra=agent.per_step())
+    rollout.observation(0, 0, 16)[...] = environments.row.next_observation
     agent.begin(rollout, 0.0)
     for t in range(4):
         rollout.set_actions(t, 0, 16, agent.act(rollout, t, 0, 16))

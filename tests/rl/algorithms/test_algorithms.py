@@ -7,10 +7,9 @@ import pytest
 import torch
 
 from tests.rl.rollouts import assert_views
+from tests.simulators.pools import started
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
-from zpala.rl.environments.make import make_environments
-from zpala.rl.environments.stepping import Environments
 from zpala.rl.learning.algorithm import Algorithm, learn_from
 from zpala.rl.learning.hyperparameters import AlgorithmSettings
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
@@ -18,6 +17,7 @@ from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import build_network
 from zpala.rl.registry import ALGORITHMS, build_algorithm
 from zpala.rl.rollout import Rollout
+from zpala.simulators.pool import Pool
 
 NAMES = sorted(ALGORITHMS)
 
@@ -44,27 +44,27 @@ GUESS, VECTOR = "tests.rl.scripted:GuessEnv", "tests.rl.scripted:make_vector"
 CONTINUOUS = {GUESS: "tests.rl.scripted:make_continuous_guess", VECTOR: "tests.rl.scripted:make_continuous_vector"}
 
 
-def environments_for(name: str, game: str, count: int) -> Environments:
+def environments_for(name: str, game: str, count: int) -> Pool:
     """Some algorithms need continuous actions."""
-    return make_environments(CONTINUOUS[game] if name == "sac" else game, count, seeds=list(range(count)))
+    return started(CONTINUOUS[game] if name == "sac" else game, count, seeds=list(range(count)))
 
 
-def build(name: str, environments: Environments, normalize: bool = False, /, **overrides: object) -> Algorithm:
+def build(name: str, environments: Pool, normalize: bool = False, /, **overrides: object) -> Algorithm:
     values: dict[str, object] = {"algorithm.name": name, **OVERRIDES.get(name, {}), **overrides}
     config: Config = load_config(None, values, {})
     network = build_network(
-        environments.spec, "auto", (32,), "tanh", False, 1, heads=ALGORITHMS[name].HEADS, normalize_observations=normalize
+        environments.format.spec, "auto", (32,), "tanh", False, 1, heads=ALGORITHMS[name].HEADS, normalize_observations=normalize
     )
     flat = FlatParameters(network)
     optimizer = build_optimizer(OptimizerSettings(name="adam"), flat.numel)
     return build_algorithm(config.algorithm, network, flat, optimizer, seed=5)
 
 
-def learn(agent: Algorithm, environments: Environments, updates: int, steps: int = 8, lr: float = 3e-3) -> list[float]:
+def learn(agent: Algorithm, environments: Pool, updates: int, steps: int = 8, lr: float = 3e-3) -> list[float]:
     """Returns of the games of so many updates."""
     count = environments.num_envs
-    rollout = Rollout(environments.spec, steps, count, extra=agent.per_step())
-    environments.reset(rollout.observation(0, 0, count))
+    rollout = Rollout(environments.format.spec, steps, count, extra=agent.per_step())
+    rollout.observation(0, 0, count)[...] = environments.row.next_observation
     returns = []
     for update in range(updates):
         agent.begin(rollout, update / updates)
@@ -112,8 +112,8 @@ def test_the_weight_of_the_entropy_follows_the_progress(name: str) -> None:
 def test_a_loss_that_is_not_finite_is_reported_and_not_applied(name: str) -> None:
     environments = environments_for(name, GUESS, 4)
     agent = build(name, environments)
-    rollout = Rollout(environments.spec, 4, 4, extra=agent.per_step())
-    environments.reset(rollout.observation(0, 0, 4))
+    rollout = Rollout(environments.format.spec, 4, 4, extra=agent.per_step())
+    rollout.observation(0, 0, 4)[...] = environments.row.next_observation
     agent.begin(rollout, 0.0)
     for t in range(4):
         rollout.set_actions(t, 0, 4, agent.act(rollout, t, 0, 4))
@@ -130,8 +130,8 @@ def test_a_rollout_of_reset_steps_alone_changes_nothing(name: str) -> None:
     """Though the optimiser's momentum would move on with a gradient of 0. (dqn and sac learn from their replay whatever has come.)"""
     environments = environments_for(name, VECTOR, 4)
     agent = build(name, environments)
-    rollout = Rollout(environments.spec, 9, 4, extra=agent.per_step())
-    environments.reset(rollout.observation(0, 0, 4))
+    rollout = Rollout(environments.format.spec, 9, 4, extra=agent.per_step())
+    rollout.observation(0, 0, 4)[...] = environments.row.next_observation
     found = []
     for valid in (True, False):
         agent.begin(rollout, 0.0)
@@ -159,8 +159,8 @@ def test_reset_steps_teach_nothing(name: str) -> None:
     for garbage in (0.0, 1e6):
         environments = environments_for(name, VECTOR, 4)
         agent = build(name, environments)
-        rollout = Rollout(environments.spec, 9, 4, extra=agent.per_step())
-        environments.reset(rollout.observation(0, 0, 4))
+        rollout = Rollout(environments.format.spec, 9, 4, extra=agent.per_step())
+        rollout.observation(0, 0, 4)[...] = environments.row.next_observation
         for _ in range(2):
             agent.begin(rollout, 0.0)
             for t in range(9):

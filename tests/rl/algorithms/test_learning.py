@@ -11,10 +11,10 @@ import torch
 from tests.rl.marks import agent_for
 from tests.rl.q_agents import q_agent, small_network
 from tests.rl.rollouts import assert_views, spec
+from tests.simulators.pools import started
 from zpala.rl.algorithms.a2c import A2C, A2CSettings
 from zpala.rl.algorithms.nstep_q import NStepQ, NStepQSettings
 from zpala.rl.algorithms.ppo import PPO, PPOSettings
-from zpala.rl.environments.make import make_environments
 from zpala.rl.learning.algorithm import learn_from
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.learning.policy_gradient import PolicyGradient
@@ -31,8 +31,8 @@ KINDS: list[tuple[type[PolicyGradient], Any]] = [
 
 
 def learn(agent: PolicyGradient, environments: Any, updates: int, lr: float = 5e-3) -> list[float]:
-    rollout = Rollout(environments.spec, 8, 16, extra=agent.per_step())
-    environments.reset(rollout.observation(0, 0, 16))
+    rollout = Rollout(environments.format.spec, 8, 16, extra=agent.per_step())
+    rollout.observation(0, 0, 16)[...] = environments.row.next_observation
     returns: list[float] = []
     for update in range(updates):
         agent.begin(rollout, update / updates)
@@ -80,15 +80,15 @@ def test_a_memory_learns_what_a_perceptron_cannot() -> None:
     """The mark is shown once, and asked for two steps later."""
 
     def score(core: str) -> float:
-        environments = make_environments("tests.rl.scripted:RecallEnv", 16, seeds=list(range(16)))
+        environments = started("tests.rl.scripted:RecallEnv", 16, seeds=list(range(16)))
         network = build_network(
-            environments.spec, "mlp", (16,), "tanh", False, 1, core="lstm" if core == "lstm" else "none", core_size=16
+            environments.format.spec, "mlp", (16,), "tanh", False, 1, core="lstm" if core == "lstm" else "none", core_size=16
         )  # fmt: skip
         flat = FlatParameters(network)
         optimizer = build_optimizer(OptimizerSettings(name="adam"), flat.numel)
         agent = A2C(network, flat, optimizer, A2CSettings(gamma=0.9), seed=1)
-        rollout = Rollout(environments.spec, 6, 16, extra=agent.per_step())
-        environments.reset(rollout.observation(0, 0, 16))
+        rollout = Rollout(environments.format.spec, 6, 16, extra=agent.per_step())
+        rollout.observation(0, 0, 16)[...] = environments.row.next_observation
         returns: list[float] = []
         for _ in range(400):
             agent.begin(rollout, 0.0)

@@ -16,7 +16,7 @@ from zpala.config.precedence import load_config
 from zpala.errors import ConfigError
 from zpala.node.build import build_parts
 from zpala.rl.algorithms.ppo import PPO, PPOSettings
-from zpala.rl.environments.action_spaces import Box
+from zpala.rl.action_spaces import Box
 from zpala.rl.learning.algorithm import Algorithm, learn_from
 from zpala.rl.registry import ALGORITHMS, find_algorithm
 

@@ -11,9 +11,9 @@ from torch.distributions import Independent, Normal, TanhTransform, TransformedD
 
 from tests.rl.rollouts import act_everywhere, fill_with_noise
 from zpala.rl.algorithms.sac import SAC, DropoutMasks, SACSettings
-from zpala.rl.environments.action_spaces import Box
-from zpala.rl.environments.observations import ObservationPart
-from zpala.rl.environments.stepping import EnvironmentSpec
+from zpala.rl.action_spaces import Box
+from zpala.rl.observations import ObservationPart
+from zpala.rl.spec import EnvironmentSpec
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import TwinCritics, build_network

@@ -18,8 +18,8 @@ from zpala.rl.algorithms.dqn import DQN, DQNSettings
 from zpala.rl.algorithms.nstep_q import NStepQ, NStepQSettings
 from zpala.rl.algorithms.ppo import PPO, PPOSettings
 from zpala.rl.algorithms.sac import SAC, SACSettings
-from zpala.rl.environments.action_spaces import Box
-from zpala.rl.environments.stepping import EnvironmentSpec
+from zpala.rl.action_spaces import Box
+from zpala.rl.spec import EnvironmentSpec
 from zpala.rl.learning.algorithm import Algorithm, Executor, Fixed, learn_from
 from zpala.rl.learning.cuda_graphs import SHAPES_MAX, WARM_UP_RUNS, CudaRecorder, Graphs
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer

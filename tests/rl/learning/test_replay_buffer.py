@@ -19,11 +19,10 @@ from tests.rl.learning.test_sum_tree import chi_square_limit
 from tests.rl.recorded import Told, digest, recorded, spec_of
 from tests.rl.rollouts import spec
 from tests.rl.scripted import Game
-from zpala.rl.environments.atari import AtariSettings
-from zpala.rl.environments.make import make_environments
-from zpala.rl.environments.stepping import Environments
+from tests.simulators.pools import started
 from zpala.rl.learning.replay_buffer import Replay, Transitions, bytes_needed
 from zpala.rl.rollout import Rollout
+from zpala.simulators.pool import Pool
 
 MODES = [AutoresetMode.SAME_STEP, AutoresetMode.NEXT_STEP]
 
@@ -31,15 +30,15 @@ MODES = [AutoresetMode.SAME_STEP, AutoresetMode.NEXT_STEP]
 class Player:
     """Plays rollouts of any length, each going on where the last one ended, by chance."""
 
-    def __init__(self, environments: Environments) -> None:
+    def __init__(self, environments: Pool) -> None:
         self.environments = environments
         self._rng = np.random.default_rng(7)
-        self._last = Rollout(environments.spec, 1, environments.num_envs)
-        environments.reset(self._last.observation(1, 0, environments.num_envs))
+        self._last = Rollout(environments.format.spec, 1, environments.num_envs)
+        self._last.observation(1, 0, environments.num_envs)[...] = environments.row.next_observation
 
     def play(self, steps: int) -> Rollout:
         n, num_actions = self.environments.num_envs, 4
-        rollout = Rollout(self.environments.spec, steps, n)
+        rollout = Rollout(self.environments.format.spec, steps, n)
         rollout.observations[0].copy_(self._last.observations[-1])
         for t in range(steps):
             rollout.set_actions(t, 0, n, torch.from_numpy(self._rng.integers(0, num_actions, n)))
@@ -99,7 +98,7 @@ def test_it_returns_exactly_the_transitions_of_a_scripted_environment(mode: Auto
     environments, stories = recorded(scripts(3, seed=size), mode, size)
     player = Player(environments)
     rows = 13
-    replay = Replay(environments.spec, 3 * rows + 2, 3, priority_alpha=priority_alpha)
+    replay = Replay(environments.format.spec, 3 * rows + 2, 3, priority_alpha=priority_alpha)
     assert replay.capacity == 3 * rows
     generator = torch.Generator().manual_seed(0)
     valid = np.zeros((0, 3), dtype=np.bool_)
@@ -156,7 +155,7 @@ def test_transitions_of_several_steps_are_those_of_the_script(mode: AutoresetMod
     script = scripts(3, seed=size)
     environments, stories = recorded(script, mode, size)
     player, rows = Player(environments), 13
-    replay = Replay(environments.spec, 3 * rows, 3, priority_alpha=priority_alpha)
+    replay = Replay(environments.format.spec, 3 * rows, 3, priority_alpha=priority_alpha)
     generator = torch.Generator().manual_seed(0)
     valid = np.zeros((0, 3), dtype=np.bool_)
     why: Counter[tuple[int, str]] = Counter()
@@ -213,10 +212,10 @@ def test_what_is_behind_the_end_of_a_transition_does_not_touch_it() -> None:
 def test_a_saved_buffer_keeps_its_transitions_in_any_layout(capacity: int, num_envs: int, steps: int, priority_alpha: float) -> None:
     environments, _ = recorded(scripts(3, seed=4), AutoresetMode.NEXT_STEP, 4)
     player = Player(environments)
-    saved = Replay(environments.spec, 39, 3, priority_alpha=0.6)
+    saved = Replay(environments.format.spec, 39, 3, priority_alpha=0.6)
     for _ in range(steps):
         saved.add(player.play(1))
-    loaded = Replay(environments.spec, capacity, num_envs, priority_alpha=priority_alpha)
+    loaded = Replay(environments.format.spec, capacity, num_envs, priority_alpha=priority_alpha)
     loaded.load_state(saved.state())
 
     def transitions(replay: Replay) -> set[tuple[Told, float]]:
@@ -230,14 +229,14 @@ def test_a_saved_buffer_keeps_its_transitions_in_any_layout(capacity: int, num_e
 
 def test_only_the_filled_part_is_saved() -> None:
     environments, _ = recorded(scripts(3, seed=4), AutoresetMode.SAME_STEP)
-    replay = Replay(environments.spec, 100_000, 3, priority_alpha=0.6)
+    replay = Replay(environments.format.spec, 100_000, 3, priority_alpha=0.6)
     replay.add(Player(environments).play(10))
     assert sum(tensor.nbytes for tensor in replay.state().values()) < 200 * 30
 
 
 def test_a_uniform_draw_is_uniform_over_the_steps_that_are_not_masked() -> None:
     environments, _ = recorded(scripts(3, seed=5), AutoresetMode.NEXT_STEP)
-    replay = Replay(environments.spec, 60, 3)
+    replay = Replay(environments.format.spec, 60, 3)
     rollout = Player(environments).play(20)
     replay.add(rollout)
     assert 30 < len(replay) < 55, "no step was masked"
@@ -255,10 +254,9 @@ def test_atari_is_returned_as_if_every_observation_were_stored_whole(
     game: str, limit: int | None, life_loss: bool, least: dict[str, int]
 ) -> None:
     """The slow reference keeps the rollouts as they were."""
-    settings = AtariSettings(life_loss=life_loss)
-    environments = make_environments(game, 2, seeds=[1, 2], num_threads=1, atari=settings, max_episode_steps=limit)
+    environments = started(game, 2, seeds=[1, 2], life_loss=life_loss, max_episode_steps=limit)
     player, rows = Player(environments), 60
-    replay = Replay(environments.spec, 2 * rows, 2)
+    replay = Replay(environments.format.spec, 2 * rows, 2)
     kept: deque[Rollout] = deque(maxlen=rows // 20)
     generator = torch.Generator().manual_seed(0)
     ends = {"truncated": 0, "terminated": 0}
@@ -297,7 +295,7 @@ def test_games_so_short_that_frames_run_out_of_room_cost_the_oldest_steps_only(p
     """
     environments, stories = recorded([[Game(1, False, True)]] * 4, AutoresetMode.SAME_STEP, 84, noise_only=True)
     player = Player(environments)
-    replay = Replay(environments.spec, 4000, 4, priority_alpha=priority_alpha)
+    replay = Replay(environments.format.spec, 4000, 4, priority_alpha=priority_alpha)
     generator = torch.Generator().manual_seed(0)
     held = []
     for steps in (25, 25, 50, 75, 60, 220):
@@ -314,7 +312,7 @@ def test_games_so_short_that_frames_run_out_of_room_cost_the_oldest_steps_only(p
 
 def test_very_little_memory_holds_at_least_the_newest_row() -> None:
     environments, stories = recorded([[Game(1, False, True)]] * 2, AutoresetMode.SAME_STEP, 84, noise_only=True)
-    player, replay, generator = Player(environments), Replay(environments.spec, 2, 2), torch.Generator().manual_seed(0)
+    player, replay, generator = Player(environments), Replay(environments.format.spec, 2, 2), torch.Generator().manual_seed(0)
     for _ in range(40):
         replay.add(player.play(1))
         assert set(draw_all(replay, generator)) == {story[-1] for story in stories}
@@ -400,7 +398,7 @@ class Reference:
 @pytest.mark.parametrize("mode", MODES)
 def test_priorities_and_weights_are_those_of_the_formulas(mode: AutoresetMode) -> None:
     environments, _ = recorded(scripts(3, seed=4), mode)
-    player, replay, reference = Player(environments), Replay(environments.spec, 90, 3, priority_alpha=0.7), Reference(0.7)
+    player, replay, reference = Player(environments), Replay(environments.format.spec, 90, 3, priority_alpha=0.7), Reference(0.7)
     generator = torch.Generator().manual_seed(1)
     rows = 0
     for _ in range(9):
@@ -427,7 +425,11 @@ def test_priorities_and_weights_are_those_of_the_formulas(mode: AutoresetMode) -
 
 def test_the_error_of_a_removed_transition_changes_nothing() -> None:
     environments, _ = recorded(scripts(2, seed=1), AutoresetMode.SAME_STEP)
-    player, replay, generator = Player(environments), Replay(environments.spec, 10, 2, priority_alpha=1.0), torch.Generator().manual_seed(1)
+    player, replay, generator = (
+        Player(environments),
+        Replay(environments.format.spec, 10, 2, priority_alpha=1.0),
+        torch.Generator().manual_seed(1),
+    )
     replay.add(player.play(5))
     old = replay.sample(64, generator).indices
     replay.add(player.play(5))
@@ -440,7 +442,7 @@ def test_the_error_of_a_removed_transition_changes_nothing() -> None:
 
 def test_without_priorities_errors_and_weights_say_nothing() -> None:
     environments, _ = recorded(scripts(2, seed=1), AutoresetMode.SAME_STEP)
-    replay, generator = Replay(environments.spec, 10, 2), torch.Generator().manual_seed(1)
+    replay, generator = Replay(environments.format.spec, 10, 2), torch.Generator().manual_seed(1)
     replay.add(Player(environments).play(5))
     replay.update_priorities(torch.tensor([1]), torch.tensor([1e9]))
     batch = replay.sample(256, generator)
@@ -451,7 +453,7 @@ def test_without_priorities_errors_and_weights_say_nothing() -> None:
 @pytest.mark.parametrize("priority_alpha", [0.0, 0.5])
 def test_the_generator_decides_everything(priority_alpha: float) -> None:
     environments, _ = recorded(scripts(2, seed=1), AutoresetMode.SAME_STEP, 4)
-    replay, generator = Replay(environments.spec, 100, 2, priority_alpha=priority_alpha), torch.Generator().manual_seed(1)
+    replay, generator = Replay(environments.format.spec, 100, 2, priority_alpha=priority_alpha), torch.Generator().manual_seed(1)
     replay.add(Player(environments).play(50))
     replay.sample(8, generator)
     state = generator.get_state()
@@ -464,7 +466,7 @@ def test_the_generator_decides_everything(priority_alpha: float) -> None:
 
 def test_a_batch_has_memory_of_its_own() -> None:
     environments, _ = recorded(scripts(2, seed=1), AutoresetMode.SAME_STEP, 4)
-    replay, generator = Replay(environments.spec, 20, 2), torch.Generator().manual_seed(1)
+    replay, generator = Replay(environments.format.spec, 20, 2), torch.Generator().manual_seed(1)
     player = Player(environments)
     replay.add(player.play(10))
     batch = replay.sample(16, generator)
@@ -488,7 +490,7 @@ def test_a_batch_has_memory_of_its_own() -> None:
 @pytest.mark.cuda
 def test_batches_of_a_pinned_replay_are_page_locked_and_not_written_while_they_are_copied() -> None:
     environments, _ = recorded(scripts(4, seed=1), AutoresetMode.SAME_STEP, 84)
-    replay, generator = Replay(environments.spec, 400, 4, pinned=True), torch.Generator().manual_seed(1)
+    replay, generator = Replay(environments.format.spec, 400, 4, pinned=True), torch.Generator().manual_seed(1)
     replay.add(Player(environments).play(100))
     state = generator.get_state()
     copies = []

@@ -11,9 +11,9 @@ from torch import Tensor
 
 from tests.rl.rollouts import assert_views, spec
 from zpala.rl.algorithms.a2c import A2C, A2CSettings
-from zpala.rl.environments.action_spaces import Discrete
-from zpala.rl.environments.observations import ObservationPart
-from zpala.rl.environments.stepping import EnvironmentSpec
+from zpala.rl.action_spaces import Discrete
+from zpala.rl.observations import ObservationPart
+from zpala.rl.spec import EnvironmentSpec
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.models.activation_cache import Activations, Convolution

@@ -9,10 +9,9 @@ import torch
 from torch import Tensor, nn
 
 from tests.rl.rollouts import assert_views, spec
+from tests.simulators.pools import started
 from zpala.rl.algorithms.a2c import A2C, A2CSettings
 from zpala.rl.algorithms.ppo import PPO, Minibatch, PPOSettings
-from zpala.rl.environments.make import make_environments
-from zpala.rl.environments.stepping import Environments, EnvironmentSpec
 from zpala.rl.learning.algorithm import Fixed
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.learning.policy_gradient import STATES, VALUES, PolicyGradient
@@ -20,6 +19,8 @@ from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.lstm import LSTM
 from zpala.rl.models.networks import ActorCritic, Output, build_network
 from zpala.rl.rollout import Rollout
+from zpala.rl.spec import EnvironmentSpec
+from zpala.simulators.pool import Pool
 
 KINDS: list[tuple[type[PolicyGradient], object]] = [
     (A2C, A2CSettings(gamma=0.9, gae_lambda=0.9)),
@@ -36,12 +37,12 @@ def recurrent(kind: type[PolicyGradient], settings: object, given: EnvironmentSp
     return kind(network, flat, build_optimizer(OptimizerSettings(), flat.numel), settings, seed=5)
 
 
-def scripted(mode: str) -> Environments:
+def scripted(mode: str) -> Pool:
     """Games of 3 steps that terminate, in four environments."""
-    return make_environments("tests.rl.scripted:make_vector", 4, seeds=[0] * 4, args={"mode": mode})
+    return started("tests.rl.scripted:make_vector", 4, seeds=[0] * 4, args={"mode": mode})
 
 
-def play(agent: PolicyGradient, environments: Environments, rollout: Rollout, groups: int = 1) -> None:
+def play(agent: PolicyGradient, environments: Pool, rollout: Rollout, groups: int = 1) -> None:
     """One rollout; some games are cut off, which the simulator does not do."""
     size = rollout.num_envs // groups
     agent.begin(rollout, 0.0)
@@ -134,10 +135,10 @@ def test_a_new_game_forgets() -> None:
 def test_a_rollout_equals_playing_every_game_step_by_step(mode: str, separate: bool, groups: int) -> None:
     """Three rollouts of 5 steps with games of 3: what acting saw, and what the update sees, is what a fresh memory per game gives."""
     environments = scripted(mode)
-    agent = recurrent(PPO, KINDS[1][1], environments.spec, separate)
+    agent = recurrent(PPO, KINDS[1][1], environments.format.spec, separate)
     network = agent.network
-    rollout = Rollout(environments.spec, 5, 4, extra=agent.per_step())
-    environments.reset(rollout.observation(0, 0, 4))
+    rollout = Rollout(environments.format.spec, 5, 4, extra=agent.per_step())
+    rollout.observation(0, 0, 4)[...] = environments.row.next_observation
     states = torch.zeros(4, network.state_size)
     begins = torch.ones(4, dtype=torch.bool)
     resets, games = 0, 0
@@ -205,9 +206,9 @@ def test_values_behind_a_rollout_remember_its_games(kind: type[PolicyGradient], 
 def test_the_gradient_reaches_through_the_rollout(kind: type[PolicyGradient], settings: object) -> None:
     """The weights that carry the memory from step to step get a gradient, of every algorithm."""
     environments = scripted("SameStep")
-    agent = recurrent(kind, settings, environments.spec)
-    rollout = Rollout(environments.spec, 5, 4, extra=agent.per_step())
-    environments.reset(rollout.observation(0, 0, 4))
+    agent = recurrent(kind, settings, environments.format.spec)
+    rollout = Rollout(environments.format.spec, 5, 4, extra=agent.per_step())
+    rollout.observation(0, 0, 4)[...] = environments.row.next_observation
     for _ in range(4):
         play(agent, environments, rollout)
         assert agent.update(rollout, 1e-3, 0.0).finite
@@ -219,9 +220,9 @@ def test_the_gradient_reaches_through_the_rollout(kind: type[PolicyGradient], se
 
 def test_ppo_learns_from_every_valid_step_once_per_epoch(monkeypatch: pytest.MonkeyPatch) -> None:
     environments = scripted("NextStep")
-    agent = recurrent(PPO, PPOSettings(epochs=3, minibatch_size=4), environments.spec)
-    rollout = Rollout(environments.spec, 5, 4, extra=agent.per_step())
-    environments.reset(rollout.observation(0, 0, 4))
+    agent = recurrent(PPO, PPOSettings(epochs=3, minibatch_size=4), environments.format.spec)
+    rollout = Rollout(environments.format.spec, 5, 4, extra=agent.per_step())
+    rollout.observation(0, 0, 4)[...] = environments.row.next_observation
     play(agent, environments, rollout)
     assert isinstance(agent, PPO)
     valid = rollout.valid.flatten().nonzero().squeeze(-1)

@@ -8,15 +8,15 @@ import torch
 from torch import Tensor, nn
 
 from tests.rl.rollouts import assert_views
+from tests.simulators.pools import started
 from zpala.config.sections import NETWORK_NAMES
 from zpala.gossip.schema import Schema
-from zpala.rl.environments.action_spaces import Discrete
-from zpala.rl.environments.make import make_environments
-from zpala.rl.environments.stepping import EnvironmentSpec
+from zpala.rl.action_spaces import Discrete
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import ActorCritic, Network, build_network
 from zpala.rl.models.trunks import IMAGE_TRUNKS, MLP, ImpalaResNet, NatureCNN, NipsCNN
 from zpala.rl.rollout import Rollout
+from zpala.rl.spec import EnvironmentSpec
 
 
 def spec(shape: tuple[int, ...], dtype: str, num_actions: int = 6) -> EnvironmentSpec:
@@ -231,9 +231,9 @@ def test_impala_weights_are_orthogonal_and_its_first_values_small() -> None:
     for layer, square in zip(convolutions, squares, strict=True):
         rows = layer.weight.detach().flatten(1)
         torch.testing.assert_close(rows @ rows.T, square * torch.eye(len(rows)), atol=1e-4, rtol=0)
-    environments = make_environments("pong", 2, seeds=[1, 2])
-    rollout = Rollout(environments.spec, 1, 2)
-    environments.reset(rollout.observation(0, 0, 2))
+    environments = started("pong", 2, seeds=[1, 2])
+    rollout = Rollout(environments.format.spec, 1, 2)
+    rollout.observation(0, 0, 2)[...] = environments.row.next_observation
     environments.close()
     assert network.values(rollout.observations[0]).abs().max().item() < 3
 

@@ -14,9 +14,9 @@ from gymnasium import spaces
 from torch import Tensor, nn
 
 from tests.rl.rollouts import spec
-from zpala.rl.environments.action_spaces import Box
-from zpala.rl.environments.observations import Packing
-from zpala.rl.environments.stepping import EnvironmentSpec
+from zpala.rl.action_spaces import Box
+from zpala.simulators.observations import Packing
+from zpala.rl.spec import EnvironmentSpec
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import ActorCritic, Network, TwinCritics, build_network
 

@@ -19,6 +19,7 @@ from zpala.cluster.remote import messages
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, Error
 from zpala.network.discovery import read_hosts
+from zpala.runs.directory import Resume
 from zpala.runs.record import Record, make_record, parse_record
 from zpala.system.child_process import end_programs_with_this_process, start_fork_server
 from zpala.system.signals import end_on_signals
@@ -27,7 +28,7 @@ from zpala.system.torch_variables import prepare_import
 from zpala.system.user_code.objects import add_pickles
 
 
-def check(folder: Path, name: str) -> None:
+def check(folder: Path, name: str, run: Path) -> None:
     """Checks that this machine can run the node ``name``, whose uploaded files are in ``folder``.
 
     It creates the environment and the neural network, imports the callbacks, and compares the
@@ -36,22 +37,23 @@ def check(folder: Path, name: str) -> None:
     file = folder / messages.RECORD
     shipped = parse_record(file.read_text(encoding="utf-8"), file)
     if ":" in shipped.settings["environment.id"] and shipped.settings["environment.workers"] != 0:
-        start_fork_server("zpala.node.probe")  # it imports PyTorch while this process does
-    from zpala.node.build import check_environment, check_parts
+        start_fork_server("zpala.simulators.worker")  # it imports PyTorch while this process does
+    from zpala.node.build import check_parts
     from zpala.node.callbacks import find_callback
-    from zpala.node.probe import inherit_probe
+    from zpala.node.environments import check_environment, inherited_trials
     from zpala.node.start import check_wandb
 
     add_pickles({label: b64decode(pickle) for label, pickle in shipped.objects.items()})
-    config = load_config(folder / messages.CONFIG, {}, {})
+    config = load_config(folder / messages.CONFIG, {"run.directory": str(run)}, {})
     check_wandb(config)
     _, hosts = read_hosts(folder / messages.HOSTS)
-    probe = check_environment(config, next(host.rank for host in hosts if host.name == name))
-    check_parts(config, probe.spec)
+    rank = next(host.rank for host in hosts if host.name == name)
+    trial = check_environment(config, rank, Resume.AUTO, keep=True)
+    check_parts(config, trial.spec)
     for callback in config.run.callbacks:
         find_callback(callback)
-    _refuse_other_code(shipped, make_record(config, probe.spec))
-    inherit_probe(probe)
+    _refuse_other_code(shipped, make_record(config, trial.spec))
+    inherited_trials.append(trial)
 
 
 def _refuse_other_code(shipped: Record, here: Record) -> None:
@@ -86,7 +88,8 @@ def main(arguments: list[str]) -> None:
     os.dup2(STDERR, STDOUT)
     folder = Path(arguments[arguments.index("--peers") + 1]).parent
     try:
-        check(folder, arguments[arguments.index("--name") + 1])
+        run = Path(arguments[arguments.index("--run-dir") + 1])
+        check(folder, arguments[arguments.index("--name") + 1], run)
     except Error as error:
         print_error(str(error))
         end_process(error.exit_code)

@@ -42,12 +42,12 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from zpala.rl.environments.stepping import EnvironmentSpec
 from zpala.rl.learning.hyperparameters import AlgorithmSettings
 from zpala.rl.learning.optimizers import Optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import Heads, Network
 from zpala.rl.rollout import PerStep, Rollout
+from zpala.rl.spec import EnvironmentSpec
 
 Inputs = TypeVar("Inputs", bound=tuple[Tensor | None, ...])
 Outputs = TypeVar("Outputs")

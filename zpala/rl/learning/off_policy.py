@@ -16,7 +16,6 @@ from pydantic import Field
 from torch import Tensor
 
 from zpala.errors import ConfigError
-from zpala.rl.environments.stepping import EnvironmentSpec
 from zpala.rl.learning.algorithm import Algorithm, Statistics
 from zpala.rl.learning.hyperparameters import AlgorithmSettings
 from zpala.rl.learning.optimizers import Optimizer
@@ -24,6 +23,7 @@ from zpala.rl.learning.replay_buffer import Replay, Transitions, bytes_needed
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import Network
 from zpala.rl.rollout import Rollout
+from zpala.rl.spec import EnvironmentSpec
 
 SPARE_TIME_WINDOW = 200  # number of env_steps over which optimiser steps are counted
 # A node has enough time for a number of optimiser steps if it makes at least this share of them.

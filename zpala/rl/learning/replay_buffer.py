@@ -30,9 +30,9 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from zpala.rl.environments.stepping import EnvironmentSpec
 from zpala.rl.learning.sum_tree import Priorities, tree_bytes
 from zpala.rl.rollout import Rollout
+from zpala.rl.spec import EnvironmentSpec
 
 _UNWRITTEN_BYTE = 173  # fills new frames, so that reading an unwritten frame shows
 # Names of the arrays [rows, N, ...] that have an entry for every step.

@@ -23,7 +23,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from zpala.rl.environments.action_spaces import NO_BOUND, ActionSpace, Box, Discrete, MultiDiscrete
+from zpala.rl.action_spaces import NO_BOUND, ActionSpace, Box, Discrete, MultiDiscrete
 
 
 class Evaluated(NamedTuple):

@@ -19,9 +19,7 @@ from typing import Any, Literal, NamedTuple, cast
 import torch
 from torch import Tensor, nn
 
-from zpala.rl.environments.action_spaces import Box, Discrete
-from zpala.rl.environments.observations import ObservationPart
-from zpala.rl.environments.stepping import EnvironmentSpec, MaskedRow
+from zpala.rl.action_spaces import Box, Discrete
 from zpala.rl.models.activation_cache import Activations
 from zpala.rl.models.critics import Critics, TwinMLP
 from zpala.rl.models.distributions import Distribution, Gaussian, SquashedGaussian, distribution_for
@@ -41,6 +39,8 @@ from zpala.rl.models.trunks import (
     part_of,
 )
 from zpala.rl.models.user_network import UserTrunk
+from zpala.rl.observations import ObservationPart
+from zpala.rl.spec import EnvironmentSpec, MaskedRow
 
 # The logit or value of a forbidden action. It is finite, because entropies and targets multiply
 # it by 0.

@@ -17,8 +17,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from zpala.rl.environments.observations import IMAGE_MIN, ObservationPart, is_image
 from zpala.rl.models.activation_cache import Convolution, Linear, Scaling
+from zpala.rl.observations import IMAGE_MIN, ObservationPart, is_image
 
 Activation = Literal["tanh", "relu"]
 ACTIVATIONS = {"tanh": torch.tanh_, "relu": torch.relu_}  # The in-place versions are faster.

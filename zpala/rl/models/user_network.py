@@ -24,8 +24,8 @@ from torch import Tensor, nn
 from torch.func import functional_call
 
 from zpala.errors import ConfigError
-from zpala.rl.environments.stepping import EnvironmentSpec
 from zpala.rl.models.trunks import Trunk, as_numbers, part_of
+from zpala.rl.spec import EnvironmentSpec
 from zpala.system.user_code.files import file_label
 from zpala.system.user_code.imports import load, raised_at
 

@@ -257,3 +257,11 @@ def _digest(folder: str) -> str:
 
 
 sys.meta_path.insert(0, _Finder())
+
+
+def absolute_calls(calls: tuple[str, ...]) -> tuple[str, ...]:
+    """Makes the file path absolute in each string such as ``path/to/file.py:Class(1)``."""
+    return tuple(
+        absolute_file(name.strip()) + bracket + rest
+        for name, bracket, rest in (text.partition("(") for text in calls)
+    )

@@ -1,0 +1,106 @@
+"""Prepares a node's simulators: the trial before the run, and the indices of their instances."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+from zpala.config.sections import Config
+from zpala.errors import ConfigError
+from zpala.node.resume import earlier_record
+from zpala.runs.directory import Resume
+from zpala.simulators.instances import (
+    BLOCK,
+    EVALUATION_MAX,
+    TRAINING_MAX,
+    Instance,
+    numbered_instances,
+)
+from zpala.simulators.settings import EnvironmentConfig
+from zpala.simulators.trial import Trial, find_format, try_environment
+
+# A launcher stores its trial here, so that the node in this process needn't repeat it.
+inherited_trials: list[Trial] = []
+
+
+def check_environment(
+    config: Config,
+    rank: int,
+    resume: Resume,
+    *,
+    nodes_here: int = 1,
+    keep: bool = False,
+    peers_have_stepped: Callable[[], bool] = lambda: False,
+) -> Trial:
+    """Tries the environment, and returns its spaces and the number of workers.
+
+    A run that resumes keeps its number of workers, and waits for a simulator that doesn't start.
+
+    Args:
+        rank: The node's rank, which gives the simulator an index that no other node uses.
+        keep: Whether this process will train, and can go on with the trial's simulator.
+
+    Raises:
+        ConfigError: The environment can't be created, or has other spaces with ``run.eval_args``.
+    """
+    settings = config.environment
+    earlier = earlier_record(config, resume)
+    deciding = ("environment.workers", "environment.num_envs", "run.deterministic")
+    is_decided = (
+        earlier is not None
+        and settings.workers == "auto"
+        and all(earlier.settings[name] == config.values()[name] for name in deciding)
+    )
+    if earlier is not None and is_decided:
+        settings = config.with_workers(earlier.workers).environment
+    trial = try_environment(
+        settings,
+        BLOCK * rank,
+        deterministic=config.run.deterministic,
+        keep=keep and not config.run.eval_args,  # There may be no licence for a second one.
+        nodes=nodes_here,
+        has_worked=lambda: earlier is not None or peers_have_stepped(),
+    )
+    if is_decided:
+        trial.reason = "the run has decided so before"
+    if config.run.eval_args:
+        settings = config.with_workers(trial.workers).environment.with_args(config.run.eval_args)
+        _check_evaluation(settings, trial, rank)
+    return trial
+
+
+def evaluation_instances(config: Config, rank: int, folder: Path) -> list[Instance]:
+    """Returns a unique index and a directory in ``folder`` for each evaluation environment.
+
+    ``run.eval_envs`` sets their number. With worker processes, the default is one, because such a
+    simulator may be large or need a licence.
+    """
+    settings = config.environment
+    default = 1 if settings.worker_count else min(settings.num_envs, EVALUATION_MAX)
+    return numbered_instances(
+        BLOCK * rank + TRAINING_MAX, config.run.eval_envs or default, folder, evaluation=True
+    )
+
+
+def _check_evaluation(settings: EnvironmentConfig, trial: Trial, rank: int) -> None:
+    """Raises ConfigError unless the environment of evaluations works, with the spaces of training."""
+    try:
+        spec = find_format(settings, BLOCK * rank + TRAINING_MAX, evaluation=True).spec
+    except ConfigError as error:
+        raise ConfigError(
+            f"run.eval_args: {str(error).replace('--env-arg', '--eval-arg')}"
+        ) from error
+    spaces = (
+        ("observations", spec.observation(), trial.spec.observation()),
+        ("actions", spec.actions.describe(), trial.spec.actions.describe()),
+    )
+    differences = [
+        f"{name} {evaluated} instead of {trained}"
+        for name, evaluated, trained in spaces
+        if evaluated != trained
+    ]
+    if differences:
+        raise ConfigError(
+            f"run.eval_args: with them, the environment has {'; '.join(differences)}, so the model "
+            "can't be evaluated in it. Use only arguments that keep observations and actions."
+        )

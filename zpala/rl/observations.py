@@ -1,0 +1,77 @@
+"""The layout of stored observations: images, and rows of bytes that hold several arrays."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+ALIGNMENT = 16  # Parts of a packed row start at multiples of this many bytes.
+IMAGE_MIN = 8  # The smallest height and width of an image, in pixels.
+
+
+def aligned(nbytes: int) -> int:
+    """Rounds ``nbytes`` up to a multiple of ``ALIGNMENT``."""
+    return math.ceil(nbytes / ALIGNMENT) * ALIGNMENT
+
+
+def is_image(shape: Sequence[int]) -> bool:
+    """Returns whether ``shape`` is [channels, height, width], at least ``IMAGE_MIN`` per side."""
+    return len(shape) == 3 and min(shape[1:]) >= IMAGE_MIN
+
+
+@dataclass(frozen=True, slots=True)
+class ObservationPart:
+    """The position and format of one array of a ``Dict`` or ``Tuple`` observation.
+
+    The rollout stores such an observation as one row of bytes that holds all its arrays.
+
+    Attributes:
+        name: The keys and indices that lead to the array, joined with dots.
+        shape: The shape of the stored array.
+        dtype: The dtype of the stored array, uint8 or float32.
+        offset: The number of bytes in the row before the array.
+        divisor: The number or numbers that the array was divided by to scale it, as a string for
+            messages. It is empty if the array was not scaled.
+    """
+
+    name: str
+    shape: tuple[int, ...]
+    dtype: np.dtype[Any]
+    offset: int
+    divisor: str = ""
+
+    @property
+    def nbytes(self) -> int:
+        """The size of this array of one observation in bytes, without padding."""
+        return math.prod(self.shape) * self.dtype.itemsize
+
+    def describe(self) -> str:
+        """Returns the name, dtype, shape and any divisor, such as "position float32[2] / 10"."""
+        return f"{self.name} {describe_array(self.shape, self.dtype, self.divisor)}"
+
+
+def describe_array(shape: Sequence[int], dtype: np.dtype[Any], divisor: str) -> str:
+    """Formats an array's type for messages, such as "float32[2]" or "float32[2] / 10".
+
+    ``divisor`` is the number that the array was divided by to scale it, or an empty string.
+    """
+    description = f"{dtype}[{','.join(map(str, shape))}]"
+    return f"{description} / {divisor}" if divisor else description
+
+
+def unpack(parts: Sequence[ObservationPart], rows: NDArray[np.uint8]) -> dict[str, NDArray[Any]]:
+    """Splits ``Dict`` or ``Tuple`` observations, stored as rows of bytes, into their arrays.
+
+    ``parts`` says where each array lies in ``rows`` u8[..., row_bytes]. The result has a view
+    [..., *shape] of each array, by name.
+    """
+    views = {}
+    for part in parts:
+        flat = rows[..., part.offset : part.offset + part.nbytes].view(part.dtype)
+        views[part.name] = flat.reshape(*rows.shape[:-1], *part.shape)
+    return views

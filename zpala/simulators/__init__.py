@@ -1,0 +1,1 @@
+"""Creates the user's simulators, and steps them in threads and worker processes."""

@@ -1,0 +1,94 @@
+"""Converts Gymnasium's action spaces for the policy, and the policy's actions for the simulator.
+
+| space             | one action in the rollout       | what the simulator receives          |
+|-------------------|---------------------------------|--------------------------------------|
+| ``Discrete``      | i64[], 0 .. n - 1               | the action plus the space's start    |
+| ``MultiDiscrete`` | i64[K], each 0 .. sizes[k] - 1  | the action plus the space's start    |
+| ``Box``           | f32[D], as the policy drew it   | the action clipped to [low, high]    |
+
+The simulator always receives the shape and dtype of its own space. Actions for a Box of integers
+are rounded. MultiBinary is treated as a MultiDiscrete whose sizes are all 2.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+from gymnasium import spaces
+from numpy.typing import NDArray
+
+from zpala.rl.action_spaces import Actions, ActionSpace, Box, Discrete, MultiDiscrete
+
+# Limit on the number of discrete choices, because the network has one output for each.
+CHOICES_MAX = 1_000_000
+_EXACT_INTEGER_MAX = 2.0**53  # float64 can't represent all integers above this value.
+
+
+def action_space(space: spaces.Space[Any]) -> ActionSpace | None:
+    """Converts a Gymnasium action space to zpala's. Returns None if zpala doesn't support it."""
+    if isinstance(space, spaces.Discrete | spaces.MultiDiscrete | spaces.MultiBinary):
+        if not 0 < sum(sizes(space)) <= CHOICES_MAX:
+            return None
+        if isinstance(space, spaces.Discrete):
+            return Discrete(int(space.n))
+        return MultiDiscrete(sizes(space))
+    if not isinstance(space, spaces.Box) or 0 in space.shape:
+        return None
+    low = tuple(map(float, space.low.reshape(-1)))
+    high = tuple(map(float, space.high.reshape(-1)))
+    if np.issubdtype(space.dtype, np.integer) and max(map(abs, (*low, *high))) > _EXACT_INTEGER_MAX:
+        return None
+    return Box(low, high)
+
+
+def for_simulator(space: spaces.Space[Any]) -> Callable[[Actions], Actions]:
+    """Returns a function that converts a batch of the policy's actions to Gymnasium's ``space``.
+
+    It adds the space's ``start`` to discrete actions, clips continuous ones, and restores the
+    space's shape and dtype. It returns a copy, because a simulator may write into its actions.
+    """
+    shape = tuple(space.shape or ())
+    dtype = np.dtype(space.dtype)
+    if not isinstance(space, spaces.Box):
+        start = starts(space)
+
+        def add_start(actions: Actions) -> Actions:
+            """Shifts actions that count from 0 to the space's start, in its shape and dtype."""
+            shifted: Actions = actions.reshape(-1, len(start)) + start
+            return shifted.astype(dtype, copy=False).reshape(-1, *shape)
+
+        return add_start
+
+    # Clip with at least the precision of the space, because a conversion changes the bounds: 0.1 as
+    # a float32 is above 0.1.
+    clip_dtype = np.result_type(np.float32, space.dtype)
+    low = space.low.reshape(-1).astype(clip_dtype)
+    high = space.high.reshape(-1).astype(clip_dtype)
+    is_integer = bool(np.issubdtype(space.dtype, np.integer))
+
+    def clip(actions: Actions) -> Actions:
+        """Clips actions to the Box, rounds them if it has integers, and restores its shape."""
+        clipped: Actions = np.clip(actions.astype(clip_dtype), low, high)
+        if is_integer:
+            clipped = np.rint(clipped)
+        return clipped.astype(dtype, copy=False).reshape(-1, *shape)
+
+    return clip
+
+
+def sizes(space: spaces.Space[Any]) -> tuple[int, ...]:
+    """Returns the number of possible values of each component of ``space``, flattened.
+
+    ``space`` is a Discrete, MultiDiscrete or MultiBinary space of Gymnasium.
+    """
+    if isinstance(space, spaces.MultiBinary):
+        return (2,) * int(np.prod(space.shape))
+    counts: Any = space.n if isinstance(space, spaces.Discrete) else space.nvec  # type: ignore[attr-defined]
+    return tuple(map(int, np.ravel(counts)))
+
+
+def starts(space: spaces.Space[Any]) -> NDArray[np.int64]:
+    """Returns the lowest value of each component of a discrete ``space``, flattened."""
+    return np.zeros(len(sizes(space)), np.int64) + np.ravel(getattr(space, "start", 0))

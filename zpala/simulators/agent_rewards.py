@@ -1,0 +1,54 @@
+"""Records the raw rewards of a ``ParallelEnv``, before its wrappers change them.
+
+This module needs the optional package PettingZoo, so import it only for such an environment.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Hashable, Mapping
+from typing import Any
+
+from pettingzoo.utils.wrappers import BaseParallelWrapper
+
+from zpala.errors import UnsupportedEnvironment
+from zpala.simulators.returned_values import single_number, values_of
+
+
+class InnerAgentRewards(BaseParallelWrapper):  # type: ignore[misc]
+    """Sums each agent's rewards in a PettingZoo ``ParallelEnv``, before wrappers change them.
+
+    It is applied as the innermost wrapper, so that reported returns are those of the environment
+    itself. ``InnerRewards`` does the same for a single agent.
+    """
+
+    def __init__(self, env: Any) -> None:
+        super().__init__(env)
+        self._totals: dict[Hashable, float] = {}
+        self._has_non_scalar_rewards = False
+
+    def step(self, actions: Any) -> Any:
+        """Steps the environment, and adds each agent's reward to that agent's running total."""
+        returned = values_of("step", self.env.step(actions), "as a ParallelEnv, ")
+        try:
+            for agent, reward in returned[1].items():
+                total = self._totals.get(agent, 0.0)
+                self._totals[agent] = total + single_number(reward, "the step")
+        except UnsupportedEnvironment:  # An outer wrapper may combine several rewards into one.
+            self._has_non_scalar_rewards = True
+        return returned
+
+    def pop_raw_rewards(self, rewards: Mapping[Hashable, Any]) -> Mapping[Hashable, Any]:
+        """Returns each agent's total reward since the last call, and resets the totals.
+
+        These are the environment's own rewards, before any wrapper has changed them.
+
+        Args:
+            rewards: The rewards that the outer wrappers returned. They are returned instead if the
+                environment's own rewards are not finite scalars.
+        """
+        totals = self._totals
+        self._totals = {}
+        if self._has_non_scalar_rewards or not math.isfinite(sum(totals.values())):
+            return rewards
+        return totals

@@ -1,0 +1,92 @@
+"""Sets the attributes of an environment or of its wrappers, as a curriculum does."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from copy import deepcopy
+from inspect import getattr_static, isroutine
+from typing import Any, NamedTuple
+
+from zpala.simulators.layers import wrapped_by
+from zpala.simulators.wrappers import InnerRewards
+
+_MISSING = object()
+ANY_NAME = "*"  # It stands for the names that only a class's own ``__setattr__`` knows.
+
+
+class Argument(NamedTuple):
+    """An attribute that callbacks have set on the environments.
+
+    Attributes:
+        value: The attribute's value.
+        calls: The number of calls that have set it, which tells that the same value was set again.
+    """
+
+    value: Any
+    calls: int
+
+
+Arguments = Mapping[str, Argument]
+
+
+class Attributes:
+    """Brings the attributes of one simulator up to date with the callbacks' arguments."""
+
+    def __init__(self, env: Any) -> None:
+        self._env = env
+        self._applied: dict[str, Argument] = {}
+        self._originals: dict[str, Any] = {}
+
+    def update(self, args: Arguments) -> None:
+        """Sets the arguments that are new, and restores the attributes that ``args`` has dropped.
+
+        An attribute that doesn't exist yet is left for the next call, because a reset may create it.
+        """
+        for name in self._applied.keys() - args.keys():
+            del self._applied[name]
+            setattr(_owner_of(self._env, name), name, self._originals.pop(name))
+        for name, argument in args.items():
+            if self._applied.get(name) != argument and hasattr(
+                owner := _owner_of(self._env, name), name
+            ):
+                self._originals.setdefault(name, getattr(owner, name))
+                setattr(owner, name, deepcopy(argument.value))
+                self._applied[name] = argument
+
+    def changeable(self) -> frozenset[str]:
+        """Returns the names of the attributes that can be set. It runs none of their properties."""
+        names = set()
+        layer = self._env
+        while layer is not None:
+            for name in object.__dir__(layer):
+                if _stores(layer, name) and not isroutine(getattr_static(layer, name, None)):
+                    names.add(name)
+            if _has_own_setattr(layer) and hasattr(type(layer), "__getattr__"):
+                names.add(ANY_NAME)
+            layer = wrapped_by(layer)
+        return frozenset(names)
+
+
+def _owner_of(env: Any, name: str) -> Any:
+    """Returns the outermost wrapper that stores ``name``, or else the innermost environment."""
+    while (inner := wrapped_by(env)) is not None:
+        if _stores(env, name):
+            break
+        env = inner
+    return env
+
+
+def _stores(holder: Any, name: str) -> bool:
+    """Returns whether ``holder`` can change ``name``, rather than only show it."""
+    if isinstance(holder, InnerRewards):
+        return False
+    attribute = getattr_static(holder, name, _MISSING)
+    if isinstance(attribute, property):
+        return attribute.fset is not None
+    if attribute is _MISSING:
+        return _has_own_setattr(holder) and hasattr(holder, name)
+    return True
+
+
+def _has_own_setattr(holder: Any) -> bool:
+    return getattr_static(holder, "__setattr__") is not object.__setattr__

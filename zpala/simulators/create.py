@@ -1,0 +1,226 @@
+"""Creates a simulator from the settings, and describes its spaces."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, replace
+from typing import Any
+
+import gymnasium
+from gymnasium.envs.registration import load_env_creator
+from gymnasium.vector import VectorEnv
+from gymnasium.wrappers import TimeLimit
+
+from zpala.errors import UnsupportedEnvironment
+from zpala.rl.action_spaces import Box
+from zpala.simulators.agents import AgentsSimulator
+from zpala.simulators.atari import AtariSimulator, atari_vector
+from zpala.simulators.formats import Format, spec_of
+from zpala.simulators.instances import PARAMETER, Instance
+from zpala.simulators.layers import is_parallel, is_turn_based
+from zpala.simulators.names import OLD_GYM, AtariGame, Factory, resolve
+from zpala.simulators.observations import describe_spaces
+from zpala.simulators.settings import EnvironmentConfig
+from zpala.simulators.simulator import Simulator, SingleSimulator
+from zpala.simulators.vector import NAME_ONE_ENVIRONMENT, VectorSimulator
+from zpala.simulators.wrappers import wrap, wrap_agents, wrapper_label
+from zpala.system.global_state import preserve_global_state
+from zpala.system.user_code.objects import registrations_of
+
+
+def is_vector(settings: EnvironmentConfig) -> bool:
+    """Returns whether one vector environment steps all environments.
+
+    Atari games and factories that take ``num_envs`` exist only in this form. A Gymnasium id uses
+    its vector entry point unless the settings need single environments.
+
+    Raises:
+        ConfigError: The name is unknown, or the settings don't work with a vector environment.
+    """
+    named = resolve(settings.id)
+    needs_single = bool(settings.wrappers or settings.worker_count)
+    if isinstance(named, str):
+        registered = gymnasium.registry[named]
+        lacks_limit = settings.max_episode_steps and not registered.max_episode_steps
+        return not (registered.vector_entry_point is None or needs_single or lacks_limit)
+    if isinstance(named, Factory) and not takes_num_envs(settings.id):
+        return False
+    if needs_single:
+        instead = NAME_ONE_ENVIRONMENT
+        if isinstance(named, AtariGame):
+            game = named.rom.title().replace("_", "")
+            instead = f"use --env gymnasium:make --env-arg id=ALE/{game}-v5"
+        setting = "environment.wrappers" if settings.wrappers else "environment.workers"
+        raise UnsupportedEnvironment(
+            f"environment {settings.id!r} steps all its environments in one call, "
+            f"so {setting} can't be used. Leave it out, or {instead}"
+        )
+    return True
+
+
+def takes_num_envs(env_id: str) -> bool:
+    """Returns whether ``env_id`` names the user's factory of a vector environment."""
+    named = resolve(env_id)
+    return isinstance(named, Factory) and "num_envs" in inspect.signature(named.make).parameters
+
+
+def takes_instance(env_id: str) -> bool:
+    """Returns whether the factory or class of ``env_id`` has the parameter ``zpala_instance``."""
+    named = resolve(env_id)
+    if isinstance(named, AtariGame):
+        return False
+    make: Any = named.make if isinstance(named, Factory) else gymnasium.registry[named].entry_point
+    if isinstance(make, str):
+        with _constructing(env_id):
+            make = load_env_creator(make)
+    return make is not None and PARAMETER in inspect.signature(make).parameters
+
+
+def create_simulator(
+    settings: EnvironmentConfig, instance: Instance, num_envs: int = 1, threads: int = 1
+) -> Simulator:
+    """Creates one simulator inside its wrappers. Call it in the thread that will step it.
+
+    Args:
+        num_envs: The size of a vector environment.
+        threads: The number of threads that step Atari games.
+    """
+    named = resolve(settings.id)
+    if isinstance(named, AtariGame):
+        if settings.args:
+            raise UnsupportedEnvironment(
+                f"Atari takes no args ({', '.join(settings.args)}); its settings are in "
+                "[environment]"
+            )
+        games = atari_vector(named.rom, num_envs, threads, settings.atari_settings())
+        return AtariSimulator(games, settings.life_loss, settings.max_episode_steps)
+    if settings.life_loss:
+        raise UnsupportedEnvironment(
+            "life_loss works only for Atari games. "
+            "Your own environment can set terminated when a life is lost"
+        )
+
+    args = dict(settings.args)
+    if takes_instance(settings.id):
+        instance.directory.mkdir(parents=True, exist_ok=True)
+        args[PARAMETER] = instance
+    vector = is_vector(settings)
+    step_limit = settings.max_episode_steps
+    if step_limit is not None and (vector or isinstance(named, str)):
+        args["max_episode_steps"] = step_limit
+        step_limit = None
+    if vector:
+        args["num_envs"] = num_envs
+    env: Any
+    with _constructing(settings.id):
+        if isinstance(named, Factory):
+            env = named.make(**args)
+        elif vector:
+            env = gymnasium.make_vec(named, vectorization_mode="vector_entry_point", **args)
+        else:  # zpala has its own checks.
+            env = gymnasium.make(named, **{"disable_env_checker": True, **args})
+    try:
+        return _vector_simulator(env, num_envs) if vector else _wrapped(env, settings, step_limit)
+    except BaseException:
+        with suppress(Exception):  # It may hold a licence that the next attempt needs.
+            env.close()
+        raise
+
+
+def _vector_simulator(env: Any, num_envs: int) -> Simulator:
+    if not isinstance(env, VectorEnv):
+        raise UnsupportedEnvironment(
+            f"a factory that takes num_envs must return a gymnasium.vector.VectorEnv, not {env!r}. "
+            f"Otherwise, {NAME_ONE_ENVIRONMENT}"
+        )
+    simulator = VectorSimulator(env)
+    if env.num_envs != num_envs:
+        raise UnsupportedEnvironment(
+            f"for num_envs={num_envs}, the factory returned {env.num_envs} environments. Return as "
+            f"many as it asks for, or {NAME_ONE_ENVIRONMENT}"
+        )
+    return simulator
+
+
+def _wrapped(env: Any, settings: EnvironmentConfig, step_limit: int | None) -> Simulator:
+    if isinstance(env, gymnasium.Env):
+        env = env if step_limit is None else TimeLimit(env, step_limit)
+        return SingleSimulator(wrap(env, settings.wrappers))
+    if is_parallel(env):
+        env, inner = wrap_agents(env, settings.wrappers)
+        return AgentsSimulator(env, step_limit, inner)
+    if is_turn_based(env):
+        raise UnsupportedEnvironment(
+            "the factory returned an AECEnv, whose agents take turns. Name the module's "
+            "parallel_env instead, or return pettingzoo.utils.aec_to_parallel(env). "
+            "For a game against an opponent, see examples/board_game.py"
+        )
+    if isinstance(env, VectorEnv) or hasattr(env, "step_async"):
+        raise UnsupportedEnvironment(
+            "the factory returned a vector environment, but has no parameter num_envs. Add it, or "
+            f"{NAME_ONE_ENVIRONMENT}"
+        )
+    advice = (
+        f". For environments of the older package gym, {OLD_GYM}" if hasattr(env, "step") else ""
+    )
+    raise UnsupportedEnvironment(
+        "the factory must return a gymnasium.Env, a gymnasium.vector.VectorEnv or a "
+        f"pettingzoo.ParallelEnv, not {env!r}{advice}"
+    )
+
+
+def describe_simulator(settings: EnvironmentConfig, simulator: Simulator) -> Format:
+    """Returns the format of a simulator without masks, which only its first reset shows."""
+    observation, action = simulator.observation_space, simulator.action_space
+    named = resolve(settings.id)
+    is_atari = isinstance(named, AtariGame)
+    unwrapped = None
+    if isinstance(simulator, SingleSimulator):
+        # The innermost environment may have no observation space, if a wrapper defines it.
+        unwrapped = getattr(simulator.env.unwrapped, "observation_space", None)
+    spec = replace(
+        spec_of(settings.id, observation, action),
+        frame_skip=settings.atari_settings().frame_skip if is_atari else 1,
+        atari=is_atari,
+        protocol=_protocol(settings),
+        spaces=describe_spaces(observation, action, unwrapped),
+        agents=len(simulator.agents) or 1,
+        parallel=bool(simulator.agents),
+    )
+    return Format(spec, observation, action, simulator.agents)
+
+
+def with_any_masks(format: Format, simulator: Simulator, first: Any) -> Format:
+    """Returns ``format``, with action masks if ``first``, the result of a reset, has one."""
+    actions = format.spec.actions
+    if isinstance(actions, Box) or not simulator.has_mask(first, sum(actions.sizes)):
+        return format
+    spec = format.spec.with_masks()
+    return Format(spec, format.observation_space, format.action_space, format.agents)
+
+
+def _protocol(settings: EnvironmentConfig) -> str:
+    """Returns the environment's name and all its settings as one line, which nodes compare."""
+    named = resolve(settings.id)
+    if isinstance(named, AtariGame):
+        words = ["atari", named.rom]
+        words += [f"{name}={value}" for name, value in asdict(settings.atari_settings()).items()]
+    else:
+        words = [named.name if isinstance(named, Factory) else named]
+        words += [f"{key}={settings.args[key]!r}" for key in sorted(settings.args)]
+    if settings.max_episode_steps is not None:
+        words.append(f"max_episode_steps={settings.max_episode_steps}")
+    words += map(wrapper_label, settings.wrappers)
+    return " ".join(words)
+
+
+@contextmanager
+def _constructing(env_id: str) -> Iterator[None]:
+    """Restores the global state that a constructor changes, and explains a missing package."""
+    try:
+        with preserve_global_state(), registrations_of(env_id):
+            yield
+    except gymnasium.error.DependencyNotInstalled as error:
+        raise UnsupportedEnvironment(f"it needs a package that is not installed: {error}") from None

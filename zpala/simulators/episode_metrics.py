@@ -1,0 +1,158 @@
+"""Metrics that the environment reports: numbers and booleans in ``info`` at an episode's end.
+
+For example, ``info["is_success"]`` becomes the metric ``env/is_success``.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import re
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+NAMES_MAX = 32  # The largest number of different metrics in one run.
+_LENGTH_MAX = 80  # The largest number of characters in a metric's name.
+# The largest value that is reported. It fits TensorBoard's float32, and sums of it stay finite.
+_VALUE_MAX = 3e38
+# Gymnasium, its wrappers, Stable-Baselines3, ALE, EnvPool and ManiSkill write these keys into
+# ``info``. They are not metrics.
+_IGNORED_KEYS = frozenset(
+    {
+        "episode",
+        "final_info",
+        "final_obs",
+        "final_observation",
+        "terminal_observation",
+        "TimeLimit.truncated",
+        "action_mask",
+        "lives",
+        "frame_number",
+        "episode_frame_number",
+        "env_id",
+        "elapsed_step",
+        "elapsed_steps",
+    }
+)
+
+_log = logging.getLogger(__name__)
+
+
+def metrics_of(info: Any) -> dict[str, float]:
+    """Returns the scalars in the ``info`` of an episode's last step, as "env/<key>": value.
+
+    Bookkeeping keys such as "lives" are skipped, but NaN and infinity are included. Characters that
+    TensorBoard doesn't allow in a name become "_".
+    """
+    if not isinstance(info, Mapping):
+        return {}
+    metrics: dict[str, float] = {}
+    for key, value in info.items():
+        if key not in _IGNORED_KEYS and (number := _number(value)) is not None:
+            name = re.sub(r"[^-/\w.]+", "_", str(key))[:_LENGTH_MAX] or "_"
+            metrics[f"env/{name}"] = number
+    return metrics
+
+
+def mean_info(infos: Iterable[Mapping[str, Any]]) -> dict[str, float]:
+    """Averages the agents' ``infos``: each numeric key gets its mean over the agents with it."""
+    return metric_means(
+        {name: number for name, value in info.items() if (number := _number(value)) is not None}
+        for info in infos
+    )
+
+
+def last_info(infos: Any, environment: int, num_envs: int) -> Any:
+    """Extracts the info of one environment's last step of an episode from a vector info.
+
+    Args:
+        infos: The info of a vector environment. It is either a list with one dictionary for each
+            environment, or it has an array for each name and perhaps a mask ``_name``.
+        environment: The index of the environment in the vector environment.
+        num_envs: The size of the vector environment.
+    """
+    if not isinstance(infos, Mapping):
+        info = _element(infos, environment, num_envs)
+        return info.get("final_info", info) if isinstance(info, Mapping) else {}
+    # In the autoreset mode SAME_STEP, the entries outside "final_info" belong to the reset.
+    if infos.get("final_info") is not None:
+        return last_info(infos["final_info"], environment, num_envs)
+    masks = {f"_{name}" for name in infos}
+    return {
+        name: _element(values, environment, num_envs)
+        for name, values in infos.items()
+        if name not in masks
+        and (f"_{name}" not in infos or _element(infos[f"_{name}"], environment, num_envs))
+    }
+
+
+class MetricFilter:
+    """Drops metrics that are not finite, and metrics beyond the first ``NAMES_MAX`` names.
+
+    It warns once for each metric that is not finite, and once when there are too many names.
+
+    Args:
+        wanted: Names of metrics that are kept even if there are too many names.
+    """
+
+    def __init__(self, wanted: Iterable[str] = ()) -> None:
+        self._names = set(wanted)
+        self._warned: set[str] = set()
+
+    def __call__(self, metrics: Mapping[str, float]) -> dict[str, float]:
+        """Returns the finite ``metrics`` whose names are known or still fit into the limit."""
+        kept = {}
+        for name, value in metrics.items():
+            if name not in self._names and len(self._names) >= NAMES_MAX:
+                self._warn(
+                    "",
+                    f"info has more than {NAMES_MAX} numbers: {name} and further ones "
+                    "are not reported",
+                )
+            elif abs(value) <= _VALUE_MAX:
+                self._names.add(name)
+                kept[name] = value
+            else:
+                self._warn(
+                    name,
+                    f"{name} was {value} at the end of an episode; its mean leaves out such values",
+                )
+        return kept
+
+    def _warn(self, about: str, text: str) -> None:
+        """Logs the warning ``text``, unless there has already been one for the metric ``about``.
+
+        After about ``NAMES_MAX`` different warnings, it logs no more.
+        """
+        if about not in self._warned and len(self._warned) <= NAMES_MAX:
+            self._warned.add(about)
+            _log.warning("%s", text)
+
+
+def metric_means(episodes: Iterable[Mapping[str, float]]) -> dict[str, float]:
+    """Returns the mean of every metric over the episodes that have it."""
+    values: dict[str, list[float]] = {}
+    for metrics in episodes:
+        for name, value in metrics.items():
+            values.setdefault(name, []).append(value)
+    return {name: sum(numbers) / len(numbers) for name, numbers in values.items()}
+
+
+def _number(value: Any) -> float | None:
+    """Converts a number or boolean of Python, NumPy or PyTorch to a float; else returns None."""
+    if not isinstance(value, int | float):
+        if getattr(value, "shape", None) != () or not hasattr(value, "item"):
+            return None
+        value = value.item()
+    try:
+        return float(value) if isinstance(value, int | float) else None
+    except OverflowError:  # A Python integer can be too large for a float.
+        return math.inf
+
+
+def _element(values: Any, index: int, length: int) -> Any:
+    """Returns ``values[index]`` if ``values`` is an array or list of ``length``, else None."""
+    try:
+        return values[index] if len(values) == length else None
+    except (IndexError, KeyError, TypeError):
+        return None

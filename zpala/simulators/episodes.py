@@ -1,0 +1,77 @@
+"""The accounts of episodes. The pool keeps them, so they outlive a simulator and its process."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+
+class Episode(NamedTuple):
+    """The result of an episode.
+
+    Attributes:
+        environment: The index in [0, n) of the environment that played it.
+        return_: The sum of its rewards, before any wrapper or clipping changed them.
+        length: The number of its steps.
+        metrics: The numbers in the ``info`` of its last step; see the module ``episode_metrics``.
+        env_args: The attributes that ``Pool.set_args`` had set when the episode began.
+        crashed: Whether a crash of the simulator ended it.
+    """
+
+    environment: int
+    return_: float
+    length: int
+    metrics: Mapping[str, float] = {}
+    env_args: Mapping[str, Any] = {}
+    crashed: bool = False
+
+
+class Accounts:
+    """Sums the rewards and steps of each environment's running episode.
+
+    Attributes:
+        lengths: The steps of the running episodes, i64[n].
+        longest: The length of the longest episode that has ended, by a crash or not.
+    """
+
+    def __init__(self, num_envs: int) -> None:
+        self.lengths = np.zeros(num_envs, np.int64)
+        self.longest = 0
+        self._returns = np.zeros(num_envs)
+        self._earlier_steps = np.zeros(num_envs, np.int64)  # of the simulator's ended episodes
+        self._args: list[Mapping[str, Any]] = [{}] * num_envs
+
+    def started(self, environment: int, args: Mapping[str, Any]) -> None:
+        """Records that a new simulator has begun its first episode, with the attributes ``args``."""
+        self._earlier_steps[environment] = 0
+        self._args[environment] = args
+
+    def add(
+        self, environments: slice | int, rewards: Any, stepped: NDArray[np.bool_] | bool
+    ) -> None:
+        """Adds a step's ``rewards``, and counts the step where ``stepped`` is true."""
+        self._returns[environments] += rewards
+        self.lengths[environments] += stepped
+
+    def steps_since_start(self, environment: int) -> int:
+        """Returns the steps that the environment has made since its simulator was created."""
+        return int(self._earlier_steps[environment] + self.lengths[environment])
+
+    def running(self, environment: int) -> Episode:
+        """Returns the unfinished episode of ``environment``, with its return and length so far."""
+        return_ = float(self._returns[environment])
+        length = int(self.lengths[environment])
+        return Episode(environment, return_, length, {}, self._args[environment])
+
+    def end(self, environment: int, next_args: Mapping[str, Any]) -> Episode:
+        """Returns the running episode, and begins the next one with the attributes ``next_args``."""
+        episode = self.running(environment)
+        self.longest = max(self.longest, episode.length)
+        self._earlier_steps[environment] += episode.length
+        self._returns[environment] = 0.0
+        self.lengths[environment] = 0
+        self._args[environment] = next_args
+        return episode

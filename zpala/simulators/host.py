@@ -1,0 +1,322 @@
+"""Calls the simulators of one actor, one after the other, in a thread or in a worker process.
+
+A host answers each ``Request`` with one ``Reply``. It announces every call of a simulator, and
+fills the reply as it goes. So if a call never returns, the results of all earlier calls are known.
+"""
+
+from __future__ import annotations
+
+import random
+import resource
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from zpala.errors import UnsupportedEnvironment
+from zpala.rl.rollout import StepRow
+from zpala.simulators.attributes import Arguments, Attributes
+from zpala.simulators.crashes import Crash
+from zpala.simulators.create import create_simulator, describe_simulator, with_any_masks
+from zpala.simulators.formats import Format
+from zpala.simulators.instances import Instance
+from zpala.simulators.settings import EnvironmentConfig
+from zpala.simulators.simulator import Simulator
+from zpala.simulators.states import Call
+from zpala.simulators.wrapper_state import (
+    WrapperState,
+    is_finite,
+    load_wrapper_state,
+    read_wrapper_state,
+)
+from zpala.system.global_state import preserve_global_state
+from zpala.system.programs import Programs
+
+STATE_COPY_SHARE = 0.01  # The largest fraction of the time that copying wrappers' states may take.
+# Only Linux counts the resource usage of a single thread.
+_THIS_THREAD = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)
+
+# It is called before each call of a simulator, with the simulator's index and the kind of call.
+Announce = Callable[[int, Call], None]
+
+
+class Job(NamedTuple):
+    """The simulators of one host.
+
+    Attributes:
+        simulators: Their number.
+        size: The number of environments in each, which is 1 except in a vector environment.
+        threads: The number of threads that step Atari games.
+        avoids_main_thread: Whether a worker calls them in another thread, as an actor would.
+    """
+
+    settings: EnvironmentConfig
+    simulators: int
+    size: int = 1
+    threads: int = 1
+    avoids_main_thread: bool = False
+
+
+class Start(NamedTuple):
+    """The order to create a simulator unless it exists, and to begin its first episode.
+
+    Attributes:
+        seeds: One seed for each of its environments.
+        format: The format of the rollout, or None if the simulator shall find it.
+        state: The state from which its wrappers continue.
+        frozen: Whether their running statistics stop learning.
+    """
+
+    simulator: int
+    instance: Instance
+    seeds: Sequence[int]
+    format: Format | None
+    state: WrapperState
+    frozen: bool
+
+
+class Request(NamedTuple):
+    """The work that the pool gives a host: starts, steps, or an inspection.
+
+    Attributes:
+        args: The attributes that the simulators get at their next reset.
+        steps: The simulators to step.
+        actions: The policy's actions for all columns of the host.
+        inspect: A function to call with the first simulator. Its result is ``Reply.answer``.
+        copies_states: Whether the reply must have the wrappers' states, however long that takes.
+        is_trial: Whether to measure ``Reply.busy_s``, and to seed the global random generators
+            before each call, so that no simulator's draws depend on another's.
+    """
+
+    args: Arguments
+    starts: Sequence[Start] = ()
+    steps: Sequence[int] = ()
+    actions: NDArray[Any] | None = None
+    inspect: Callable[[Simulator], Any] | None = None
+    copies_states: bool = False
+    is_trial: bool = False
+
+
+class Started(NamedTuple):
+    """The result of a ``Start``: the first observations, and the attributes that can be set."""
+
+    simulator: int
+    format: Format
+    observations: NDArray[Any]
+    changeable: frozenset[str]
+
+
+@dataclass(slots=True)
+class Reply:
+    """The results of a request that the rollout doesn't store, for a host's n environments.
+
+    Attributes:
+        rewards: The raw rewards, f64[n].
+        stepped: Whether each environment has made a step that counts, bool[n].
+        finished: The simulators whose step has returned a usable result.
+        ended: The metrics of each episode that has ended, by the index of its environment.
+        acting: For each ``ParallelEnv``, whether each agent's next action will be used.
+        states: New copies of the wrappers' states, by simulator.
+        warnings: Python's warnings in a worker.
+        busy_s: The duration of the work, if the request is a trial.
+    """
+
+    rewards: NDArray[np.float64]
+    stepped: NDArray[np.bool_]
+    finished: list[int] = field(default_factory=list)
+    ended: dict[int, Mapping[str, float]] = field(default_factory=dict)
+    started: list[Started] = field(default_factory=list)
+    crashes: list[Crash] = field(default_factory=list)
+    acting: dict[int, NDArray[np.bool_]] = field(default_factory=dict)
+    states: dict[int, WrapperState] = field(default_factory=dict)
+    warnings: list[str] = field(default_factory=list)
+    answer: Any = None
+    busy_s: float = 0.0
+
+    @classmethod
+    def empty(cls, job: Job) -> Reply:
+        """Returns a reply in which nothing has happened yet."""
+        count = job.simulators * job.size
+        return cls(np.zeros(count), np.zeros(count, np.bool_))
+
+
+class Host:
+    """Creates, steps and closes simulators. One thread must make all calls.
+
+    An exception of a simulator becomes a ``Crash`` in the reply. That simulator is closed before
+    its replacement is created.
+    """
+
+    def __init__(self, job: Job, announce: Announce) -> None:
+        self.format: Format | None = None
+        self._job = job
+        self._announce = announce
+        self._simulators: dict[int, Simulator] = {}
+        self._attributes: dict[int, Attributes] = {}
+        self._broken: set[int] = set()
+        self._programs = Programs(job.simulators)
+        self._next_copy_at = 0.0
+        self._call = Call.CREATE  # the latest call that was announced
+        self._trial_calls: list[int] | None = None  # each simulator's calls so far, in a trial
+
+    def serve(self, request: Request, row: StepRow | None, reply: Reply) -> None:
+        """Carries out ``request``. It writes steps into ``row``, and all else into ``reply``."""
+        if not request.is_trial:
+            self._trial_calls = None
+            self._serve(request, row, reply)
+            return
+        self._trial_calls = self._trial_calls or [0] * self._job.simulators
+        waits = resource.getrusage(_THIS_THREAD).ru_nvcsw
+        began = time.perf_counter()
+        cpu_began = time.thread_time()
+        self._serve(request, row, reply)
+        # Other busy processes don't increase the CPU time, but it leaves out the waits.
+        has_waited = resource.getrusage(_THIS_THREAD).ru_nvcsw > waits
+        reply.busy_s = time.perf_counter() - began if has_waited else time.thread_time() - cpu_began
+
+    def close(self) -> None:
+        """Closes all simulators."""
+        for number in list(self._simulators):
+            self._close(number)
+
+    def _serve(self, request: Request, row: StepRow | None, reply: Reply) -> None:
+        for start in request.starts:
+            try:
+                self._start(start, request.args, reply)
+            except (Exception, SystemExit) as error:
+                self._record_crash(start.simulator, error, reply)
+                self._discard(start.simulator)  # It may hold a licence during its pause.
+        if request.actions is not None and row is not None and self.format is not None:
+            actions = self.format.for_simulator(request.actions)
+            width = len(actions) // self._job.simulators
+            for number in request.steps:
+                columns = slice(number * width, (number + 1) * width)
+                try:
+                    self._step(number, actions[columns], row.part(columns), request.args, reply)
+                except (Exception, SystemExit) as error:
+                    self._record_crash(number, error, reply)
+                    self._copy_state(number, reply)
+            if request.copies_states or time.monotonic() >= self._next_copy_at:
+                self._copy_states(reply)
+        if request.inspect is not None:
+            self._begin_call(0, Call.INSPECT)
+            try:
+                reply.answer = request.inspect(self._simulators[0])
+            except (Exception, SystemExit) as error:
+                self._record_crash(0, error, reply)
+
+    def _start(self, start: Start, args: Arguments, reply: Reply) -> None:
+        job = self._job
+        number = start.simulator
+        if number in self._broken:
+            self._discard(number)
+        self._begin_call(number, Call.CREATE)
+        if number not in self._simulators:
+            with self._programs.started_by(number):
+                created = create_simulator(job.settings, start.instance, job.size, job.threads)
+            if any(
+                created.env.unwrapped is other.env.unwrapped for other in self._simulators.values()
+            ):
+                raise UnsupportedEnvironment(
+                    f"two environments share the same {type(created.env.unwrapped).__name__} "
+                    "object, so each step of one changes the other. Create a new object in every "
+                    "call of the factory."
+                )
+            self._simulators[number] = created
+            self._attributes[number] = Attributes(created.env)
+        simulator = self._simulators[number]
+        known_format = start.format or self.format
+        simulator.format = known_format or describe_simulator(job.settings, simulator)
+        load_wrapper_state(simulator.env, start.state, fixed=start.frozen)
+
+        self._begin_call(number, Call.FIRST_RESET)
+        self._attributes[number].update(args)
+        with self._programs.started_by(number), preserve_global_state():
+            first = simulator.reset(start.seeds)
+        if known_format is None:
+            simulator.format = with_any_masks(simulator.format, simulator, first)
+        observations = simulator.format.empty_row(job.size).next_observation
+        simulator.store_first(first, observations)
+        try:
+            reply.states[number] = read_wrapper_state(simulator.env)
+        except UnsupportedEnvironment as error:  # No checkpoint could store it.
+            raise error from None
+        self.format = simulator.format
+        changeable = self._attributes[number].changeable()
+        reply.started.append(Started(number, self.format, observations, changeable))
+        if simulator.acting is not None:
+            reply.acting[number] = simulator.acting
+
+    def _step(
+        self, number: int, actions: NDArray[Any], row: StepRow, args: Arguments, reply: Reply
+    ) -> None:
+        simulator = self._simulators[number]
+        self._begin_call(number, Call.STEP)
+        if simulator.resets_itself:
+            self._attributes[number].update(args)
+        outcome = simulator.step(actions, row)
+        # A host has either one vector environment, or simulators with one environment each.
+        environments = slice(None) if simulator.resets_itself else number
+        reply.rewards[environments] = outcome.rewards
+        reply.stepped[environments] = outcome.stepped
+        # A vector environment with NaN everywhere has not worked, although its step has returned.
+        if outcome.failure is None or np.any(outcome.stepped):
+            reply.finished.append(number)
+        for index, metrics in outcome.ended.items():
+            reply.ended[number + index] = metrics
+        if outcome.failure is not None:
+            raise outcome.failure
+        if outcome.ended and not simulator.resets_itself:
+            self._begin_call(number, Call.RESET)
+            self._attributes[number].update(args)
+            # Looking for newly started programs costs 50 microseconds, so most resets skip it.
+            with self._programs.started_by(number) if self._programs.any_started else nullcontext():
+                first = simulator.reset()
+            simulator.store_first(first, row.next_observation)
+        if simulator.acting is not None:
+            reply.acting[number] = simulator.acting
+
+    def _begin_call(self, number: int, call: Call) -> None:
+        self._call = call
+        self._announce(number, call)
+        if self._trial_calls is not None:
+            self._trial_calls[number] += 1
+            seed = self._trial_calls[number] * 1000 + number
+            random.seed(seed)
+            np.random.seed(seed)
+
+    def _record_crash(self, number: int, error: BaseException, reply: Reply) -> None:
+        self._broken.add(number)
+        reply.crashes.append(Crash.of(error, number, self._call, is_vector=self._job.size > 1))
+
+    def _copy_states(self, reply: Reply) -> None:
+        began = time.monotonic()
+        for number in self._simulators.keys() - self._broken:
+            self._copy_state(number, reply)
+        self._next_copy_at = began + (time.monotonic() - began) / STATE_COPY_SHARE
+
+    def _copy_state(self, number: int, reply: Reply) -> None:
+        """Adds the state of a simulator's wrappers to the reply, unless a NaN has spoilt it."""
+        try:
+            state = read_wrapper_state(self._simulators[number].env)
+        except Exception as error:  # The user's code can raise anything.
+            reply.warnings.append(f"checkpoints have an older state of the wrappers: {error}")
+            return
+        if number not in self._broken or is_finite(state):
+            reply.states[number] = state
+
+    def _discard(self, number: int) -> None:
+        """Closes a simulator that has crashed, and kills the programs that it leaves behind."""
+        self._broken.discard(number)
+        with self._programs.killed_after(number):
+            self._close(number)
+
+    def _close(self, number: int) -> None:
+        if (simulator := self._simulators.pop(number, None)) is not None:
+            self._begin_call(number, Call.CLOSE)
+            with suppress(Exception, SystemExit):  # A broken simulator can raise anything.
+                simulator.env.close()

@@ -1,0 +1,126 @@
+"""The section ``[environment]`` of the settings. Importing it loads neither PyTorch nor Gymnasium."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+from pydantic import Field, field_validator
+
+from zpala.settings_base import Section
+from zpala.system.user_code.files import absolute_calls, absolute_file, file_label
+
+if TYPE_CHECKING:
+    from zpala.simulators.atari import AtariSettings
+
+WORKERS_MAX = 500  # Each worker needs two of the 1,023 sockets that ZeroMQ allows.
+
+
+class EnvironmentConfig(Section):
+    """The section ``[environment]``: which environment to train on, and how to step it."""
+
+    id: str = Field(
+        "CartPole-v1",
+        min_length=1,
+        description="Gymnasium id, package:id, Atari id, module:factory or "
+        "path/to/file.py:factory.",
+    )
+    args: dict[str, Any] = Field(
+        default_factory=dict,
+        description="Keyword arguments of the environment; --env-arg key=value sets one.",
+    )
+    wrappers: tuple[str, ...] = Field(
+        (),
+        description="Wrappers of single environments, the innermost first: a name of "
+        "gymnasium.wrappers, module:Class or path/to/file.py:Class, each with arguments if "
+        "needed: FrameStackObservation(stack_size=4). Reported returns stay those of the "
+        "environment without them.",
+    )
+    num_envs: int = Field(
+        16,
+        ge=1,
+        le=65_536,
+        description="Number of environments per node. With a2c and nstep_q, if a node would have "
+        "to step them in turns, the nodes divide this number among themselves.",
+    )
+    workers: Annotated[int, Field(ge=0, le=WORKERS_MAX)] | Literal["auto"] = Field(
+        "auto",
+        description="Number of processes that step a node's environments. 0: the node steps them "
+        "itself. auto: one process for each environment if steps are slow.",
+    )
+    sticky_action_probability: float = Field(
+        0.0, ge=0, lt=1, description="Atari: probability that the last action is repeated."
+    )
+    life_loss: bool = Field(
+        False,
+        description="Atari: treat a lost life as terminated when learning. Reported returns "
+        "still cover whole episodes.",
+    )
+    max_episode_steps: int | None = Field(
+        None,
+        ge=1,
+        description="Truncate episodes after this many env_steps; replaces a registered limit.",
+    )
+    timeout_s: float = Field(
+        300.0,
+        gt=0,
+        description="Timeout of one call of a simulator, in seconds. Starting one may take 10 "
+        "times as long, and a node gives up when none has worked for 20 times as long. The "
+        "timeout grows to 4 times the longest call so far.",
+    )
+    crash_penalty: float | None = Field(
+        None,
+        ge=0,
+        allow_inf_nan=False,
+        description="Makes a crash of the simulator a terminal step with the reward "
+        "-crash_penalty, for crashes that actions cause. Without it, the episode is truncated.",
+    )
+
+    @field_validator("id")
+    @classmethod
+    def _make_id_absolute(cls, name: str) -> str:
+        """Makes the path in an id such as "file.py:make" absolute. Other ids stay unchanged."""
+        return absolute_file(name)
+
+    @field_validator("wrappers")
+    @classmethod
+    def _check_wrappers(cls, wrappers: tuple[str, ...]) -> tuple[str, ...]:
+        """Checks the syntax and the Gymnasium names of wrappers, and makes file paths absolute."""
+        if wrappers:
+            from zpala.simulators.wrappers import parse_wrapper
+
+            for text in wrappers:
+                parse_wrapper(text)
+        return absolute_calls(wrappers)
+
+    @property
+    def label(self) -> str:
+        """The environment's id for messages, without the folder if it names a file."""
+        return file_label(self.id)
+
+    @property
+    def worker_count(self) -> int:
+        """The number of worker processes that step environments; 0 while it is still "auto"."""
+        return 0 if self.workers == "auto" else self.workers
+
+    @property
+    def start_limit_s(self) -> float:
+        """The timeout of creating a simulator, and of its first reset."""
+        return 10 * self.timeout_s
+
+    @property
+    def outage_limit_s(self) -> float:
+        """The time after which a command gives up if none of its simulators works."""
+        return 20 * self.timeout_s
+
+    def with_args(self, args: Mapping[str, Any]) -> EnvironmentConfig:
+        """Returns a copy in which ``args`` add to or replace the environment's arguments."""
+        return self.model_copy(update={"args": {**self.args, **args}})
+
+    def atari_settings(self) -> AtariSettings:
+        """Returns ``AtariSettings`` with this section's sticky actions and ``life_loss``."""
+        from zpala.simulators.atari import AtariSettings
+
+        return AtariSettings(
+            sticky_action_probability=self.sticky_action_probability, life_loss=self.life_loss
+        )

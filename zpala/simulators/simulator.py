@@ -1,0 +1,164 @@
+"""The interface of a simulator, and its form for one Gymnasium environment.
+
+A *simulator* is one object of the user's: a Gymnasium environment, a vector environment
+(``vector.py``) or a PettingZoo ``ParallelEnv`` (``agents.py``). It is the unit that is created,
+replaced and closed.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Hashable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import gymnasium
+import numpy as np
+from numpy.typing import NDArray
+
+from zpala.errors import UnsupportedEnvironment
+from zpala.rl.rollout import StepRow
+from zpala.rl.spec import MASK
+from zpala.simulators.episode_metrics import metrics_of
+from zpala.simulators.formats import Format
+from zpala.simulators.names import OLD_GYM
+from zpala.simulators.returned_values import NotFinite, finite_reward, values_of
+from zpala.simulators.wrappers import inner_rewards
+
+MASK_METHOD = "action_masks"  # The method that offers a mask to sb3-contrib's MaskablePPO.
+
+
+class Outcome(NamedTuple):
+    """The results of a step that the rollout doesn't store, for a simulator's n environments.
+
+    Attributes:
+        rewards: The raw rewards, as one number or f64[n].
+        stepped: Whether the step counts, as one value or bool[n].
+        ended: The metrics of each episode that has ended, by the index of its environment.
+        failure: The reason why a vector environment must be replaced, although some steps count.
+    """
+
+    rewards: Any
+    stepped: Any
+    ended: Mapping[int, Mapping[str, float]]
+    failure: NotFinite | None = None
+
+
+class Simulator(ABC):
+    """Resets and steps one object of the user's, and writes the results as a rollout stores them.
+
+    Methods raise ``UnsupportedEnvironment`` if the results break Gymnasium's interface, and
+    ``NotFinite`` for NaN or infinity.
+
+    Attributes:
+        env: The user's object, inside its wrappers.
+        agents: The names of the possible agents of a ``ParallelEnv``.
+        format: The format of the rollout. It is set after the first reset, which shows any masks.
+        acting: For each agent of a ``ParallelEnv``, whether its next action will be used.
+        resets_itself: Whether ``step`` also begins the next episodes.
+    """
+
+    agents: Sequence[Hashable] = ()
+    format: Format
+    acting: NDArray[np.bool_] | None = None
+    resets_itself = False
+
+    def __init__(
+        self, env: Any, observation_space: gymnasium.Space[Any], action_space: gymnasium.Space[Any]
+    ) -> None:
+        self.env = env
+        self.observation_space = observation_space
+        self.action_space = action_space
+
+    @abstractmethod
+    def reset(self, seeds: Sequence[int] = ()) -> Any:
+        """Begins an episode, and returns the raw result for ``has_mask`` and ``store_first``."""
+
+    @abstractmethod
+    def has_mask(self, first: Any, size: int) -> bool:
+        """Returns whether the result of a reset offers a mask for ``size`` discrete actions."""
+
+    @abstractmethod
+    def store_first(self, first: Any, rows: NDArray[Any]) -> None:
+        """Writes the result of a reset into the observations ``rows``."""
+
+    @abstractmethod
+    def step(self, actions: NDArray[Any], row: StepRow) -> Outcome:
+        """Steps once. It copies the results, because the user's object may reuse its arrays."""
+
+    def store(self, observation: Any, mask: Any, rows: NDArray[Any], terminated: bool) -> None:
+        """Writes one observation and its mask into ``rows`` [1, ...].
+
+        A terminal observation may have NaN, because some simulators end an episode when their
+        physics diverges, and its value isn't used.
+        """
+        self.format.pack(observation, rows)
+        if self.format.spec.masked is not None:
+            self.format.pack_mask(rows[0], mask, terminated)
+        if problem := self.format.not_finite(rows):
+            if not terminated:
+                raise NotFinite(problem)
+            self.format.without_masks(rows)[...] = 0
+
+
+class SingleSimulator(Simulator):
+    """An ordinary Gymnasium environment."""
+
+    def __init__(self, env: gymnasium.Env[Any, Any]) -> None:
+        super().__init__(env, env.observation_space, env.action_space)
+        self._inner_rewards = inner_rewards(env)
+
+    def reset(self, seeds: Sequence[int] = ()) -> Any:
+        try:
+            first = values_of("reset", self.env.reset(seed=seeds[0]) if seeds else self.env.reset())
+        except TypeError as error:
+            if "argument 'seed'" not in str(error):
+                raise
+            raise UnsupportedEnvironment(
+                f"{error}. Write reset(self, *, seed=None, options=None), or {OLD_GYM}"
+            ) from None
+        if self._inner_rewards is not None:
+            self._inner_rewards.pop_raw_reward()  # A wrapper may have made steps in the reset.
+        return first
+
+    def has_mask(self, first: Any, size: int) -> bool:
+        return self.env.has_wrapper_attr(MASK_METHOD) or offers_mask(*first, size)
+
+    def store_first(self, first: Any, rows: NDArray[Any]) -> None:
+        observation, info = first
+        self.store(observation, self._mask(observation, info), rows, terminated=False)
+
+    def step(self, actions: NDArray[Any], row: StepRow) -> Outcome:
+        returned = values_of("step", self.env.step(actions[0]))
+        observation, reward, terminated, truncated, info = returned
+        reward = finite_reward(reward, "the step")
+        terminated = bool(terminated)
+        has_ended = terminated or bool(truncated)
+        mask = None if terminated else self._mask(observation, info)
+        rows = row.final_observation if has_ended else row.next_observation
+        self.store(observation, mask, rows, terminated)
+        row.reward[0] = reward
+        row.terminated[0] = terminated
+        row.truncated[0] = bool(truncated)
+        row.valid[0] = True
+        if self._inner_rewards is not None:
+            reward = self._inner_rewards.pop_raw_reward(reward)
+        return Outcome(reward, True, {0: metrics_of(info)} if has_ended else {})
+
+    def _mask(self, observation: Any, info: Any) -> Any:
+        if self.format.spec.masked is None:
+            return None
+        if self.env.has_wrapper_attr(MASK_METHOD):
+            return self.env.get_wrapper_attr(MASK_METHOD)()
+        return mask_of(observation, info)
+
+
+def mask_of(observation: Any, info: Any) -> Any:
+    """Returns the action mask in ``info`` or else in ``observation``, or None."""
+    if isinstance(info, Mapping) and info.get(MASK) is not None:
+        return info[MASK]
+    return observation.get(MASK) if isinstance(observation, Mapping) else None
+
+
+def offers_mask(observation: Any, info: Any, size: int) -> bool:
+    """Returns whether ``info`` has an action mask, or ``observation`` has one of this size."""
+    return mask_of(None, info) is not None or np.shape(mask_of(observation, None)) == (size,)

@@ -1,0 +1,292 @@
+"""Tries an environment before a run, to find its spaces and whether it needs worker processes.
+
+The user's environment is tried in a worker, unless the settings rule out workers. When a worker
+ends, so does everything that its simulator has left behind: programs, ports, licences and global
+state. A slow simulator is started once, and makes at most two steps.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from itertools import islice
+from typing import Any
+
+import gymnasium
+import numpy as np
+from numpy.typing import NDArray
+
+from zpala.errors import ConfigError, EnvironmentFailed
+from zpala.rl.spec import EnvironmentSpec
+from zpala.simulators.actor import Actor
+from zpala.simulators.create import is_vector, takes_instance, takes_num_envs
+from zpala.simulators.episodes import Episode
+from zpala.simulators.formats import Format
+from zpala.simulators.instances import (
+    BLOCK,
+    FIRST_OF_COMMANDS,
+    PARAMETER,
+    TRAINING_MAX,
+    temporary_instances,
+)
+from zpala.simulators.names import AtariGame, resolve
+from zpala.simulators.pool import Options, Pool
+from zpala.simulators.settings import WORKERS_MAX, EnvironmentConfig
+from zpala.simulators.simulator import Simulator
+from zpala.simulators.worker import INTERRUPT_S
+from zpala.system.child_process import has_children
+from zpala.system.memory import free_bytes
+
+# This limit is well above MuJoCo's steps, and above the cost of the messages to a worker.
+SLOW_STEP_S = 0.002
+# A slower start calls for workers: without them, a node's simulators start one after the other.
+SLOW_START_S = 10.0
+STEPS = 200  # The number of steps of a fast simulator.
+FIRST_SEED = 1_000
+WORKERS_ALWAYS = 16  # Lack of memory never limits the workers to fewer than this.
+WORKER_BYTES = 100_000_000  # The memory of a worker without its simulator, with a margin.
+
+
+@dataclass(slots=True)
+class Trial:
+    """The findings of a trial.
+
+    Attributes:
+        format: The format of the environment's observations and actions.
+        workers: The number of worker processes for ``environment.num_envs`` environments.
+        reason: The reason for that number. It completes a sentence after "because".
+        kept: The actor whose simulator is still open, for ``Options.kept``, or None.
+    """
+
+    format: Format
+    workers: int
+    reason: str
+    kept: Actor | None = field(default=None, repr=False)
+
+    @property
+    def spec(self) -> EnvironmentSpec:
+        """The description of the observations and actions."""
+        return self.format.spec
+
+    def take_kept(self) -> Actor | None:
+        """Returns the actor with the open simulator, once. The caller must give it to a pool."""
+        kept, self.kept = self.kept, None
+        return kept
+
+    def close(self) -> None:
+        """Closes the simulator that was kept, unless a pool has taken it."""
+        if (kept := self.take_kept()) is not None:
+            kept.stop()
+            kept.has_ended(INTERRUPT_S)
+
+
+@contextmanager
+def trial_pool(
+    settings: EnvironmentConfig,
+    num_envs: int,
+    options: Options,
+    first_index: int = FIRST_OF_COMMANDS,
+    evaluation: bool = False,
+) -> Iterator[Pool]:
+    """Yields a started pool with fixed seeds and temporary folders, in which crashes raise."""
+    seeds = [FIRST_SEED + environment for environment in range(num_envs)]
+    with (
+        temporary_instances(num_envs, first_index, evaluation=evaluation) as instances,
+        Pool(settings, instances, seeds, replace(options, strict=True, is_trial=True)) as pool,
+    ):
+        pool.start()
+        yield pool
+
+
+def random_steps(pool: Pool) -> Iterator[list[Episode]]:
+    """Steps with random legal actions without end, and yields the episodes that each step ends.
+
+    An environment gets the same actions whatever the number of the others.
+    """
+    observations = pool.row.next_observation
+    generators = [np.random.default_rng(column) for column in range(len(observations))]
+    while True:
+        yield pool.step(pool.format.random_actions(observations, generators))
+
+
+def first_results(pool: Pool) -> NDArray[np.float32]:
+    """Returns the observation, reward and flags of the first environment's last step as a vector."""
+    row = pool.row.part(slice(pool.format.spec.agents))
+    results = (row.next_observation, row.reward, row.terminated, row.truncated)
+    return np.concatenate([array.ravel() for array in results], dtype=np.float32)
+
+
+def find_format(
+    settings: EnvironmentConfig, first_index: int = FIRST_OF_COMMANDS, evaluation: bool = False
+) -> Format:
+    """Starts one simulator briefly, and returns the format of its observations and actions."""
+    options = Options(workers=_trial_workers(settings))
+    with trial_pool(settings, _trial_size(settings), options, first_index, evaluation) as pool:
+        return pool.format
+
+
+def try_environment(
+    settings: EnvironmentConfig,
+    first_index: int = FIRST_OF_COMMANDS,
+    *,
+    deterministic: bool = False,
+    keep: bool = False,
+    nodes: int = 1,
+    has_worked: Callable[[], bool] = lambda: False,
+) -> Trial:
+    """Starts one simulator, and decides ``environment.workers = "auto"``.
+
+    Args:
+        first_index: The index of the simulator, from which it may derive a port.
+        deterministic: Whether the decision must not depend on a measured time.
+        keep: Whether to leave the simulator open if training can go on with it.
+        nodes: The number of nodes that share this machine's memory.
+        has_worked: See ``Options.has_worked``.
+
+    Raises:
+        ConfigError: The environment can't be created, or is not supported.
+        EnvironmentFailed: Its first reset fails.
+    """
+    is_numbered = takes_instance(settings.id)
+    if is_numbered and settings.num_envs > TRAINING_MAX:
+        raise ConfigError(
+            f"environment.num_envs: {settings.num_envs} is too many for an environment with the "
+            f"parameter {PARAMETER}, because a node has {TRAINING_MAX} of its {BLOCK} indices for "
+            f"training. Use at most {TRAINING_MAX}, and more nodes."
+        )
+    options = Options(workers=_trial_workers(settings), has_worked=has_worked)
+    with trial_pool(settings, _trial_size(settings), options, first_index) as pool:
+        trial = Trial(pool.format, settings.worker_count, "the settings say so")
+        alone: list[NDArray[np.float32]] = []
+        is_healthy = True
+        if settings.workers == "auto" and is_vector(settings):
+            trial.reason = "a vector environment steps all its environments itself"
+        elif settings.workers == "auto":
+            try:
+                trial.reason = _need_for_workers(settings, pool, deterministic, alone)
+            except EnvironmentFailed as error:
+                is_healthy = False
+                trial.reason = f"it crashed in the trial: {error}"
+            trial.workers = settings.num_envs if trial.reason else 0
+        fitting = min(WORKERS_MAX, max(WORKERS_ALWAYS, free_bytes() // nodes // WORKER_BYTES))
+        is_decided = (
+            settings.workers != "auto" or is_vector(settings) or 0 < trial.workers <= fitting
+        )
+        # A simulator with an instance has a temporary folder, and steps would change a result.
+        is_reusable = is_healthy and not is_numbered and not deterministic
+        if (
+            keep
+            and is_decided
+            and is_reusable
+            and pool.uses_workers
+            and trial.workers >= settings.num_envs
+        ):
+            trial.kept = pool.release()
+    if is_decided:
+        return trial
+
+    if not is_shipped(settings) and (
+        obstacle := _obstacle_to_sharing(settings, first_index, alone)
+    ):
+        if settings.num_envs > WORKERS_MAX:
+            raise ConfigError(
+                f"environment.num_envs: each environment needs a worker, because {obstacle}. Use "
+                f"at most {WORKERS_MAX}, and more nodes."
+            )
+        return Trial(trial.format, settings.num_envs, obstacle)
+    if trial.workers:
+        return replace(trial, workers=fitting)
+    if deterministic:
+        return replace(trial, reason="a deterministic run doesn't depend on a measured speed")
+    return replace(trial, reason=f"a step takes less than {1000 * SLOW_STEP_S:g} ms")
+
+
+def _need_for_workers(
+    settings: EnvironmentConfig, pool: Pool, deterministic: bool, results: list[NDArray[np.float32]]
+) -> str:
+    """Returns why the simulator of ``pool`` needs a worker, or "". ``results`` gets its steps."""
+    if takes_instance(settings.id):
+        return f"the environment takes {PARAMETER}, so it holds resources of its own"
+    if pool.busy_s > SLOW_START_S and not deterministic:
+        return f"the environment needs {pool.busy_s:.0f} s to start"
+    durations = []
+    has_ended = False
+    for episodes in islice(random_steps(pool), STEPS):
+        results.append(first_results(pool))
+        durations.append(pool.busy_s)
+        has_ended = has_ended or bool(episodes)
+        # The longest call doesn't count, because a simulator may load or compile something once.
+        if sum(durations) - max(durations) > STEPS * SLOW_STEP_S:
+            break
+    else:
+        if not has_ended:
+            durations.append(pool.inspect(_seconds_of_reset))
+            durations.append(pool.inspect(_seconds_of_reset))
+    step_s = (sum(durations) - max(durations)) / (len(durations) - 1)
+    if step_s > SLOW_STEP_S and not deterministic:
+        return f"a step takes about {1000 * step_s:,.0f} ms, resets included"
+    if pool.uses_workers and pool.inspect(_has_programs):
+        return "the environment starts other programs, which end with its worker"
+    return ""
+
+
+def _seconds_of_reset(simulator: Simulator) -> float:
+    began = time.perf_counter()
+    simulator.reset()
+    return time.perf_counter() - began
+
+
+def _has_programs(simulator: Simulator) -> bool:
+    return has_children()
+
+
+def _obstacle_to_sharing(
+    settings: EnvironmentConfig, first_index: int, alone: list[NDArray[np.float32]]
+) -> str:
+    """Returns why two instances can't share a thread of one process, or "" if they can.
+
+    The first must give the results that it gave ``alone``, which is played here if it is empty.
+    Only numbers that repeat without a second instance are compared, because others may be noise.
+    """
+    steps = len(alone) or 2
+
+    def play(num_envs: int) -> NDArray[np.float32]:
+        options = Options(workers=1, avoids_main_thread=True)
+        with trial_pool(settings, num_envs, options, first_index) as pool:
+            return np.array([first_results(pool) for _ in islice(random_steps(pool), steps)])
+
+    try:
+        together = play(2)
+        expected: Any = np.array(alone) if alone else play(1)
+        differs = together != expected
+        if differs.any():
+            differs &= (play(1) == expected).all(axis=0)
+    except (ConfigError, EnvironmentFailed) as error:
+        return f"two environments in another thread of one process failed: {error}"
+    if differs.any():
+        return "environments in one process influence each other"
+    return ""
+
+
+def _trial_workers(settings: EnvironmentConfig) -> int:
+    return 0 if settings.workers == 0 or (is_shipped(settings) and not settings.worker_count) else 1
+
+
+def _trial_size(settings: EnvironmentConfig) -> int:
+    """Returns 1, except for the user's vector environment, which may have only the run's size."""
+    return settings.num_envs if takes_num_envs(settings.id) else 1
+
+
+def is_shipped(settings: EnvironmentConfig) -> bool:
+    """Returns whether the environment and its wrappers are Gymnasium's own, or an Atari game.
+
+    Their instances can share a process, and leave nothing behind.
+    """
+    named = resolve(settings.id)
+    if any(":" in wrapper.partition("(")[0] for wrapper in settings.wrappers):
+        return False
+    if isinstance(named, str):
+        return str(gymnasium.registry[named].entry_point).startswith("gymnasium.")
+    return isinstance(named, AtariGame)
