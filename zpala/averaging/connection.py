@@ -50,7 +50,7 @@ WAIT_SLICE_S = 0.1  # longest wait between two checks for signals and failed thr
 # With more optimiser steps between two exchanges of a round, nodes need clearly more env_steps.
 SLOW_STALENESS = 16
 # A joining node waits this much longer than gossip.start_timeout_s, because a running node sends
-# its state only after its update, which may take minutes.
+# its state only between two optimiser steps, and a step with compilation may take minutes.
 JOIN_MARGIN_S = 600.0
 
 _log = logging.getLogger(__name__)
@@ -334,6 +334,22 @@ class Connection:
             self._add_deltas()
             self._publish(progress, urgent=False)
 
+    def serve(self, progress: Progress, rollout_env_steps: int) -> None:
+        """Answers the peers during a long rollout or update, without changing the parameters.
+
+        It sends the model to joining nodes, updates ``view``, and reports the returns in
+        ``progress``. It raises the errors of ``boundary``.
+
+        Args:
+            rollout_env_steps: The steps that the learner hasn't learned from yet.
+        """
+        self._receive()
+        self._capture_if_wanted()
+        published = events.Published(
+            version=self.version, applied_through=self._published_through, **asdict(progress)
+        )
+        self.proxy.call(self.protocol.on_progress, published, rollout_env_steps)
+
     def collected(self, progress: Progress, shares: float) -> bool:
         """Tells the peers how much of a shared batch this node has. Returns whether to learn now.
 
@@ -521,6 +537,7 @@ class Connection:
         """
         self._publish(progress, urgent=True)
         self._receive(min(max(until - self._clock(), 0.0), WAIT_SLICE_S))
+        self._capture_if_wanted()
 
     def _check_staleness(self) -> float | None:
         """Returns the deadline of a wait for a peer's parameters, or None if training may continue.
@@ -611,7 +628,13 @@ class Connection:
             _log.info("received parameters of version %d from a peer", adoption.version)
             self.proxy.call(self.protocol.on_adopted)
         self._add_deltas()
-        if self._state_wanted is not None:
+        self._capture_if_wanted()
+
+    @torch.no_grad()
+    def _capture_if_wanted(self) -> None:
+        """Copies the model and the optimiser's state, if a joining node has asked for them."""
+        # Until an adoption is done, the same vectors hold the peer's state.
+        if self._state_wanted is not None and (self._adoption is None or self._finished):
             self.capture(self._state)
             captured = events.StateCaptured(
                 state_id=self._state_wanted,

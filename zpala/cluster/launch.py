@@ -18,7 +18,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, NamedTuple
 
-from zpala.cluster.launch_display import Display
+from zpala.cluster.launch_display import Display, print_headline
 from zpala.cluster.preload import preload_nodes
 from zpala.cluster.remote.node import RemoteNode, RemoteProcess
 from zpala.cluster.remote.plan import is_on_machines, load_plan
@@ -47,7 +47,8 @@ from zpala.system.tables_and_progress import progress
 if TYPE_CHECKING:
     from zpala.node.probe import Probe
 
-# After a signal, the nodes have this much time to save a checkpoint before they are killed.
+# After a signal, the nodes have this much time to save a checkpoint before they are killed. They get
+# ``environment.timeout_s`` in addition, to close their simulators.
 STOP_LIMIT_S = 25.0
 REPLAY_LIMIT_S = 600.0  # The limit is longer if the checkpoint includes a replay buffer.
 # Remote nodes get this in addition, because their signal may wait for the copy of a checkpoint.
@@ -141,7 +142,9 @@ def launch(
         size = nodes
     load_topology(config.gossip.topology, size)
     preload_nodes()  # the fork server prepares while the settings are checked
-    with progress("loading PyTorch"):
+    output = output or own_stdout()
+    print_headline(config, size, output)
+    with progress("trying the environment and the network"):
         probe, record = _check_before_start(
             config, size, bool(resume), local=isinstance(nodes, int)
         )
@@ -151,6 +154,7 @@ def launch(
     command = Command(config, record, hosts_text, node=None)
     names = [host.name for host in command.hosts]
     limit_s = REPLAY_LIMIT_S if getattr(config.algorithm, "keep_replay", False) else STOP_LIMIT_S
+    limit_s += config.environment.timeout_s
     with _taken_run(command, _RESUME[resume]) as run:
         used_directories = command.own_directories(run)
         if used_directories and resume is False:
@@ -164,7 +168,7 @@ def launch(
             config,
             run,
             names,
-            output or own_stdout(),
+            output,
             spaces=spaces,
             verbose=verbose,
             repeated=repeated,

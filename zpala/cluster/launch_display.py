@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import math
+import re
 import shlex
 import shutil
 import sys
@@ -34,10 +35,11 @@ from zpala.network.status_client import NoAnswer
 from zpala.node.evaluation import describe_best
 from zpala.runs.checkpoints import checkpoint_paths
 from zpala.runs.log_file import LogLine
-from zpala.runs.metrics_log import format_evaluation, format_number, format_percent, format_return
+from zpala.runs.metrics_log import format_evaluation, format_number, format_percent, format_return, format_speed
 from zpala.runs.node_state import ProcessFacts, State
 from zpala.system.stdio import discard_output
 from zpala.system.tables_and_progress import console_for, in_notebook
+from zpala.system.waiting import NOTICE_INTERVAL_S, NOTICE_PREFIX
 
 COLUMNS = ("node", "env_steps", "SPS", "averaged with", "phase")
 ALL_COLUMNS = (
@@ -100,6 +102,15 @@ class ShownNode:
             self.row["charts/SPS"] = _value(self.row, "env_steps") / time_s
 
 
+def print_headline(config: Config, nodes: int, output: IO[str]) -> None:
+    """Prints the first line of a launch, which needs no trial of the environment."""
+    topology = Path(config.gossip.topology).name
+    gossip = f"topology {topology}" if config.gossip.enabled else "no gossip"
+    learners = "1 node learns" if nodes == 1 else f"{nodes} nodes learn"
+    text = f"{learners} {config.environment.label} ({config.algorithm.label}, {gossip})"
+    print(text, file=_Output(output), flush=True)
+
+
 class Display:
     """Shows the progress of a run. Use it as a context manager around the run.
 
@@ -149,6 +160,9 @@ class Display:
         self._evaluated_env_steps = 0  # env_steps of the newest evaluation
         self._returns: list[float] = []  # the cluster's return after each interval
         self._messages = _Messages(names)
+        # The notices that wait to be printed, by their text without digits and the node's name.
+        self._notices: dict[str, dict[str, str]] = {}
+        self._notices_due = self._started
         self._file_was_missing = False  # whether a node has logged a FileNotFoundError
         self._last_connecting_at = self._started  # the last time when nodes were still connecting
         self._connecting = ""  # the last plain line about connecting nodes
@@ -156,16 +170,6 @@ class Display:
 
     def __enter__(self) -> Display:
         """Prints the lines that introduce the run, and starts the live view on a terminal."""
-        settings = self._config
-        gossip = (
-            f"topology {Path(settings.gossip.topology).name}"
-            if settings.gossip.enabled
-            else "no gossip"
-        )
-        nodes = "1 node learns" if len(self.states) == 1 else f"{len(self.states)} nodes learn"
-        self._print_line(
-            f"{nodes} {settings.environment.label} ({settings.algorithm.label}, {gossip})"
-        )
         if self._spaces:
             self._print_line(self._spaces)
         self._print_line(f"run directory {self._run}")
@@ -184,9 +188,13 @@ class Display:
             self._live.stop()
 
     def log(self, name: str, line: LogLine) -> None:
-        """Shows a node's log line if its level is above INFO, or if the display is verbose."""
+        """Shows a node's log line if it is a notice or above INFO, or if the display is verbose."""
         if self._verbose or line.level > logging.INFO:
             self.note(name, line.text)
+        elif line.text.startswith(NOTICE_PREFIX):
+            if not self._notices:
+                self._notices_due = max(self._notices_due, time.monotonic() + MERGE_S)
+            self._notices.setdefault(re.sub(r"\d", "", line.text), {})[name] = line.text
 
     def note(self, name: str, text: str) -> None:
         """Queues ``text`` to be printed after the node's ``name``.
@@ -237,6 +245,9 @@ class Display:
         The delay lets equal messages of several nodes merge into one.
         """
         now = time.monotonic()
+        if self._notices and now >= self._notices_due:
+            self._notices_due = now + NOTICE_INTERVAL_S
+            self._print_notices()
         connecting = self._connecting_text()
         if connecting:
             self._last_connecting_at = now
@@ -261,7 +272,7 @@ class Display:
         parts = [
             self._elapsed(),
             f"env_steps {self.cluster_env_steps():,} ({self._percent()})",
-            f"SPS {sum(_value(row, 'charts/SPS') for row in rows):,.0f}",
+            f"SPS {format_speed(sum(_value(row, 'charts/SPS') for row in rows))}",
             f"return {self.cluster_return()}",
         ]
         if self._gossips:
@@ -490,7 +501,7 @@ class Display:
         return {
             "node": state.name,
             "env_steps": format_number(row, "env_steps"),
-            "SPS": format_number(row, "charts/SPS"),
+            "SPS": format_speed(row.get("charts/SPS")),
             "return": format_return(
                 row.get("charts/episodic_return"), row.get("charts/crashed_share")
             ),
@@ -567,6 +578,15 @@ class Display:
             return ""
         prefix = "at most " if self._config.run.targets else ""
         return f"{prefix}{_duration(left / max(rates))} left"
+
+    def _print_notices(self) -> None:
+        """Prints one line for all nodes whose notices differ only in their numbers."""
+        for texts in self._notices.values():
+            first_text = next(iter(texts.values()))
+            for name in texts:
+                self.note(name, first_text)
+        self._notices.clear()
+        self._print_messages(math.inf)
 
     def _print_messages(self, until: float) -> None:
         """Prints all queued messages of the nodes, if the oldest arrived by the time ``until``.

@@ -8,6 +8,7 @@ lines that are not in log.txt; it is shown up to a limit. Nodes get Ctrl-C only 
 from __future__ import annotations
 
 import logging
+import math
 import os
 import selectors
 import signal
@@ -21,6 +22,7 @@ from types import FrameType
 from zpala.cluster.launch_display import Display, ShownNode
 from zpala.cluster.remote.node import KILLED, NOT_STARTED, RemoteProcess
 from zpala.errors import ExitCode, describe_status
+from zpala.gossip.settings import DRAIN_S
 from zpala.network.status_client import NoAnswer
 from zpala.runs.follower import NodeFollower
 from zpala.runs.log_file import parse_log_line
@@ -110,6 +112,7 @@ class Watch:
         self._limit_s = limit_s
         self._attached = attached
         self._finished = finished
+        self._first_finished_at = math.inf
         self._nodes: list[WatchedNode] = []
         self._selector = selectors.DefaultSelector()
         self._status = 0
@@ -260,7 +263,9 @@ class Watch:
             return
         exit_code = self._report_unexpected_exit(node, exit_code)
         node.state.exit_code = exit_code
-        self._finished = self._finished or State.after_exit(exit_code) is State.FINISHED
+        if State.after_exit(exit_code) is State.FINISHED and not self._finished:
+            self._finished = True
+            self._first_finished_at = time.monotonic()
         if exit_code != KILLED or not self._finished or node.killed:
             self._status = self._status or exit_code
         has_begun = node.joining or self._attached or any(other.state.rows for other in self._nodes)
@@ -313,9 +318,15 @@ class Watch:
         return exit_code
 
     def _dismiss_late_nodes(self) -> None:
-        """Sends SIGTERM to restarted nodes that haven't trained yet, if the run is over by now."""
+        """Sends SIGTERM to nodes that haven't trained yet, if the run is over by now.
+
+        A node whose simulators start that late would find no peers, and begin a run of its own.
+        """
+        # By then, every node that has taken part in the run has logged its last row.
+        rows_are_in = not self._attached and time.monotonic() > self._first_finished_at + DRAIN_S
         for node in self._running():
-            if node.joining and not node.dismissed and self._is_over():
+            is_late = node.joining or (rows_are_in and not node.state.rows)
+            if is_late and not node.dismissed and self._is_over():
                 self._display.note(node.state.name, "the run is over, so this node can't join it")
                 node.dismissed = True
                 node.process.send_signal(signal.SIGTERM)

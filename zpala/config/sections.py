@@ -344,6 +344,11 @@ class EnvironmentConfig(Section):
         """The number of worker processes that step environments; 0 while it is still "auto"."""
         return 0 if self.workers == "auto" else self.workers
 
+    @property
+    def start_limit_s(self) -> float:
+        """The timeout for starting a simulator, in seconds."""
+        return 10 * self.timeout_s
+
     def with_args(self, args: Mapping[str, Any]) -> EnvironmentConfig:
         """Returns a copy in which ``args`` add to or replace the environment's arguments."""
         return self.model_copy(update={"args": {**self.args, **args}})

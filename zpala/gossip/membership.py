@@ -30,8 +30,9 @@ UNANSWERED_MAX = 3
 # A learner has stalled if it makes no update for this many of its usual update periods.
 STALL_PERIODS = 20
 # The status "averaged with 3/3" counts the exchanges within this time, or within three updates of
-# the peer if they take longer.
+# either node if they take longer.
 AVERAGED_WITHIN_S = 30.0
+AVERAGED_WITHIN_UPDATES = 3
 # One measured update period counts as at most this multiple of the peer's mean period.
 PERIOD_GROWTH = 4.0
 # A peer is ignored for this time after a bad snapshot. The time doubles with each further bad
@@ -78,6 +79,7 @@ class ProcessState:
         update_period_s: The running mean of the time between its updates; 0.0 until it is known.
         mixed_version: The highest update count of its parameters that this node has averaged with.
         averaged_at: The time at which this node last averaged with it.
+        averaged_at_update: The number of this node's updates at that time.
         unanswered: The number of requests to average in a row that it has left unanswered.
         avoid_until: The time before which this node doesn't ask it to average.
         no_news_wait_s: The current back-off after averaging that brought no newer parameters.
@@ -92,6 +94,7 @@ class ProcessState:
     update_period_s: float = 0.0
     mixed_version: int = -1
     averaged_at: float = float("-inf")
+    averaged_at_update: float = float("-inf")
     unanswered: int = 0
     avoid_until: float = 0.0
     no_news_wait_s: float = 0.0
@@ -130,10 +133,6 @@ class Member(ProcessState):
     def established(self) -> bool:
         """Whether the handshake with the peer has succeeded in both directions."""
         return self.link is not None and self.session_out > 0
-
-    def averaged(self, now: float) -> bool:
-        """Returns whether this node has recently averaged with the peer."""
-        return now - self.averaged_at <= max(AVERAGED_WITHIN_S, 3.0 * self.update_period_s)
 
     @property
     def live(self) -> bool:
@@ -467,6 +466,19 @@ class NodeState:
             round=self.round,
             prefers_whole=published.prefers_whole,
         )
+
+    @property
+    def updates(self) -> int:
+        """The number of updates that the learner has reported."""
+        return self.published.updates if self.published else 0
+
+    def averaged_with(self, member: Member, now: float) -> bool:
+        """Returns whether this node has recently averaged with the peer."""
+        # A node whose simulators are slow or away has had nothing new to average.
+        if member.live and self.updates - member.averaged_at_update < AVERAGED_WITHIN_UPDATES:
+            return True
+        within_s = max(AVERAGED_WITHIN_S, AVERAGED_WITHIN_UPDATES * member.update_period_s)
+        return now - member.averaged_at <= within_s
 
     def live(self) -> list[Member]:
         """Returns the live peers in this run that learn or have finished."""

@@ -21,6 +21,7 @@ import math
 import random
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 from zpala.gossip import messages as m
 from zpala.gossip.arguments import Cluster, Goal, History, Identity, ModelMemory
@@ -104,6 +105,7 @@ class Protocol:
         )
         self._name = cluster.hosts[identity.rank].name
         self._stoppable = stoppable
+        self._env_steps_made = 0  # This count includes the steps of a long rollout so far.
         self._warned_isolated = False  # Whether the log says that no peer averages with this node.
         # The last time at which a peer connected, or this process continued after a long pause.
         self._met_at = now
@@ -134,6 +136,7 @@ class Protocol:
             own_run_id,
             resumed is not None,
             history.starts_anew,
+            cluster.start_limit_s,
         )
         self._shutdown = Shutdown(
             self._node, self._known, self._exchanges, self._shadow, self._partners.drain, goal
@@ -300,7 +303,7 @@ class Protocol:
             should_average
             and waited_s > AVERAGED_WITHIN_S
             and bool(peers)
-            and not any(peer.averaged(now) for peer in peers)
+            and not any(node.averaged_with(peer, now) for peer in peers)
         )
         if isolated and not self._warned_isolated:
             reason = "'zpala status HOSTS.txt' names the reason"
@@ -386,14 +389,16 @@ class Protocol:
         """Builds the reply to ``zpala status`` or ``stop``: settings, progress and peers."""
         node = self._node
         peers = [
-            m.PeerStatus(peer.rank, peer.liveness, peer.averaged(now)) for peer in node.members
+            m.PeerStatus(peer.rank, peer.liveness, node.averaged_with(peer, now)) for peer in node.members
         ]
+        condition = node.condition()
+        env_steps = max(condition.env_steps, self._env_steps_made)
         return m.Status(
             node=self._name,
             rank=node.rank,
             run_id=node.run_id,
             agreement=self._sessions.agreement,
-            condition=node.condition(),
+            condition=replace(condition, env_steps=env_steps),
             peers=tuple(peers[: m.ENTRIES_SENT_MAX]),
         )
 
@@ -659,6 +664,20 @@ class Protocol:
         else:
             self._pool.release(buffer)
         self._lend()
+        return self._advance(now)
+
+    def on_progress(self, progress: Published, rollout_env_steps: int, now: float) -> list[Action]:
+        """Takes the learner's newest returns during a long rollout, without new parameters.
+
+        Only ``zpala status`` counts the ``rollout_env_steps``. If they used up the budget, the run
+        would end before any node has learned from them.
+        """
+        node = self._node
+        if self._begin_event(now) and node.published is not None:
+            node.published = replace(progress, version=node.published.version)
+            self._known.set_own(progress.env_steps)
+            self._env_steps_made = progress.env_steps + rollout_env_steps
+            node.changed = True
         return self._advance(now)
 
     def _lend(self) -> None:

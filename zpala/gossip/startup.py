@@ -31,7 +31,8 @@ MISSING_SHOWN = 10  # The largest number of node names in one log line.
 # After this many failed transfers, a node that joins again keeps its own state.
 REJOIN_FAILURES = 3
 RUN_ID_PATTERN = re.compile("[0-9a-f]{16}")
-YOUNG_S = 30.0  # A run that is older than this never joins another run.
+# A run never joins another one if it is older than this, plus the time that a node may need to start.
+YOUNG_S = 30.0
 
 
 class LiveNode(NamedTuple):
@@ -79,6 +80,7 @@ class Startup:
         resumed: Whether this node has learned in that run before. It then joins no other.
         starts_anew: Whether this node must refuse to join a run in which its rank has trained
             before.
+        start_limit_s: The time that a node may need to start its simulators.
     """
 
     def __init__(
@@ -90,6 +92,7 @@ class Startup:
         run_id: bytes,
         resumed: bool,
         starts_anew: bool,
+        start_limit_s: float,
     ) -> None:
         self._node = node
         self._settings = node.settings
@@ -99,6 +102,8 @@ class Startup:
         self._own_run_id = run_id
         self._resumed = resumed
         self._starts_anew = starts_anew
+        # Two runs may learn of each other only when the node between them has started.
+        self._young_s = YOUNG_S + start_limit_s
         self._predecessor_noticed = False
         # The peer whose state this node copies when it joins again. None means any peer.
         self._source: Member | None = None
@@ -312,7 +317,7 @@ class Startup:
         """Switches to a peer's run if two runs began at about the same time and that one is older.
 
         This node then copies a model from that run. It never switches if it has resumed a
-        checkpoint or has been running for ``YOUNG_S`` seconds, nor to a much older run, which is
+        checkpoint or is no longer young (see ``YOUNG_S``), nor to a much older run, which is
         probably a leftover.
 
         Args:
@@ -323,11 +328,11 @@ class Startup:
             Whether this node has begun to join the peer's run.
         """
         node = self._node
-        young = node.phase is Phase.RUNNING and now - node.since < YOUNG_S and not self._resumed
+        young = node.phase is Phase.RUNNING and now - node.since < self._young_s and not self._resumed
         if not young or not RUN_ID_PATTERN.fullmatch(run) or run >= node.run_id.hex():
             return False
         older_s = int.from_bytes(node.run_id[:4]) - int(run[:8], 16)
-        if older_s > self._settings.start_timeout_s + YOUNG_S:
+        if older_s > self._settings.start_timeout_s + self._young_s:
             return False
         node.out.log("info", f"two runs have begun at the same time: joining {run}")
         node.run_id = bytes.fromhex(run)

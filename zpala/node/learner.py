@@ -26,8 +26,16 @@ from zpala.node.metrics import Report, Row
 from zpala.rl.learning.algorithm import Algorithm, Statistics, learn_from
 from zpala.rl.learning.hyperparameters import value_at
 from zpala.rl.learning.optimizers import optimizer_settings
+from zpala.system.threads import POLL_INTERVAL_S
+from zpala.system.waiting import FIRST_NOTICE_S, reminders, tell
 
 SAMPLE = 16_384  # number of parameters whose movement is measured, evenly spread over the vector
+# Once a rollout and its update have lasted this long, peers and the user don't wait for their end.
+LONG_UPDATE_S = 1.0
+
+
+class _RunIsOverError(Exception):
+    """Ends a rollout from which the node would never learn."""
 
 
 def train(
@@ -41,6 +49,7 @@ def train(
     faults: Path,
     environment_share: float = 1.0,
     updated: Callable[[Progress], EndReason | None] = lambda progress: None,
+    working: Callable[[], None] = lambda: None,
 ) -> tuple[EndReason, Progress]:
     """Averages with peers, collects a rollout and learns from it, in a loop until the run ends.
 
@@ -54,6 +63,7 @@ def train(
         environment_share: This node's number of environments, as a fraction of ``num_envs``.
         updated: Is called after every update, before the next rollout, and may restart the
             environments. Returns a reason to end training now, or None to continue.
+        working: Is called as a sign of life during a long rollout or update.
 
     Returns:
         The reason why training has ended (one of ``FINISH_REASONS``), and the progress.
@@ -66,6 +76,31 @@ def train(
     """
     learner = Learner(config, collector, actors, connection, report, faults, environment_share)
     budget = config.run.total_env_steps
+
+    def log_if_due() -> None:
+        now = time.monotonic()
+        if report.due(now):
+            env_steps = learner.env_steps + learner.rollout_env_steps
+            log(report.row(now, env_steps=env_steps, updates=learner.updates))
+
+    def report_work() -> None:
+        log_if_due()
+        working()
+
+    learner.report_work = report_work
+    with reminders(lambda training_s: learner.tell_of_long_update()):
+        return _repeat_updates(learner, connection, report, budget, log_if_due, updated)
+
+
+def _repeat_updates(
+    learner: Learner,
+    connection: Connection,
+    report: Report,
+    budget: int,
+    log_if_due: Callable[[], None],
+    updated: Callable[[Progress], EndReason | None],
+) -> tuple[EndReason, Progress]:
+    """Runs the loop of ``train``, and returns its result."""
     stop_reason: EndReason | None = None
 
     while True:  # One pass is one update.
@@ -83,14 +118,15 @@ def train(
 
         # Collect a rollout, and learn from it.
         learner.follow_schedules(cluster_env_steps / budget)
-        simulating_s = learner.collect_rollout()
+        try:
+            simulating_s = learner.collect_rollout()
+        except _RunIsOverError:
+            return EndReason(connection.view.finish_reason), learner.progress
         statistics = learner.learn(simulating_s)
 
         # Report the update.
         report.updated(statistics, learner.lr, staleness, learner.step_factor)
-        now = time.monotonic()
-        if report.due(now):
-            log(report.row(now, env_steps=learner.env_steps, updates=learner.updates))
+        log_if_due()
         stop_reason = updated(Progress(learner.updates, learner.env_steps))
 
 
@@ -102,9 +138,11 @@ class Learner:
     ``StepScaling`` adapts its learning rate to the number of nodes.
 
     Attributes:
-        env_steps: The number of environment steps that this process has made.
+        env_steps: The number of environment steps that this process has learned from.
+        rollout_env_steps: The estimated number of further steps, in the current rollout.
+        report_work: Is called several times a second during a long rollout or update.
         updates: The number of updates that this process has made.
-        progress: The progress that the peers were told at the start of the current update.
+        progress: The progress that the peers were told last.
         step_factor: The factor by which the learning rate grows because peers average with this
             node.
     """
@@ -120,6 +158,8 @@ class Learner:
         environment_share: float,
     ) -> None:
         self.env_steps = 0
+        self.rollout_env_steps = 0
+        self.report_work: Callable[[], None] = lambda: None
         self.updates = 0
         self.progress = Progress()
         self.step_factor = 1.0
@@ -136,6 +176,8 @@ class Learner:
         self._adoptions = 0  # the value of ``connection.adoptions`` that the algorithm knows
         self._run_progress = 0.0
         self._scheduled_lr = 0.0
+        self._attend_at = math.inf  # the time of the next call of ``_attend``
+        self._collected_at = math.inf  # the end of the last rollout, until its update is done
         self._algorithm.average = self._average_within_update
 
     @property
@@ -181,16 +223,19 @@ class Learner:
         share.plan(connection.view)
         collector.shorten(share.room)
         began = time.monotonic()
+        self._attend_at = began + LONG_UPDATE_S
 
         if not share.in_round:
             connection.leave_rounds()
             self.step_factor = self._scaling.begin(connection)
             collector.collect(self._actors, self._run_progress, self._learn_meanwhile)
-            return time.monotonic() - began
+            self._collected_at = time.monotonic()
+            return self._collected_at - began
 
         # Collect until the nodes have a batch together, then wait for them to begin the round.
         collector.collect(self._actors, self._run_progress, self._learn_meanwhile, self._poll_round)
-        simulating_s = time.monotonic() - began
+        self._collected_at = time.monotonic()
+        simulating_s = self._collected_at - began
         shares = collector.steps / share.num_steps
         limit_s = joining_limit_s(simulating_s, share.num_steps)
         with self._report.timed("gossip"):
@@ -203,6 +248,7 @@ class Learner:
         collector = self._collector
         connection = self._connection
         rollout = collector.rollout
+        self.rollout_env_steps = rollout.valid_steps()
 
         began = self._working_time()
         with self._report.timed("learn"):
@@ -218,11 +264,19 @@ class Learner:
             self._scaling.end()
         self._check_actions()
 
-        self.env_steps += rollout.valid_steps()
+        self.env_steps += self.rollout_env_steps
+        self.rollout_env_steps = 0
+        self._collected_at = math.inf
         self.updates += 1
         collector.carry()
         connection.updated(self._algorithm.optimizer.steps)
         return statistics
+
+    def tell_of_long_update(self) -> None:
+        """Logs a notice if the current update takes long. Any thread may call it."""
+        waited_s = time.monotonic() - self._collected_at
+        if waited_s >= FIRST_NOTICE_S:
+            tell(f"update {self._report.updates(self.updates) + 1} to finish ({waited_s:.0f} s)")
 
     # ---- called by the collector and the algorithm -----------------------------------------------
 
@@ -235,11 +289,16 @@ class Learner:
         return self._connection.collected(self.progress, steps / self._share.num_steps)
 
     def _learn_meanwhile(self, rollout_env_steps: int, time_left: Callable[[], float]) -> None:
-        """Learns while the environments step, if the algorithm can.
+        """Attends to peers and the user while the environments step, and learns if it can.
 
         ``rollout_env_steps`` counts the steps of the rollout so far. ``time_left`` returns the
         seconds until the environments need new actions.
         """
+        if time.monotonic() >= self._attend_at:
+            self.rollout_env_steps = rollout_env_steps
+            self._attend()
+            if self._connection.view.finish_reason:
+                raise _RunIsOverError
         if not self._learns_meanwhile:
             return
         with self._report.timed("learn"):
@@ -250,6 +309,8 @@ class Learner:
 
     def _average_within_update(self) -> None:
         """Averages the parameters with peers, between two optimiser steps of one update."""
+        if time.monotonic() >= self._attend_at:
+            self._attend()
         if self._share.in_round:
             self._connection.average(self.progress)
             return
@@ -258,6 +319,13 @@ class Learner:
         self._scaling.begin(self._connection)
 
     # ---- helpers ---------------------------------------------------------------------------------
+
+    def _attend(self) -> None:
+        """Serves the peers and reports the progress, in the middle of a long rollout or update."""
+        self.progress = self._current_progress()
+        self._connection.serve(self.progress, self.rollout_env_steps)
+        self.report_work()
+        self._attend_at = time.monotonic() + POLL_INTERVAL_S
 
     def _current_progress(self) -> Progress:
         """Returns this process's counters and recent episode statistics, for the peers."""

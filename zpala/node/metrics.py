@@ -65,6 +65,8 @@ class Report:
         self._started = self._last_row_at = now
         self._last_env_steps = self._last_updates = 0
         self._sps = 0.0
+        self._grown_at = now  # the time of the last row that had more env_steps than the one before
+        self._growth = 0  # the env_steps that this row has added
         self._row_requested = False
         self._last_cpu_s = time.process_time()
         self._episodes: deque[_EpisodeSummary] = deque(maxlen=EPISODES)
@@ -83,7 +85,7 @@ class Report:
 
     def start(self, now: float) -> None:
         """Starts the clocks, so that speeds don't include the wait for other nodes."""
-        self._started = self._last_row_at = now
+        self._started = self._last_row_at = self._grown_at = now
         self._last_cpu_s = time.process_time()
 
     def elapsed_s(self, now: float) -> float:
@@ -233,11 +235,11 @@ class Report:
         """Returns the metrics since the last call, by TensorBoard tag, and starts a new interval.
 
         ``env_steps`` and ``updates`` are this process's totals, without those before a resume.
+        During a rollout, ``env_steps`` is an estimate, so a row never gets fewer than the last one.
         """
         elapsed_s = max(now - self._last_row_at, 1e-9)
-        interval_updates = max(updates - self._last_updates, 1)
-        if updates > self._last_updates:  # The last row of a run may cover no update.
-            self._sps = round((env_steps - self._last_env_steps) / elapsed_s, 1)
+        env_steps = max(env_steps, self._last_env_steps)
+        self._measure_speed(now, env_steps)
         cpu_s = time.process_time()
         return_mean, return_count = self.newest()
         row: Row = {
@@ -245,7 +247,7 @@ class Report:
             "env_steps": self.env_steps(env_steps),
             "frames": self.env_steps(env_steps) * self._frame_skip,
             "updates": self.updates(updates),
-            "charts/SPS": self._sps,
+            "charts/SPS": _rounded_speed(self._sps),
             "charts/episodic_return_count": return_count,
             **self._update_metrics,
             "system/cpu_share": round((cpu_s - self._last_cpu_s) / elapsed_s, 3),
@@ -263,18 +265,37 @@ class Report:
         if self._staleness:
             row["gossip/staleness_mean"] = round(sum(self._staleness) / len(self._staleness), 2)
             row["gossip/staleness_max"] = max(self._staleness)
-        row |= {
-            f"time/{stage}_ms": round(1000 * spent_s / interval_updates, 4)
-            for stage, spent_s in sorted(self._spent_s.items())
-        }
+        if interval_updates := updates - self._last_updates:
+            row |= {
+                f"time/{stage}_ms": round(1000 * spent_s / interval_updates, 4)
+                for stage, spent_s in sorted(self._spent_s.items())
+            }
+            self._spent_s = {}
         self._last_row_at = now
         self._last_env_steps = env_steps
         self._last_updates = updates
         self._last_cpu_s = cpu_s
-        self._spent_s = {}
         self._staleness = []
         self._row_requested = False
         return row
+
+    def _measure_speed(self, now: float, env_steps: int) -> None:
+        """Updates the steps per second, also if a step takes longer than the interval of rows.
+
+        Without new steps, the speed stays until they are overdue, and then falls.
+        """
+        span_s = max(now - self._grown_at, 1e-9)
+        if env_steps == self._last_env_steps:
+            self._sps = min(self._sps, self._growth / span_s)
+            return
+        self._growth = env_steps - self._last_env_steps
+        self._grown_at = now
+        self._sps = self._growth / span_s
+
+
+def _rounded_speed(per_second: float) -> float:
+    """Rounds to one decimal, or to three digits for a slow simulator."""
+    return round(per_second, 1) if per_second >= 10 else float(f"{per_second:.3g}")
 
 
 def cluster_return_row(view: View) -> Row:
@@ -312,7 +333,7 @@ def gossip_row(connection: Connection, elapsed_s: float, env_steps: int) -> Row:
     if view.return_count:
         row |= cluster_return_row(view)
     if view.cluster_rate:
-        row["charts/cluster_SPS"] = round(view.cluster_rate, 1)
+        row["charts/cluster_SPS"] = _rounded_speed(view.cluster_rate)
     if view.exchanges:
         row["gossip/consensus_distance"] = view.distance
         row["gossip/exchange_ms_p50"] = round(1000 * view.exchange_p50_s, 3)

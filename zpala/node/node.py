@@ -32,7 +32,7 @@ from zpala.gossip.arguments import Cluster, Goal, History
 from zpala.gossip.codec import shortened
 from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.messages import EndReason
-from zpala.gossip.settings import DRAIN_S
+from zpala.gossip.settings import DRAIN_S, GossipSettings
 from zpala.gossip.topology import Topology
 from zpala.network.binding import Claim, Machine, claim_rank
 from zpala.network.keys import secret_keys
@@ -90,6 +90,7 @@ from zpala.system.memory import MemoryLimit, available_bytes, free_bytes
 from zpala.system.signals import SAME_SIGNAL_S, signal_name
 from zpala.system.threads import Supervisor
 from zpala.system.tuning import prepare_process, share_of_cores
+from zpala.system.waiting import waiting_for
 
 _log = logging.getLogger(__name__)
 
@@ -246,7 +247,8 @@ def _build(
     machine = Machine()
     claim = _claim(config, hosts, hosts_source, name, machine, known_nodes(config, hosts))
     stack.callback(claim.close)
-    monitor = Monitor(config.node.metrics_port, claim.listener.getsockname()[0])
+    monitor = Monitor(config.node.metrics_port, claim.listener.getsockname()[0], config.environment.start_limit_s)
+    _log.info("%s: starting %s", hosts[claim.rank].name, config.environment.label)
     probe = inherited_probe() or check_environment(config, claim.rank)
     # This imports the environment's module even if the launcher has probed it, because some modules
     # expect the main thread.
@@ -357,6 +359,7 @@ class _Node:
         self._console = console
         self._ending = ending
         self._peer_count = len(hosts) - 1
+        self._gossip = _gossip_settings(built)
         self._progress = Progress()
         self._trained_until = 0.0
         self._supervisor = Supervisor()
@@ -446,7 +449,7 @@ class _Node:
         terminate = partial(_terminate, built.claim.listener.fileno())
         return Connection(
             built.claim,
-            Cluster(hosts, topology, config.gossip, shared_settings, shortened(versions)),
+            Cluster(hosts, topology, self._gossip, shared_settings, shortened(versions), config.environment.start_limit_s),
             Goal(config.run.total_env_steps, targets),
             replace(history, starts_anew=built.starts_anew),
             LiveModel(parts.schema, parts.vectors, parts.flat.averaged),
@@ -522,9 +525,11 @@ class _Node:
                     _log.info(
                         "%s: waiting for the other nodes, at most %g s",
                         built.host.name,
-                        self._config.gossip.start_timeout_s,
+                        self._gossip.start_timeout_s,
                     )
-                connection.join(self._config.gossip.start_timeout_s + JOIN_MARGIN_S)
+                with waiting_for("the other nodes"):
+                    connection.join(self._gossip.start_timeout_s + JOIN_MARGIN_S)
+                built.monitor.working()
                 if built.weights is not None and were_replaced_by_peer(
                     built.parts.flat.named_parameters(), built.initial
                 ):
@@ -545,6 +550,7 @@ class _Node:
                     faults=self._directory.faults_path,
                     environment_share=self._config.environment.num_envs / built.run_envs,
                     updated=self._after_update,
+                    working=self._note_work,
                 )
                 connection.drain(reason, last_progress, DRAIN_S + 5.0)
         except Interrupted:
@@ -594,14 +600,18 @@ class _Node:
         self._metrics.log(row)
         self._console.row(row)
 
+    def _note_work(self) -> None:
+        """Records that the learner is still training, for the health check and the last row."""
+        self._trained_until = time.monotonic()
+        self._built.monitor.working()
+
     def _after_update(self, progress: Progress) -> EndReason | None:
         """Runs callbacks, evaluations and checkpoints after an update.
 
         Returns a reason to end training now, or None to continue.
         """
         self._progress = progress
-        self._trained_until = time.monotonic()
-        self._built.monitor.updated()
+        self._note_work()
         episodes = self._report.ended
         self._report.ended = []
         cluster_env_steps = self._connection.view.other_env_steps + progress.env_steps
@@ -687,8 +697,7 @@ class _Node:
         progress = self._progress
         ending = self._ending
         # The last row shows the speed of training, without the final averaging.
-        ended_at = self._trained_until or time.monotonic()
-        if progress.updates:
+        if ended_at := self._trained_until:
             self._log_row(
                 self._report.row(ended_at, env_steps=progress.env_steps, updates=progress.updates)
             )
@@ -699,6 +708,7 @@ class _Node:
         if progress.updates and not self._saver.failed:
             self._call_back(self._callbacks.call, "on_checkpoint", checkpoint)
         self._call_back(self._callbacks.call, "on_run_end", reason.value)
+        self._built.monitor.finished()
         if ending.exit_code in (ExitCode.FINISHED, ExitCode.TARGET_MISSED):
             self._evaluations.finish(
                 self._connection.view.other_env_steps + progress.env_steps, self._interrupted
@@ -730,6 +740,18 @@ class _Node:
         except Error as error:
             log_error(error)
             self._ending.exit_code = self._ending.exit_code or error.exit_code
+
+
+def _gossip_settings(built: _Built) -> GossipSettings:
+    """Returns the ``[gossip]`` settings, with a longer wait at the start if only peers can resume.
+
+    If this node started a new run while their simulators start, they could not join it.
+    """
+    gossip = built.config.gossip
+    if built.earlier or not any(map(checkpoint_paths, built.run.glob("nodes/*/checkpoints"))):
+        return gossip
+    limit_s = gossip.start_timeout_s + built.config.environment.start_limit_s
+    return gossip.model_copy(update={"start_timeout_s": limit_s})
 
 
 def _terminate(listener: int) -> None:

@@ -7,6 +7,7 @@ the learner.
 
 from __future__ import annotations
 
+import math
 import re
 import socket
 import threading
@@ -19,8 +20,8 @@ from zpala.errors import NetworkError
 from zpala.network.sockets import listening_socket
 from zpala.runs.metrics_log import Row
 
-# A node counts as hanging after this time without an update, or after PATIENCE times its longest
-# update if that is longer.
+# A learner counts as hanging after this time without a sign of life, or after PATIENCE times its
+# longest silence so far, or after the time that a simulator may need to start: whichever is longest.
 HANGS_S = 300.0
 PATIENCE = 10.0
 REQUEST_S = 5.0  # timeout of a connection that sends nothing
@@ -36,21 +37,24 @@ _SPELLINGS = {"True": "1", "False": "0", "nan": "NaN", "inf": "+Inf", "-inf": "-
 class Monitor:
     """Serves the node's metrics and health over HTTP.
 
-    The learner sets ``row`` and calls ``updated``.
+    The learner sets ``row``, and calls ``working`` and ``finished``. It doesn't watch the
+    simulators, which have their own timeouts.
 
     Args:
         port: The port to listen on. If it is None, no port is opened.
         address: The numeric address on which the node listens for peers, so that the same machines
             can connect to both ports.
+        start_limit_s: The time that a simulator may need to start, which the learner may spend
+            without a sign of life.
 
     Raises:
         NetworkError: The port is in use or not allowed.
     """
 
-    def __init__(self, port: int | None, address: str) -> None:
+    def __init__(self, port: int | None, address: str, start_limit_s: float = 0.0) -> None:
         self.row: Row = {}
-        self._updated_at: float | None = None
-        self._longest_s = 0.0
+        self._working_at: float | None = None  # the time of the last sign of life
+        self._limit_s = max(HANGS_S, start_limit_s)
         if port is None:
             return
         try:
@@ -63,27 +67,31 @@ class Monitor:
         server = _Server(listener, self)
         threading.Thread(target=server.serve_forever, name="metrics", daemon=True).start()
 
-    def updated(self) -> None:
-        """Records that the node has made an update, for /healthz and /readyz."""
+    def working(self) -> None:
+        """Records a sign of life: the learner has made progress, or waits for its simulators."""
         now = time.monotonic()
-        self._longest_s = max(self._longest_s, now - (self._updated_at or now))
-        self._updated_at = now
+        self._limit_s = max(self._limit_s, PATIENCE * (now - (self._working_at or now)))
+        self._working_at = now
+
+    def finished(self) -> None:
+        """Expects no more signs of life, because the last evaluation may take any time."""
+        self._limit_s = math.inf
 
     def answer(self, path: str) -> tuple[HTTPStatus, str]:
         """Returns the HTTP status and body for a GET of ``path``: /metrics, /healthz or /readyz.
 
-        /readyz fails before the first update, and /healthz after a long time without one.
+        /readyz fails before the first sign of life, and /healthz after a long time without one.
         """
         match path:
             case "/metrics":
                 return HTTPStatus.OK, exposition(self.row)
             case "/healthz":
-                silent_s = time.monotonic() - (self._updated_at or time.monotonic())
-                if silent_s > max(HANGS_S, PATIENCE * self._longest_s):
-                    return HTTPStatus.SERVICE_UNAVAILABLE, f"no update for {silent_s:.0f} s\n"
+                silent_s = time.monotonic() - (self._working_at or time.monotonic())
+                if silent_s > self._limit_s:
+                    return HTTPStatus.SERVICE_UNAVAILABLE, f"no progress for {silent_s:.0f} s\n"
                 return HTTPStatus.OK, "ok\n"
             case "/readyz":
-                if not self._updated_at:
+                if not self._working_at:
                     return HTTPStatus.SERVICE_UNAVAILABLE, "not training yet\n"
                 return HTTPStatus.OK, "ok\n"
             case _:

@@ -47,6 +47,7 @@ from zpala.runs.record import (
 )
 from zpala.runs.trained_models import record_of
 from zpala.system.user_code.files import file_label
+from zpala.system.waiting import waiting_for
 
 WRITE_LIMIT_S = 12.0  # timeout of the last checkpoint
 
@@ -171,7 +172,8 @@ class Saver:
     def _wait(self, limit_s: float | None) -> None:
         """Waits until the checkpoint is written, or for ``limit_s`` seconds if that is set."""
         if self._writer is not None:
-            self._writer.join(limit_s)
+            with waiting_for("the checkpoint to be written"):
+                self._writer.join(limit_s)
 
 
 def content_of(

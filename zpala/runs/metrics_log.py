@@ -186,7 +186,7 @@ def format_line(row: Row) -> str:
     parts = [
         f"[{row['node']}]" if "node" in row else "",
         f"env_steps {env_steps} (cluster {cluster_env_steps})",
-        f"SPS {format_number(row, 'charts/SPS')}",
+        f"SPS {format_speed(row.get('charts/SPS'))}",
         f"return {mean_return}",
         averaged_with(row),
     ]
@@ -211,6 +211,13 @@ def format_number(row: Row, key: str, form: str = ",.0f") -> str:
     """Formats the metric ``row[key]`` with the format spec ``form``, or gives "-" if missing."""
     value = row.get(key)
     return format(value, form) if isinstance(value, int | float) else "-"
+
+
+def format_speed(value: object) -> str:
+    """Formats steps per second, with two digits below 10, or gives "-" if it is not a number."""
+    if not isinstance(value, int | float):
+        return "-"
+    return f"{value:,.0f}" if value >= 10 else f"{value:.2g}"
 
 
 def format_return(value: object, crashed_share: object = None) -> str:

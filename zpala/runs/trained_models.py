@@ -30,7 +30,7 @@ from zpala.runs.directory import directory_name, node_directories
 from zpala.runs.record import Record, parse_record
 from zpala.runs.trust import settings_for_playing
 
-LATE_S = 600.0  # running nodes write their checkpoints at most this much later than planned
+LATE_S = 600.0  # a checkpoint may be this much later than planned, besides the wait for an update
 Parameters = Mapping[str, NDArray[np.float32]]
 
 _log = logging.getLogger(__name__)
@@ -300,13 +300,12 @@ def load_checkpoints(directories: Sequence[Path]) -> tuple[list[Checkpoint], lis
     newest = max(checkpoints, key=_cluster_env_steps)
     settings = record_of(newest).settings
     interval_s = settings.get("run.checkpoint_interval_s", RunConfig().checkpoint_interval_s)
-    recent_s = float(str(interval_s)) + LATE_S
-    trained_s = max(
-        float(checkpoint.state.get("report", {}).get("time_s", 0.0)) for checkpoint in checkpoints
-    )
+    trained_s = max(map(_trained_s, checkpoints))
     recent = []
     for checkpoint in checkpoints:
         behind = _cluster_env_steps(newest) - _cluster_env_steps(checkpoint)
+        # A node saves only after an update, and then knows its peers' steps up to their last one.
+        recent_s = float(str(interval_s)) + LATE_S + 2 * _update_s(checkpoint)
         if _run_id(checkpoint) != _run_id(newest):
             missing.append(
                 f"{checkpoint.path}: it belongs to another run than {newest.path}. "
@@ -326,6 +325,16 @@ def load_checkpoints(directories: Sequence[Path]) -> tuple[list[Checkpoint], lis
                 f"checkpoint. --node {checkpoint.node} evaluates it."
             )
     return recent, missing
+
+
+def _trained_s(checkpoint: Checkpoint) -> float:
+    return float(checkpoint.state.get("report", {}).get("time_s", 0.0))
+
+
+def _update_s(checkpoint: Checkpoint) -> float:
+    """Returns the mean time between two updates of the checkpoint's node, or 0.0 if unknown."""
+    updates = int(checkpoint.state.get("updates", 0))
+    return _trained_s(checkpoint) / updates if updates else 0.0
 
 
 def _cluster_env_steps(checkpoint: Checkpoint) -> int:

@@ -12,7 +12,8 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeElapsedColumn
 from rich.table import Table
 
-from zpala.system.stdio import own_stderr, own_stdout
+from zpala.system.stdio import own_stderr, own_stdout, print_error
+from zpala.system.waiting import printers, reminders
 
 WIDTH = 160  # columns of text if there is no terminal
 METRICS_SHOWN = 4  # the most metrics of the environment that get a column in a table
@@ -57,7 +58,9 @@ def render_table(table: Table) -> str:
 
 @contextmanager
 def progress(text: str) -> Iterator[Callable[[float], None]]:
-    """Shows ``text`` and a bar on stderr until the block ends, if stderr is a terminal.
+    """Shows on stderr that the work ``text`` is going on, and how far it is, until the block ends.
+
+    A terminal gets a bar. Any other stream gets a line after five seconds, then twice a minute.
 
     Yields:
         A function to call with the fraction of the work that is done, from 0 to 1.
@@ -72,6 +75,23 @@ def progress(text: str) -> Iterator[Callable[[float], None]]:
         TaskProgressColumn(),
         TimeElapsedColumn(),
     )
-    with Progress(*columns, console=console, transient=True, disable=hidden) as bar:
-        task = bar.add_task(text, total=None)
-        yield lambda fraction: bar.update(task, total=1.0, completed=fraction)
+    bar = Progress(*columns, console=console, transient=True, disable=hidden)
+    task = bar.add_task(text, total=None)
+
+    def advance(fraction: float) -> None:
+        bar.update(task, total=1.0, completed=fraction)
+
+    def print_line(elapsed_s: float) -> None:
+        done = f"{bar.tasks[0].percentage:.0f} %, " if bar.tasks[0].total else ""
+        print_error(f"{text} ({done}{elapsed_s:.0f} s)")
+
+    if hidden:
+        with reminders(print_line):
+            yield advance
+        return
+    printers.append(lambda notice: console.print(notice, highlight=False, soft_wrap=True))
+    try:
+        with bar:
+            yield advance
+    finally:
+        printers.pop()

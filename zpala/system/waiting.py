@@ -3,11 +3,20 @@
 from __future__ import annotations
 
 import logging
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+
+from zpala.system.stdio import print_error
 
 FIRST_NOTICE_S = 5.0  # A shorter wait is not mentioned.
 NOTICE_INTERVAL_S = 30.0
+NOTICE_PREFIX = "waiting for "  # ``zpala launch`` recognises the notices of its nodes by it.
 
 _log = logging.getLogger(__name__)
+# The last function prints the notices. A progress bar adds one that prints above the bar.
+printers: list[Callable[[str], None]] = [print_error]
 
 
 class Notices:
@@ -23,4 +32,41 @@ class Notices:
     def tell(self, subject: str, now: float) -> None:
         """Logs a notice. ``subject`` completes the words "waiting for"."""
         self._told_at = now
-        _log.info("waiting for %s", subject)
+        tell(subject)
+
+
+def tell(subject: str) -> None:
+    """Logs "waiting for ``subject``", or prints it on stderr if no log takes INFO messages."""
+    if _log.isEnabledFor(logging.INFO) and _log.hasHandlers():
+        _log.info("%s%s", NOTICE_PREFIX, subject)
+    else:
+        printers[-1](NOTICE_PREFIX + subject)
+
+
+def waiting_for(subject: str) -> AbstractContextManager[None]:
+    """Logs notices about ``subject`` while the ``with`` block runs."""
+    return reminders(lambda waited_s: tell(f"{subject} ({waited_s:.0f} s)"))
+
+
+@contextmanager
+def reminders(remind: Callable[[float], None]) -> Iterator[None]:
+    """Calls ``remind`` in a thread once the block has lasted five seconds, then twice a minute.
+
+    ``remind`` gets the seconds since the block began.
+    """
+    began = time.monotonic()
+    ended = threading.Event()
+
+    def repeat() -> None:
+        pause_s = FIRST_NOTICE_S
+        while not ended.wait(pause_s):
+            remind(time.monotonic() - began)
+            pause_s = NOTICE_INTERVAL_S
+
+    thread = threading.Thread(target=repeat, name="notices", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        ended.set()
+        thread.join(FIRST_NOTICE_S)

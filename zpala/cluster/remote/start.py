@@ -7,11 +7,13 @@ reported together, and a start that fails leaves nothing behind.
 from __future__ import annotations
 
 import logging
+import math
 import os
 import re
 import shlex
 import time
-from collections.abc import Callable, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from importlib import metadata
@@ -32,8 +34,12 @@ from zpala.runs.node_state import State
 from zpala.runs.record import add_revision, describe_differences, parse_record
 from zpala.runs.trained_models import load_agents
 from zpala.runs.trust import note_as_trusted
+from zpala.system.line_buffer import LINE_MAX, Lines
+from zpala.system.waiting import NOTICE_PREFIX, Notices
 
-CHECK_S = 600.0  # importing PyTorch from a network drive takes minutes
+# The longest silence of a node that checks its machine. Importing PyTorch from a network drive takes
+# minutes. A node that waits for its simulator prints notices, and has its own timeouts.
+CHECK_S = 600.0
 CHECK_VIEW_S = 0.2
 QUICK_DATA_BYTES = 50_000_000  # Larger data is not uploaded if the start is bound to fail.
 SHOWN_LINES = 12  # number of output lines to show of a node whose checks have failed
@@ -78,6 +84,7 @@ class RemoteRun:
         self._is_new = not is_on_machines(run)
         self._problems: dict[RemoteNode, list[Error]] = {}
         self._views: dict[RemoteNode, NodeView] = {}  # only for the machines that have answered
+        self._notices = Notices()  # All nodes share it, so that many don't flood the terminal.
         self.plan = new_plan(run) if self._is_new else claim_plan(run)
         self._unfetched: set[str] = set()  # names of the nodes whose machines may have newer files
         if not self._is_new and (run / UNFETCHED).exists():
@@ -309,16 +316,26 @@ class RemoteRun:
         """
         node.start(self._views[node])
         deadline = time.monotonic() + CHECK_S
-        output = b""
+        lines = Lines(LINE_MAX)
+        output: deque[str] = deque(maxlen=SHOWN_LINES)
         while time.monotonic() < deadline:
             time.sleep(CHECK_VIEW_S)
             view = node.view()
-            output = (output + view.output)[-messages.CHUNK_BYTES :]
+            now = time.monotonic()
+            for line in map(printable, lines.take(view.output)):
+                if not line.startswith(NOTICE_PREFIX):
+                    output.append(line)
+                    continue
+                deadline = now + CHECK_S
+                if self._notices.is_due(math.inf, now):
+                    subject = line.removeprefix(NOTICE_PREFIX)
+                    self._notices.tell(f"{subject} on {node.host.name}", now)
             if view.checked:
                 return
             if not view.running:
+                output.extend(map(printable, lines.end()))
                 raise _failed_check(node, view.exit_code, output)
-        raise ConfigError(f"the node has not created its environment within {CHECK_S:g} s.")
+        raise ConfigError(f"the node has made no progress with its checks for {CHECK_S:g} s.")
 
     def _check_connections(self, node: RemoteNode, listening: Sequence[str]) -> None:
         """Raises NetworkError unless the machine of ``node`` can connect to the other nodes' ports.
@@ -387,14 +404,13 @@ def _has_finished(view: NodeView) -> bool:
     return view.exit_code is not None and State.after_exit(view.exit_code) is State.FINISHED
 
 
-def _failed_check(node: RemoteNode, exit_code: int | None, output: bytes) -> ConfigError:
+def _failed_check(node: RemoteNode, exit_code: int | None, output: Iterable[str]) -> ConfigError:
     """Returns the error for a node that ended while it checked its machine.
 
     The message has the last lines of the node's stderr ``output``, and advice for a missing module
     or file.
     """
-    text = output.decode(errors="replace").replace(f"{node.folder}/{messages.FILES}", "")
-    text = "\n  ".join(printable(text).splitlines()[-SHOWN_LINES:])
+    text = "\n  ".join(output).replace(f"{node.folder}/{messages.FILES}", "")
     if exit_code is None or exit_code > 128 or not text:
         reason = "it was killed" if exit_code is None else describe_status(exit_code)
         return ConfigError(f"the node ended while it checked its machine: {reason}. {text}".strip())
