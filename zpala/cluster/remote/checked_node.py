@@ -28,7 +28,7 @@ from zpala.system.torch_variables import prepare_import
 from zpala.system.user_code.objects import add_pickles
 
 
-def check(folder: Path, name: str, run: Path) -> None:
+def check(folder: Path, name: str) -> None:
     """Checks that this machine can run the node ``name``, whose uploaded files are in ``folder``.
 
     It creates the environment and the neural network, imports the callbacks, and compares the
@@ -44,7 +44,7 @@ def check(folder: Path, name: str, run: Path) -> None:
     from zpala.node.start import check_wandb
 
     add_pickles({label: b64decode(pickle) for label, pickle in shipped.objects.items()})
-    config = load_config(folder / messages.CONFIG, {"run.directory": str(run)}, {})
+    config = load_config(folder / messages.CONFIG, {}, {})
     check_wandb(config)
     _, hosts = read_hosts(folder / messages.HOSTS)
     rank = next(host.rank for host in hosts if host.name == name)
@@ -88,8 +88,7 @@ def main(arguments: list[str]) -> None:
     os.dup2(STDERR, STDOUT)
     folder = Path(arguments[arguments.index("--peers") + 1]).parent
     try:
-        run = Path(arguments[arguments.index("--run-dir") + 1])
-        check(folder, arguments[arguments.index("--name") + 1], run)
+        check(folder, arguments[arguments.index("--name") + 1])
     except Error as error:
         print_error(str(error))
         end_process(error.exit_code)
