@@ -19,11 +19,11 @@ from pathlib import Path
 
 from examples.benchmarks.pairs import orders, ratio
 from examples.benchmarks.slow_environments import CARTPOLE, SLOWNESS_VARIABLE
-from examples.benchmarks.speeds import LearnerSpeed, Program, measure, measure_nodes
+from examples.benchmarks.speeds import LearnerSpeed, Program, endless, measure, measure_nodes
 from zpala.config.options_and_variables import parse_assignment
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
-from zpala.diagnostics.bench import endless, machine, machine_text
+from zpala.diagnostics.bench import machine, machine_text
 from zpala.system.torch_variables import prepare_import
 
 DEFAULTS = {"environment.id": CARTPOLE, "environment.args.step_s": 0.02, "environment.num_envs": 8, "gossip.max_share": 1.0}

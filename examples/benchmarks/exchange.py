@@ -30,10 +30,10 @@ import numpy as np
 
 from examples.benchmarks.pairs import orders, ratio
 from examples.benchmarks.slow_environments import CARTPOLE
-from examples.benchmarks.speeds import measure, node_program
+from examples.benchmarks.speeds import endless, measure, node_program
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
-from zpala.diagnostics.bench import endless, machine, machine_text
+from zpala.diagnostics.bench import machine, machine_text
 from zpala.network.binding import free_ports
 from zpala.network.keys import new_key
 

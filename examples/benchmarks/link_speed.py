@@ -32,14 +32,14 @@ from typing import Any
 from examples.benchmarks.learning import source_commit
 from examples.benchmarks.pairs import orders, ratio
 from examples.benchmarks.slow_environments import CARTPOLE
-from examples.benchmarks.speeds import LearnerSpeed, node_program
+from examples.benchmarks.speeds import LearnerSpeed, endless, node_program
 from examples.benchmarks.speeds import measure as measure_speeds
 from tests.end_to_end.processes import ZPALA, vector
 from tests.faults import namespaces
 from tests.faults.namespaces import Cable, Host
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
-from zpala.diagnostics.bench import endless, machine
+from zpala.diagnostics.bench import machine
 
 PORT = 5670
 BURST_S = 0.002  # the token bucket holds this many seconds of traffic

@@ -587,12 +587,12 @@ def dashboard(
 def bench(run_file: RunFile = None, as_json: Json = False, *, overrides: dict[str, object]) -> None:
     """Measure the speed of a node on this machine, and name what limits it.
 
-    The measurement takes half a minute.
+    The measurement takes half a minute, or a few steps of a slow simulator.
     """
     settings = load_config(run_file, overrides, os.environ)
     from zpala.diagnostics.bench import bench as measure
 
-    print_result(measure(settings, as_json=as_json))
+    raise typer.Exit(measure(settings, as_json=as_json))
 
 
 @env_app.command("list")

@@ -1,36 +1,38 @@
-"""``zpala bench``: measures how fast a node is on this machine, and what limits it."""
+"""``zpala bench``: measures how fast a node is on this machine, and what limits it.
+
+It measures whole updates, unless a rollout takes too long to wait for. Then it measures the steps
+of that rollout, and the report says that learning is left out.
+"""
 
 from __future__ import annotations
 
 import json
+import logging
 import os
-import signal
-import subprocess
 import tempfile
-import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
+from datetime import timedelta
 from pathlib import Path
-from typing import Any
-
-import numpy as np
+from typing import TYPE_CHECKING, Any
 
 from zpala.config.sections import Config
-from zpala.errors import Error, ExitCode, describe_status
+from zpala.errors import Error, ExitCode
+from zpala.gossip.hosts import parse_hosts
 from zpala.network.binding import free_ports
 from zpala.runs.directory import process_facts
-from zpala.runs.metrics_log import read_rows
 from zpala.system.cgroups import available_cores, cpu_name
-from zpala.system.child_process import ChildProcess, run_command
-from zpala.system.tables_and_progress import progress
+from zpala.system.memory import used_bytes
+from zpala.system.stdio import print_result
 
-SECONDS = 10.0  # Duration of the measurement.
-WARMUP_S = 3.0  # Duration of the training before the measurement.
-LIMIT_S = 300.0  # Timeout for starting the node and measuring it.
-STOP_LIMIT_S = 15.0  # The node is killed if it still runs this long after SIGTERM.
-ROW_INTERVAL_S = 0.5  # Time between two rows of metrics.
-ENDLESS = 10**12  # A budget of env_steps that no measurement reaches.
-SHOWN_LINES = 30  # Number of output lines that are shown if the node fails.
+if TYPE_CHECKING:
+    from zpala.node.metrics import Totals
+
+SECONDS = 10.0  # Shortest duration of a measurement of whole updates.
+WARMUP_S = 3.0  # Duration of the training before that measurement.
+LONG_ROLLOUT_S = 20.0  # The end of a rollout that lasts longer is not waited for.
+MEASURED_STEPS = 2  # Fewest steps per environment that are measured in such a rollout.
+ENDLESS = 10**12  # A number of env_steps, updates or seconds that no measurement reaches.
 BUSY_LOAD_PER_CORE = 0.25  # Above this load average per core, the report has a warning.
 
 # The name in the report for each metric ``time/<stage>_ms``.
@@ -42,7 +44,7 @@ ADVICE = {
     "other": "the node's threads wait for each other or for a core.",
 }
 
-Row = Mapping[str, Any]
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +54,7 @@ class NodeSpeed:
     Attributes:
         sps: Number of environment steps per second.
         stages_ms: Milliseconds per update spent in "environment", "inference", "learning" and
-            "other".
+            "other". "learning" is missing if it was not measured.
         cores: Mean number of busy cores.
         rss_mb: Resident memory at the end, in MB.
     """
@@ -63,14 +65,130 @@ class NodeSpeed:
     rss_mb: float
 
 
-def bench(config: Config, *, as_json: bool = False) -> str:
-    """Trains one node briefly, and reports its speed and its bottleneck as text or JSON.
+def bench(config: Config, *, as_json: bool = False) -> int:
+    """Trains one node briefly, prints its speed and its bottleneck, and returns the exit status.
 
     Raises:
-        Error: The node failed or hung. After a failure, the message has its last output.
+        Error: One of the user's callbacks has ended training too early.
     """
+    from zpala.node.node import StopTraining, run_node  # Only this function needs PyTorch.
+
     facts = machine()  # This comes first, because the measurement increases the load.
-    speed = measure(config)
+    stopwatch = Stopwatch()
+
+    def watch(totals: Totals) -> None:
+        stopwatch.record(totals)
+        if stopwatch.speed is not None:
+            # The report can't wait: a node exits its process if a simulator doesn't close in time.
+            print_result(report(config, stopwatch.speed, facts, as_json=as_json))
+            raise StopTraining
+
+    hosts_text = f"n0 127.0.0.1:{free_ports(1)[0]}\n"
+    with tempfile.TemporaryDirectory(prefix="zpala-bench-") as folder:
+        status = run_node(
+            endless(config, Path(folder, "run")),
+            hosts=parse_hosts(hosts_text, "hosts.txt"),
+            hosts_text=hosts_text,
+            hosts_source=Path("hosts.txt"),
+            hosts_file=None,
+            name="n0",
+            watch=watch,
+        )
+    if status == ExitCode.FINISHED and stopwatch.speed is None:
+        raise Error("a callback has stopped the measurement. Add --set 'run.callbacks=[]'.")
+    return status
+
+
+def endless(config: Config, directory: Path | None = None) -> Config:
+    """Returns a copy of ``config`` that only trains, on this machine, until it is stopped.
+
+    The copy has no step limit, target, evaluation, periodic checkpoint or W&B. Its run directory
+    is ``directory``.
+    """
+    run: dict[str, object] = {
+        "directory": directory,
+        "total_env_steps": ENDLESS,
+        "target_return": None,
+        "target": {},
+        "eval_every": None,
+        "eval_patience": None,
+        "eval_args": {},
+        "best_by": "max return",
+        "checkpoint_interval_s": float(ENDLESS),
+        "wandb": None,
+    }
+    if config.run.deterministic:  # Other runs would warn that this setting has no effect.
+        run["checkpoint_updates"] = ENDLESS
+    node = {"name": None, "listen": None, "insecure": False, "key": None, "metrics_port": None}
+    return config.model_copy(
+        update={
+            "run": config.run.model_copy(update=run),
+            "node": config.node.model_copy(update=node),
+            "gossip": config.gossip.model_copy(update={"wait_for": "all"}),
+        }
+    )
+
+
+class Stopwatch:
+    """Follows the totals of a training node. ``speed`` is None until it has seen enough."""
+
+    def __init__(self) -> None:
+        self.speed: NodeSpeed | None = None
+        self._previous: Totals | None = None
+        self._first_update: Totals | None = None  # the first update after the warm-up
+        self._first_step: Totals | None = None  # the first step of the current rollout
+        self._rollout_began_s = 0.0
+
+    def record(self, totals: Totals) -> None:
+        """Takes the node's current totals."""
+        previous = self._previous or totals
+        self._previous = totals
+        if totals.updates > previous.updates:
+            self._after_update(totals)
+        elif totals.rollout_steps > previous.rollout_steps:
+            self._after_step(totals)
+
+    def _after_update(self, totals: Totals) -> None:
+        self._rollout_began_s = totals.time_s
+        self._first_step = None
+        first = self._first_update
+        if first is None and totals.time_s >= WARMUP_S:
+            self._first_update = totals
+            _log.info("measuring for at least %g s", SECONDS)
+        elif first is not None and totals.time_s - first.time_s >= SECONDS:
+            env_steps = totals.env_steps - first.env_steps
+            self.speed = _speed(first, totals, env_steps, totals.updates - first.updates)
+
+    def _after_step(self, totals: Totals) -> None:
+        """Measures whole steps of all environments, because workers often finish in bursts."""
+        first = self._first_step = self._first_step or totals
+        steps = totals.rollout_steps - first.rollout_steps
+        if steps >= MEASURED_STEPS and totals.time_s - self._rollout_began_s >= LONG_ROLLOUT_S:
+            env_steps = totals.rollout_env_steps - first.rollout_env_steps
+            self.speed = _speed(first, totals, env_steps, steps / totals.num_steps)
+
+
+def _speed(first: Totals, last: Totals, env_steps: int, rollouts: float) -> NodeSpeed:
+    """Returns the speed between two totals that are ``env_steps`` and ``rollouts`` apart."""
+    seconds = last.time_s - first.time_s
+    stages_s = {
+        name: last.stages_s.get(stage, 0.0) - first.stages_s.get(stage, 0.0)
+        for stage, name in STAGES.items()
+    }
+    stages_s["other"] = max(0.0, seconds - sum(stages_s.values()))
+    if last.updates == first.updates:
+        # Within a rollout, an algorithm learns only while it waits for the environments.
+        stages_s["environment"] += stages_s.pop("learning")
+    return NodeSpeed(
+        sps=env_steps / seconds,
+        stages_ms={name: 1000 * spent_s / rollouts for name, spent_s in stages_s.items()},
+        cores=(last.cpu_s - first.cpu_s) / seconds,
+        rss_mb=used_bytes() / 1e6,
+    )
+
+
+def report(config: Config, speed: NodeSpeed, facts: Mapping[str, Any], *, as_json: bool) -> str:
+    """Formats ``speed`` and the result of ``machine()`` as text or JSON."""
     environment = config.environment
     algorithm = config.algorithm
     update_ms = sum(speed.stages_ms.values())
@@ -92,144 +210,21 @@ def bench(config: Config, *, as_json: bool = False) -> str:
             "machine": facts,
         }
         return json.dumps({**settings, **results})
-    return "\n".join(
-        [
-            f"{environment.num_envs} environments of {environment.id}, {algorithm.label}, "
-            f"{algorithm.num_steps} steps per update",
-            "",
-            f"{speed.sps:,.0f} env_steps/s, {speed.cores:.1f} cores busy, {speed.rss_mb:,.0f} MB",
-            "",
-            f"{'':<12}{'time':>7}{'ms/update':>12}",
-            *(
-                f"{name:<12}{stage['share']:>7.0%}{stage['ms']:>12.2f}"
-                for name, stage in stages.items()
-            ),
-            "",
-            f"Limited by {limit}: {ADVICE[limit]}",
-            machine_text(facts),
-        ]
-    )
-
-
-def measure(config: Config) -> NodeSpeed:
-    """Trains one node with ``config`` in a child process for some seconds, and returns its speed.
-
-    Raises:
-        Error: The node failed or hung.
-    """
-    with tempfile.TemporaryDirectory(prefix="zpala-bench-") as name:
-        folder = Path(name)
-        run_file = folder / "run.toml"
-        hosts = folder / "hosts.txt"
-        errors = folder / "errors.txt"
-        run_file.write_text(endless(config).to_toml(), encoding="utf-8")
-        hosts.write_text(f"n0 127.0.0.1:{free_ports(1)[0]}\n", encoding="utf-8")
-        arguments = ["node", "--peers", str(hosts), str(run_file), "--run-dir", str(folder / "run")]
-        with (
-            errors.open("wb") as stderr,
-            ChildProcess(
-                run_command,
-                arguments,
-                stdout=subprocess.DEVNULL,
-                stderr=stderr.fileno(),
-                grace_s=STOP_LIMIT_S,
-            ) as node,
-        ):
-            try:
-                return speed_of(_wait_for_rows(node, folder / "run/nodes/n0/metrics.jsonl", errors))
-            finally:
-                node.send_signal(signal.SIGTERM)  # This lets it close its environments.
-                node.wait(STOP_LIMIT_S)
-
-
-def _wait_for_rows(node: ChildProcess, metrics: Path, errors: Path) -> Sequence[Row]:
-    """Waits until ``node`` has trained long enough for the benchmark, and returns its metric rows.
-
-    ``metrics`` is its metrics.jsonl; the rows of the warm-up are left out. If the node hangs or
-    exits, this raises Error. After an exit, the message quotes its stderr from the file ``errors``.
-    """
-    deadline = time.monotonic() + LIMIT_S
-    with progress("measuring a node") as advance:
-        while True:
-            exit_status = node.poll()
-            rows = list(read_rows(metrics)) if metrics.exists() else []
-            if interval := measured_rows(rows, SECONDS, WARMUP_S):
-                return interval
-            if exit_status is not None:
-                status = exit_status or int(ExitCode.UNEXPECTED)
-                output = errors.read_text(encoding="utf-8", errors="replace")
-                last_lines = "\n".join(output.splitlines()[-SHOWN_LINES:])
-                raise Error(
-                    f"the node ended with exit status {status} ({describe_status(status)}). Its "
-                    f"last output:\n{last_lines}",
-                    status,
-                )
-            if time.monotonic() > deadline:
-                raise Error(
-                    f"the node was not measured within {LIMIT_S:g} s: it hangs, or an update "
-                    "takes too long. Lower --num-envs."
-                )
-            if rows:
-                advance(min(rows[-1]["time_s"] / (WARMUP_S + SECONDS), 1.0))
-            time.sleep(ROW_INTERVAL_S / 2)
-
-
-def endless(config: Config) -> Config:
-    """Returns a copy of ``config`` for benchmarking one node on this machine.
-
-    The copy has no step limit, target or W&B, logs metrics often, and resets the network settings.
-    """
-    run: dict[str, object] = {
-        "directory": None,
-        "total_env_steps": ENDLESS,
-        "target_return": None,
-        "target": {},
-        "log_interval_s": ROW_INTERVAL_S,
-        "wandb": None,
-    }
-    node = {"name": None, "listen": None, "insecure": False, "key": None, "metrics_port": None}
-    gossip = {"wait_for": "all", "start_timeout_s": LIMIT_S}
-    return config.model_copy(
-        update={
-            "run": config.run.model_copy(update=run),
-            "node": config.node.model_copy(update=node),
-            "gossip": config.gossip.model_copy(update=gossip),
-        }
-    )
-
-
-def measured_rows(rows: Sequence[Row], seconds: float, warmup_s: float) -> Sequence[Row]:
-    """Selects the metric rows of a benchmark: ``seconds`` of training after ``warmup_s`` seconds.
-
-    The interval is extended until env_steps has grown. The result is [] if ``rows`` don't cover it
-    yet.
-    """
-    after_warmup = [row for row in rows if row["time_s"] >= warmup_s]
-    for index, row in enumerate(after_warmup):
-        first = after_warmup[0]
-        if row["time_s"] >= first["time_s"] + seconds and row["env_steps"] > first["env_steps"]:
-            return after_warmup[: index + 1]
-    return []
-
-
-def speed_of(rows: Sequence[Row]) -> NodeSpeed:
-    """Returns env_steps per second, time per stage, cores and memory over ``rows`` of metrics."""
-    first, last = rows[0], rows[-1]
-    seconds: float = last["time_s"] - first["time_s"]
-    updates = np.diff([row["updates"] for row in rows])
-    stages = {}
-    for stage, name in STAGES.items():
-        times_ms = [row.get(f"time/{stage}_ms", 0.0) for row in rows[1:]]
-        stages[name] = float(np.average(times_ms, weights=updates))
-    stages["other"] = max(0.0, 1000 * seconds / float(updates.sum()) - sum(stages.values()))
-    busy_cores = [row["system/cpu_share"] for row in rows[1:]]
-    intervals_s = np.diff([row["time_s"] for row in rows])
-    return NodeSpeed(
-        sps=(last["env_steps"] - first["env_steps"]) / seconds,
-        stages_ms=stages,
-        cores=float(np.average(busy_cores, weights=intervals_s)),
-        rss_mb=last["system/rss_mb"],
-    )
+    sps = f"{speed.sps:,.0f}" if speed.sps >= 100 else f"{speed.sps:.3g}"
+    lines = [
+        f"{environment.num_envs} environments of {environment.id}, {algorithm.label}, "
+        f"{algorithm.num_steps} steps per update",
+        "",
+        f"{sps} env_steps/s, {speed.cores:.1f} cores busy, {speed.rss_mb:,.0f} MB",
+        "",
+        f"{'':<12}{'time':>7}{'ms/update':>12}",
+        *(f"{name:<12}{row['share']:>7.0%}{row['ms']:>12.2f}" for name, row in stages.items()),
+        "",
+    ]
+    if "learning" not in stages:
+        duration = timedelta(seconds=round(update_ms / 1000))
+        lines.append(f"Learning was not measured: the steps of one update take {duration} (h:m:s).")
+    return "\n".join([*lines, f"Limited by {limit}: {ADVICE[limit]}", machine_text(facts)])
 
 
 def machine() -> dict[str, Any]:

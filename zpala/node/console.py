@@ -29,9 +29,11 @@ class Console:
         followed: Whether a parent process (``zpala launch``) shows both this node's log.txt and its
             stderr. If so, stderr gets only the lines that are not in the file, so that none appears
             twice.
+        quiet: Whether to print nothing on stdout.
     """
 
-    def __init__(self, *, followed: bool = False) -> None:
+    def __init__(self, *, followed: bool = False, quiet: bool = False) -> None:
+        self._quiet = quiet
         self._followed = followed
         self._stderr = _StderrHandler()
         self._stderr.setFormatter(FORMATTER if followed else _SHORT_FORMATTER)
@@ -76,6 +78,8 @@ class Console:
 
     def _print(self, text: str) -> None:
         """Prints ``text`` to stdout, and ignores a closed or broken stream."""
+        if self._quiet:
+            return
         with suppress(OSError, ValueError):
             print_result(text)
 

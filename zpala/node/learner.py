@@ -240,6 +240,8 @@ class Learner:
         ``rollout_env_steps`` counts the steps of the rollout so far. ``time_left`` returns the
         seconds until the environments need new actions.
         """
+        rollout = self._collector.rollout
+        self._report.collecting(self.updates, self.env_steps, rollout, rollout_env_steps)
         if not self._learns_meanwhile:
             return
         with self._report.timed("learn"):

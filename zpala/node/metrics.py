@@ -9,7 +9,7 @@ import logging
 import math
 import time
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import islice
 from typing import Any, NamedTuple
@@ -21,6 +21,7 @@ from zpala.gossip.messages import MetricMean
 from zpala.rl.environments.episode_metrics import MetricFilter, metric_means
 from zpala.rl.environments.stepping import Episode
 from zpala.rl.learning.algorithm import Statistics
+from zpala.rl.rollout import Rollout
 from zpala.system.memory import used_bytes
 
 EPISODES = 100  # returns are means over the last 100 finished episodes
@@ -45,6 +46,30 @@ class _EpisodeSummary(NamedTuple):
         """
         value = self.return_ if measure.name == RETURN else self.metrics.get(measure.name)
         return None if value is None else measure.merit(value)
+
+
+class Totals(NamedTuple):
+    """The work of this process since it began to train, at one moment during a rollout.
+
+    Attributes:
+        time_s: Seconds of training.
+        cpu_s: The process's CPU time, in seconds.
+        stages_s: Seconds spent in each stage; see ``Report.timed``.
+        updates: Number of updates.
+        env_steps: Number of environment steps in those updates.
+        rollout_env_steps: Number of environment steps in the current rollout so far.
+        rollout_steps: The same number per environment or agent, rounded down.
+        num_steps: Number of steps per environment or agent in a full rollout.
+    """
+
+    time_s: float
+    cpu_s: float
+    stages_s: Mapping[str, float]
+    updates: int
+    env_steps: int
+    rollout_env_steps: int
+    rollout_steps: int
+    num_steps: int
 
 
 class Report:
@@ -74,7 +99,9 @@ class Report:
         self._filter = MetricFilter(measure.name for measure in targets if measure.name != RETURN)
         self._warned = False
         self.ended: list[Episode] = []  # the episodes since the caller last cleared this list
+        self.watch: Callable[[Totals], None] | None = None  # ``collecting`` calls it
         self._spent_s: dict[str, float] = {}
+        self._total_s: dict[str, float] = {}  # like ``_spent_s``, but a row doesn't reset it
         self._staleness: list[int] = []
         self._update_metrics: Row = {}
         # The time, env_steps and updates of the earlier processes that this one resumes.
@@ -197,7 +224,27 @@ class Report:
         try:
             yield
         finally:
-            self._spent_s[stage] = self._spent_s.get(stage, 0.0) + time.perf_counter() - start
+            spent_s = time.perf_counter() - start
+            self._spent_s[stage] = self._spent_s.get(stage, 0.0) + spent_s
+            self._total_s[stage] = self._total_s.get(stage, 0.0) + spent_s
+
+    def collecting(
+        self, updates: int, env_steps: int, rollout: Rollout, rollout_env_steps: int
+    ) -> None:
+        """Gives the current totals to ``watch``, if that is set. ``Totals`` explains the counts."""
+        if self.watch is None:
+            return
+        totals = Totals(
+            time_s=self.elapsed_s(time.monotonic()),
+            cpu_s=time.process_time(),
+            stages_s=dict(self._total_s),
+            updates=updates,
+            env_steps=env_steps,
+            rollout_env_steps=rollout_env_steps,
+            rollout_steps=rollout_env_steps // rollout.num_envs,
+            num_steps=rollout.num_steps,
+        )
+        self.watch(totals)
 
     def updated(
         self, statistics: Statistics, learning_rate: float, staleness: int, step_factor: float = 1.0

@@ -65,7 +65,7 @@ from zpala.node.evaluation import Evaluations
 from zpala.node.ignored_settings import warn_of_ignored_settings
 from zpala.node.init_from import Weights, were_replaced_by_peer
 from zpala.node.learner import train
-from zpala.node.metrics import Report, Row, cluster_return_row, gossip_row
+from zpala.node.metrics import Report, Row, Totals, cluster_return_row, gossip_row
 from zpala.node.probe import inherited_probe
 from zpala.node.prometheus import Monitor
 from zpala.node.replay_keeping import ReplayKeeping
@@ -94,6 +94,10 @@ from zpala.system.tuning import prepare_process, share_of_cores
 _log = logging.getLogger(__name__)
 
 
+class StopTraining(Exception):
+    """Raised by the ``watch`` of ``run_node`` to end training at once, with exit status 0."""
+
+
 def run_node(
     config: Config,
     *,
@@ -104,6 +108,7 @@ def run_node(
     name: str | None,
     resume: Resume = Resume.NEVER,
     read_weights: Callable[[], Weights] | None = None,
+    watch: Callable[[Totals], None] | None = None,
 ) -> int:
     """Runs one node to the end of the run, and logs what happened.
 
@@ -117,6 +122,9 @@ def run_node(
         resume: Whether the node continues from a checkpoint.
         read_weights: Reads the weights that a new run starts from. If it is None, the run starts
             with random weights.
+        watch: Measures the node: it gets the totals before every wait for the environments, and
+            may raise ``StopTraining``. The node then prints nothing on stdout, and writes no final
+            checkpoint.
 
     Returns:
         The exit status; see ``zpala.errors``.
@@ -127,7 +135,7 @@ def run_node(
     """
     topology = load_topology(config.gossip.topology, len(hosts))
     with (
-        Console(followed=FOLLOWED_VARIABLE in os.environ) as console,
+        Console(followed=FOLLOWED_VARIABLE in os.environ, quiet=watch is not None) as console,
         Ending() as ending,
         ExitStack() as stack,
     ):
@@ -155,7 +163,10 @@ def run_node(
         warn_of_ignored_settings(config, built.spec, built.parts.algorithm.network, hosts)
         warn_of_rising_functions(built.config.algorithm)
         node = _Node(built, hosts, topology, hosts_file, directory, metrics, console, ending, stack)
-        node.finish(node.train())
+        built.report.watch = watch
+        reason = node.train()
+        if watch is None:
+            node.finish(reason)
     return ending.exit_code
 
 
@@ -547,6 +558,8 @@ class _Node:
                     updated=self._after_update,
                 )
                 connection.drain(reason, last_progress, DRAIN_S + 5.0)
+        except StopTraining:
+            reason = EndReason.STOP
         except Interrupted:
             pass
         except Exception as error:  # It may come from any thread. ``finish`` still saves the state.
