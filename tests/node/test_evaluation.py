@@ -2,39 +2,47 @@
 
 from __future__ import annotations
 
-import functools
 import json
+import logging
 import os
+import sys
+import time
 from collections.abc import Callable, Iterator
+from multiprocessing.connection import Connection
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
+from safetensors.numpy import load_file
 
 from tests.end_to_end.processes import alive
-from tests.programs import run_python
-from zpala.config.options_and_variables import parse_argument
 from zpala.config.sections import RunConfig
 from zpala.node import evaluation
 from zpala.node.evaluation import Evaluations
-from zpala.simulators.instances import numbered_instances
+from zpala.results.evaluate import Evaluation, Score
 from zpala.runs.checkpoints import CheckpointFolder, Content, best_checkpoint, checkpoint_paths, load_checkpoint
+from zpala.simulators.instances import numbered_instances
+from zpala.system.child_process import start_fork_server
 
-# In place of ``zpala eval``: the model's only parameter is its return; -1 fails, -2 hangs.
-PLAY = """
-import json, os, sys, time
-from pathlib import Path
-from safetensors.numpy import load_file
-value = float(load_file(Path(sys.argv[2]) / "model.safetensors")["w"][0])
-Path(sys.argv[2]).parents[1].joinpath("arguments").write_text(json.dumps([os.getpid(), os.getpriority(os.PRIO_PROCESS, 0), *sys.argv[3:]]))
-if value == -1:
-    sys.exit("the arm is not connected")
-if value == -2:
-    time.sleep(60)
-metrics = {"env/cost": 2 * value}
-outcomes = [{"return": value, "crashed": False, **metrics}]
-print(json.dumps({"scores": [{"mean": value, "metrics": metrics, "crashed_share": 0.0, "outcomes": outcomes}]}))
-"""
+
+def play(node: Connection, path: Path, episodes: int, args: dict[str, Any], instances: object) -> None:
+    """Replaces the child's work. The model's only parameter is its return; -1 fails, -2 hangs, and -3 takes three seconds."""
+    value = float(load_file(path / "model.safetensors")["w"][0])
+    time.sleep(0.1)  # The node lowers the priority.
+    (path.parents[1] / "arguments").write_text(json.dumps([os.getpid(), os.getpriority(os.PRIO_PROCESS, 0), episodes, args]))
+    node.send((0, 0))
+    if value == -1:
+        sys.exit(7)
+    if value == -2:
+        time.sleep(60)
+    for _ in range(30 if value == -3 else 0):
+        time.sleep(0.1)
+        node.send((1, 1234))
+    metrics = {"env/cost": 2 * value}
+    score = Score("n0", 1, value, value, 0.0, value, value, 1.0, 0.0, metrics, 0.0, ({"return": value, "crashed": False, **metrics},))
+    node.send(Evaluation("", True, (score,)))
+
 
 Make = Callable[..., Evaluations]
 
@@ -56,16 +64,27 @@ def model() -> Model:
 
 
 @pytest.fixture
-def make(tmp_path: Path, model: Model) -> Iterator[Make]:
+def make(tmp_path: Path, model: Model, monkeypatch: pytest.MonkeyPatch) -> Iterator[Make]:
+    monkeypatch.setattr(evaluation, "_play", play)
     made = []
 
-    def factory(node: str = "n0", step_s: float = 6.0, env_steps: int = 0, **settings: object) -> Evaluations:
+    def factory(node: str = "n0", limit_s: float = 6.0, env_steps: int = 0, **settings: object) -> Evaluations:
         directory = tmp_path / "nodes" / node
         run = RunConfig.model_validate({"eval_every": 100, **settings})
         folder = CheckpointFolder(directory / "checkpoints", node, 1.0)
-        play = functools.partial(run_python, PLAY)
         instances = numbered_instances(0, run.eval_episodes, directory, evaluation=True)
-        made.append(Evaluations(run, directory, folder, model, step_s=step_s, instances=instances, env_steps=env_steps, child_main=play))
+        made.append(
+            Evaluations(
+                run,
+                directory,
+                folder,
+                model,
+                limit_s=limit_s,
+                instances=instances,
+                env_steps=env_steps,
+                start_method=start_fork_server("zpala.node.evaluation"),
+            )
+        )
         return made[-1]
 
     yield factory
@@ -99,11 +118,7 @@ def test_the_best_model_is_kept_and_patience_counts_the_others(make: Make, model
     assert evaluations.out_of_patience
     assert [path.name for path in (node / "checkpoints").iterdir()] == ["best"]
     assert not checkpoint_paths(node / "checkpoints"), "a run can't resume from it"
-    *options, first_flag, first, second_flag, second = json.loads((node / "arguments").read_text())
-    assert (options[-3:], first_flag, second_flag) == (["--json", "--episodes", "3"], "--env-arg", "--env-arg")
-    assert int(options[options.index("--seed") + 1]) > 10**6, "users try small seeds with zpala eval"
-    assert [parse_argument("run.eval_args", text)[1] for text in (first, second)] == [[1, None], "a b"]
-    assert [text.partition("=")[0] for text in (first, second)] == ["size", "name"]
+    assert json.loads((node / "arguments").read_text())[2:] == [3, {"size": [1, None], "name": "a b"}]
 
     # Another node continues after this one has died, with the best of both.
     other = tmp_path / "nodes/n1"
@@ -155,28 +170,38 @@ def test_a_return_with_other_arguments_is_no_measure(make: Make, model: Model, t
 
 
 @pytest.mark.slow
-def test_one_that_fails_or_hangs_costs_a_warning(
-    make: Make, model: Model, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_one_that_fails_or_hangs_costs_a_warning(make: Make, model: Model, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "nodes/n0").mkdir(parents=True)
     model.value = -1.0
     assert evaluate(make(), 100) is None
-    assert "the evaluation at 100 env_steps failed: exit status 1: the arm is not connected" in caplog.text
+    assert "the evaluation at 100 env_steps failed: its process ended with exit status 7" in caplog.text
     model.value = -2.0
-    monkeypatch.setattr(evaluation, "TIMEOUTS", 1.0)
-    assert evaluate(make(step_s=2.0), 100) is None
-    assert all(words in caplog.text for words in ("longer than 2 s", "environment.max_episode_steps", "run.eval_episodes"))
+    assert evaluate(make(limit_s=2.0), 100) is None
+    assert "no sign of life for 2 s" in caplog.text
     process, priority = (int(word) for word in (tmp_path / "nodes/n0/arguments").read_text()[1:].split(", ")[:2])
     assert not alive(process)
     assert priority > os.getpriority(os.PRIO_PROCESS, 0) or priority == 19
     assert not list((tmp_path / "nodes/n0/checkpoints").iterdir())
 
 
+@pytest.mark.slow
+def test_one_that_makes_progress_has_no_time_limit_and_the_wait_is_explained(
+    make: Make, model: Model, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "nodes/n0").mkdir(parents=True)
+    monkeypatch.setattr("zpala.system.waiting.FIRST_NOTICE_S", 0.0)
+    monkeypatch.setattr("zpala.system.waiting.NOTICE_INTERVAL_S", 1.0)
+    caplog.set_level(logging.INFO, "zpala")
+    model.value = -3.0
+    assert evaluate(make(limit_s=1.0), 100) == -3.0
+    assert "waiting for the last evaluation (1 of 10 episodes, 1,234 env_steps" in caplog.text
+
+
 def test_only_the_first_node_evaluates_one_at_a_time_and_none_is_left(make: Make, model: Model, tmp_path: Path) -> None:
     node = tmp_path / "nodes/n0"
     node.mkdir(parents=True)
     model.value = -2.0
-    evaluations = make(step_s=60.0)
+    evaluations = make(limit_s=60.0)
     evaluations.updated(100, first=False)
     evaluations.updated(150, first=True)
     assert not (node / "checkpoints").exists(), "another node has made it"

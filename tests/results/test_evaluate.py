@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import threading
 from collections.abc import Mapping
@@ -13,7 +14,7 @@ from typing import Any
 import gymnasium
 import numpy as np
 import pytest
-from gymnasium.wrappers import NormalizeReward
+from gymnasium.wrappers import NormalizeReward, TimeLimit
 from numpy.typing import NDArray
 from typer.testing import CliRunner
 
@@ -24,15 +25,17 @@ from zpala.config.sections import Config
 from zpala.errors import ConfigError, EnvironmentFailed, RunDirectoryError
 from zpala.node.init_from import weights
 from zpala.results import evaluate
-from zpala.results.agent import specification_here
-from zpala.results.evaluate import MEAN, evaluate_runs, play, relative_distance
-from zpala.simulators.make import environment_spec
+from zpala.results.evaluate import MEAN, evaluate_runs, relative_distance
 from zpala.rl.models.networks import build_network
+from zpala.rl.spec import EnvironmentSpec
 from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, Content, load_checkpoint
 from zpala.runs.directory import create_node_directory, node_directories
 from zpala.runs.record import add_revision, make_record
 from zpala.runs.trained_models import load_agents, load_trained, mean_parameters, record_of
 from zpala.runs.trust import note_as_trusted
+from zpala.simulators.episodes import Episode
+from zpala.simulators.instances import FIRST_OF_COMMANDS, Instance
+from zpala.simulators.trial import find_format
 
 LENGTHS = "tests.results.test_evaluate:Lengths"
 
@@ -68,8 +71,16 @@ def configure(environment: str = "CartPole-v1", **args: object) -> Config:
     return load_config(None, overrides, {})
 
 
+def spec_of(config: Config) -> EnvironmentSpec:
+    return find_format(config.environment.model_copy(update={"workers": 0})).spec
+
+
+def play(config: Config, parameters: dict[str, NDArray[np.float32]], **options: Any) -> list[Episode]:
+    return evaluate.play(config, parameters, **options).episodes
+
+
 def parameters_of(config: Config, seed: int) -> dict[str, NDArray[np.float32]]:
-    spec = environment_spec(config.environment.id, config.environment.args, config.environment.atari_settings())
+    spec = spec_of(config)
     network = build_network(spec, "auto", config.network.hidden_sizes, "tanh", False, seed)
     return {name: parameter.detach().numpy().copy() for name, parameter in network.named_parameters()}
 
@@ -78,7 +89,7 @@ def save(
     run: Path, /, node: str, config: Config, parameters: Mapping[str, NDArray[np.float32]], *wrapper_states: object, **state: object
 ) -> None:
     directory = create_node_directory(run, node, config_toml=config.to_toml(), hosts_text="", command=[])
-    record = add_revision(directory.path, make_record(config, specification_here(config.environment)))
+    record = add_revision(directory.path, make_record(config, spec_of(config)))
     note_as_trusted(record)
     content = Content(
         parameters, {}, {"env_steps": 1, "task": record.task, **state}, wrapper_states=wrapper_states, record=record.to_toml()
@@ -227,7 +238,7 @@ def test_a_network_with_or_without_a_critic_of_its_own_plays(tmp_path: Path) -> 
     for separate in (False, True):
         overrides: dict[str, object] = {"network.separate_critic": separate, "network.name": "mlp"}
         config = load_config(None, overrides, {})
-        spec = environment_spec(config.environment.id)
+        spec = spec_of(config)
         network = build_network(spec, "mlp", config.network.hidden_sizes, "tanh", False, 1, separate_critic=separate)
         parameters = {name: parameter.detach().numpy().copy() for name, parameter in network.named_parameters()}
         assert any(name.startswith("critic.") for name in parameters) is separate
@@ -275,16 +286,51 @@ def test_the_games_are_as_many_as_asked_for() -> None:
     assert [len(play(config, parameters_of(config, 0), episodes=count)) for count in (1, 16, 17)] == [1, 16, 17]
 
 
-def test_a_vector_environment_that_has_only_the_size_of_training_is_evaluated(tmp_path: Path) -> None:
-    config = load_config(None, {"environment.id": "tests.simulators.test_own_size:only_three", "environment.num_envs": 3}, {})
-    save(tmp_path, "n0", config, parameters_of(configure().model_copy(update={"network": config.network}), 0))
-    result = CliRunner().invoke(app, ["eval", str(tmp_path), "--num-envs", "2", "--episodes", "4"], catch_exceptions=False)
-    assert result.exit_code == 0
+def only_twenty(num_envs: int, render_mode: str | None = None) -> Any:
+    assert num_envs == 20
+    return gymnasium.make_vec("CartPole-v1", num_envs, "sync", render_mode=render_mode)
 
 
-def test_an_emulator_that_works_once_in_a_process_is_evaluated() -> None:
-    config = configure("tests.diagnostics.broken_environments:OnlyOne")
-    assert len(play(config, parameters_of(config, 0), episodes=3)) == 3
+def test_a_vector_environment_is_evaluated_with_the_size_of_training(tmp_path: Path) -> None:
+    config = load_config(None, {"environment.id": f"{__name__}:only_twenty", "environment.num_envs": 20}, {})
+    save(tmp_path, "n0", config, parameters_of(config, 0))
+    assert CliRunner().invoke(app, ["eval", str(tmp_path), "--episodes", "4"], catch_exceptions=False).exit_code == 0
+
+
+class TellsProcess(Lengths):
+    def step(self, action: np.int64) -> tuple[NDArray[np.float32], float, bool, bool, dict[str, Any]]:
+        return np.zeros(2, np.float32), float(os.getpid()), True, False, {}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("workers", [0, 1])
+def test_simulators_that_never_shared_a_process_get_their_own(workers: int) -> None:
+    config = configure(f"{__name__}:TellsProcess").with_num_envs(1).with_workers(workers)
+    games = play(config, parameters_of(config, 0), episodes=2, num_envs=2)
+    assert len({os.getpid(), *(game.return_ for game in games)}) == 3
+
+
+def with_one_licence(zpala_instance: Instance) -> Lengths:
+    if zpala_instance.index != FIRST_OF_COMMANDS:
+        raise ConnectionError("the licence is in use")
+    return Lengths()
+
+
+def test_others_play_the_share_of_a_simulator_that_stays_down() -> None:
+    config = configure(f"{__name__}:with_one_licence")
+    assert [game.environment for game in play(config, parameters_of(config, 0), episodes=7, num_envs=3)] == [0] * 7
+
+
+def with_time_limit() -> gymnasium.Env[Any, Any]:
+    return NormalizeReward(TimeLimit(Lengths(endless=True), 30))
+
+
+def test_an_episode_with_a_time_limit_in_a_wrapper_is_not_cut_off_and_shows_progress() -> None:
+    config = configure(f"{__name__}:with_time_limit")
+    seen: set[int] = set()
+    played = evaluate.play(config, parameters_of(config, 0), episodes=1, limit=10, watch=lambda played: seen.add(played.env_steps))
+    assert (played.episodes[0].length, played.cut_off) == (30, 0)
+    assert seen == set(range(30))
 
 
 def test_an_environment_that_this_machine_lacks_is_named() -> None:
@@ -447,7 +493,7 @@ class Stuck(Lengths):
 def test_an_evaluation_without_workers_ends_when_a_simulator_hangs() -> None:
     config = load_config(None, {"environment.id": f"{__name__}:Stuck", "environment.timeout_s": 0.3, "environment.workers": 0}, {})
     try:
-        with pytest.raises(EnvironmentFailed, match=r"has not returned.*environment\.workers"):
+        with pytest.raises(EnvironmentFailed, match=r"has not returned.*--workers"):
             play(config, parameters_of(config, 0), episodes=1)
     finally:
         Stuck.released.set()

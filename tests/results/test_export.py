@@ -13,18 +13,17 @@ import pytest
 from gymnasium import spaces
 from numpy.typing import NDArray
 
-from tests.results.test_evaluate import save
+from tests.results.test_evaluate import save, spec_of
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.errors import ConfigError
 from zpala.results.agent import load_agent
 from zpala.results.export import export
-from zpala.simulators.actions import sizes
-from zpala.simulators.make import environment_spec
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.models.networks import build_network
 from zpala.rl.registry import find_algorithm
 from zpala.runs.checkpoints import CheckpointFolder, load_checkpoint
+from zpala.simulators.actions import sizes
 
 onnxruntime = pytest.importorskip("onnxruntime")
 pytestmark = [
@@ -36,7 +35,7 @@ OBSERVATIONS: dict[str, spaces.Space[Any]] = {
     "vector": spaces.Box(-np.inf, np.inf, (3,), np.float64),
     "image": spaces.Box(0, 9, (12, 10, 3), np.int32),
     "multi_discrete": spaces.MultiDiscrete([3, 2], start=[1, 0]),
-    "dict": spaces.Dict({"camera": spaces.Box(0, 255, (12, 12, 1), np.uint8), "speed": spaces.Box(-1, 1, (2,), np.float32)}),
+    "dict": spaces.Dict({"camera": spaces.Box(0, 255, (12, 12, 1), np.uint8), "speed": spaces.Box(-3e38, 3e38, (2,), np.float32)}),
 }
 ACTIONS: dict[str, spaces.Space[Any]] = {
     "discrete": spaces.Discrete(4, start=3),
@@ -46,7 +45,7 @@ ACTIONS: dict[str, spaces.Space[Any]] = {
 
 
 class Random(gymnasium.Env[Any, Any]):
-    """Random observations in episodes of seven steps. Works once in a process, as some emulators."""
+    """Random observations. Works once in a process, as some emulators."""
 
     open = False
 
@@ -64,9 +63,7 @@ class Random(gymnasium.Env[Any, Any]):
         return self.observation_space.sample(), self._info()
 
     def step(self, action: Any) -> tuple[Any, float, bool, bool, dict[str, Any]]:
-        assert self.action_space.contains(action)
-        self._steps += 1
-        return self.observation_space.sample(), 0.0, self._steps == 7, False, self._info()
+        raise AssertionError("an export makes no step")
 
     def close(self) -> None:
         Random.open = False
@@ -87,7 +84,7 @@ def untrained(folder: Path, observation: str = "vector", action: str = "discrete
 
 
 def parameters_of(config: Config) -> dict[str, NDArray[np.float32]]:
-    spec = environment_spec(config.environment.id, **config.environment.options())
+    spec = spec_of(config)
     heads = find_algorithm(config.algorithm.name).HEADS
     network = build_network(spec, channels_last=False, seed=1, heads=heads, **config.network.values())
     found = {name: parameter.detach().numpy().copy() for name, parameter in network.named_parameters()}

@@ -1,4 +1,4 @@
-"""Evaluation, policy, video and export for many agents, and for vector environments of their own size."""
+"""Evaluation, policy, video and export for many agents."""
 
 from __future__ import annotations
 
@@ -17,8 +17,6 @@ from zpala.errors import UnsupportedEnvironment
 from zpala.results.export import export
 from zpala.results.video import record_video
 
-OWN_SIZE = "tests.simulators.test_own_size"
-
 
 def untrained(folder: Path, env_id: str, settings: dict[str, Any] | None = None) -> Path:
     config = load_config(None, {"environment.id": env_id, "environment.num_envs": 2, **(settings or {})}, {})
@@ -31,11 +29,6 @@ def test_an_evaluation_counts_episodes_of_simulations(tmp_path: Path) -> None:
     (score,) = zpala.evaluate(run, episodes=3).scores
     assert (score.episodes, score.length) == (3, 5)
     assert score.mean == pytest.approx(RETURN)
-
-
-def test_an_evaluation_uses_a_vector_environment_as_it_is(tmp_path: Path) -> None:
-    (score,) = zpala.evaluate(untrained(tmp_path, f"{OWN_SIZE}:concatenated"), episodes=6).scores
-    assert (score.episodes, score.mean) == (6, (6 + 36) / 2)
 
 
 def test_every_agent_has_its_own_memory(tmp_path: Path) -> None:
@@ -54,13 +47,11 @@ def test_every_agent_has_its_own_memory(tmp_path: Path) -> None:
         policy(first)
 
 
-@pytest.mark.parametrize(("env_id", "text"), [(SCRIPTED, f"return {RETURN:g}"), (f"{OWN_SIZE}:concatenated", "return 6")])
-def test_a_video_shows_one_environment(env_id: str, text: str, tmp_path: Path) -> None:
-    assert record_video(untrained(tmp_path, env_id), tmp_path / "video.gif").endswith(text)
+def test_a_video_shows_one_environment(tmp_path: Path) -> None:
+    assert record_video(untrained(tmp_path, SCRIPTED), tmp_path / "video.gif").endswith(f"return {RETURN:g}")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("env_id", [SCRIPTED, f"{OWN_SIZE}:concatenated"])
-def test_the_exported_file_takes_one_agent_in_each_row(env_id: str, tmp_path: Path) -> None:
-    run = untrained(tmp_path, env_id, {"environment.args": {"masks": "info"}})
+def test_the_exported_file_takes_one_agent_in_each_row(tmp_path: Path) -> None:
+    run = untrained(tmp_path, SCRIPTED, {"environment.args": {"masks": "info"}})
     assert "observation float32[batch, 2], action_mask int8[batch, 3]" in export(run, tmp_path / "policy.onnx")  # it compares the results

@@ -17,9 +17,8 @@ from tests.results.test_evaluate import LENGTHS, configure, parameters_of, save
 from zpala.cli.commands import app
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError
-from zpala.results.video import RgbConverter, ScoreOverlay, _open, record_video
-from zpala.simulators.instances import Instance
-from zpala.simulators.make import environment_spec
+from zpala.results.video import ScoreOverlay, _atari_renderer, record_video
+from zpala.simulators.names import AtariGame, resolve
 
 
 def with_any_arguments(**arguments: Any) -> gymnasium.Env[Any, Any]:
@@ -70,10 +69,11 @@ def test_an_atari_video_is_in_colour(tmp_path: Path) -> None:
     assert count_frames_and_secs(tmp_path / "video.mp4") == (30, 2.0)  # 60 frames per second, of which the agent sees every fourth
 
 
-def test_an_atari_video_shows_a_new_game_after_a_time_limit(tmp_path: Path) -> None:
+def test_an_atari_video_shows_a_new_game_after_a_time_limit() -> None:
     settings = {"environment.id": "pong", "environment.max_episode_steps": 9}
-    environments, render, _ = _open(load_config(None, settings, {}), environment_spec("pong"), 0, Instance(0, tmp_path))
-    environments.close()
+    game = resolve("pong")
+    assert isinstance(game, AtariGame)
+    render = _atari_renderer(game, load_config(None, settings, {}).environment, 0)
     frames = [np.array(render(np.array([2]))) for _ in range(20)]
     assert [step for step in range(20) if np.array_equal(frames[step], frames[0])] == [0, 9, 18]
 
@@ -87,43 +87,33 @@ def test_what_cannot_be_recorded_says_why(tmp_path: Path) -> None:
         record_video(tmp_path / "run", tmp_path / "video.avi")
 
 
-GREY = np.arange(12, dtype=np.uint8).reshape(3, 4) * 20
-COLOURED = np.stack([GREY, GREY + 1, GREY + 2], axis=2)
+class Draws(CartPoleEnv):
+    frame: Any = None
+
+    def render(self) -> Any:
+        return self.frame
 
 
-@pytest.mark.parametrize(
-    ("rendered", "expected"),
-    [
-        (GREY, GREY[..., None]),
-        (GREY[..., None], GREY[..., None]),
-        (COLOURED, COLOURED),
-        (np.dstack([COLOURED, GREY]), COLOURED),
-        (np.repeat(COLOURED, 2, axis=1).transpose(2, 0, 1), np.repeat(COLOURED, 2, axis=1)),
-        (COLOURED.astype(np.int64), COLOURED),
-        (COLOURED.astype(np.float64), COLOURED),
-        (COLOURED / np.float32(255) + np.float32(1e-4), COLOURED),
-        (GREY > 100, np.where(GREY > 100, 255, 0)[..., None]),
-        ([GREY, COLOURED], COLOURED),
-        (COLOURED.tolist(), COLOURED),
-    ],
-)
-def test_every_kind_of_frame_is_recorded(rendered: Any, expected: Any) -> None:
-    assert np.array_equal(RgbConverter()(rendered), np.broadcast_to(expected, (*expected.shape[:2], 3)))  # type: ignore[arg-type]
+@pytest.mark.parametrize("shape", [(6, 8), (6, 8, 1), (6, 8, 3), (6, 8, 4)])
+def test_grey_and_transparent_frames_are_recorded(shape: tuple[int, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Draws, "frame", np.full(shape, 200, np.uint8))
+    record_video(untrained(tmp_path, f"{__name__}:Draws"), tmp_path / "video.gif")
+    assert (imageio.imread(tmp_path / "video.gif")[0, 0, 0] == 200).all()
 
 
-def test_a_missing_frame_repeats_the_last_one() -> None:
-    to_rgb = RgbConverter()
-    assert to_rgb(None) is None, "nothing was drawn before the first step"
-    shown = to_rgb(COLOURED)
-    assert to_rgb(None) is shown
-    assert to_rgb([]) is shown
-    for wrong in ("text", np.zeros((2, 3, 4, 5)), np.zeros((0, 5, 3))):
-        with pytest.raises(ValueError, match=r"str|shape"):
-            to_rgb(wrong)
-    blind = RgbConverter()
-    blind(None)
-    with pytest.raises(ValueError, match="NoneType"):
-        blind(None)
+@pytest.mark.parametrize("frame", [None, "text", np.zeros((6, 8, 3)), np.zeros((3, 6, 8), np.uint8)])
+def test_other_frames_get_an_error_that_names_the_format(frame: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Draws, "frame", frame)
+    with pytest.raises(ConfigError, match=r"render\(\) returned .*uint8 array of height x width x 3"):
+        record_video(untrained(tmp_path, f"{__name__}:Draws"), tmp_path / "video.gif")
+
+
+@pytest.mark.parametrize("env_id", ["CartPole-v1", "tests.results.test_evaluate:only_twenty"])
+def test_a_vector_environment_is_recorded(env_id: str, tmp_path: Path) -> None:
+    config = configure(env_id).with_num_envs(20)
+    save(tmp_path, "n0", config, parameters_of(config, 2))
+    record_video(tmp_path, tmp_path / "video.gif", seconds=0.1)
+    assert len(imageio.imread(tmp_path / "video.gif")) == 5
 
 
 @pytest.mark.parametrize("first", [(75, 101), (1, 1), (3, 2001), (2001, 3), (3000, 5000)])

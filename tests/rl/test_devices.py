@@ -16,7 +16,8 @@ from tests.rl.pretended_cuda import CPU, CUDA, PretendedCuda, install
 from tests.rl.rollouts import spec
 from zpala.config.precedence import load_config
 from zpala.node.build import build_parts
-from zpala.results.agent import load_agent, specification_here
+from zpala.results.agent import load_agent
+from zpala.simulators.trial import find_format
 from zpala.rl.action_spaces import Box
 from zpala.rl.spec import EnvironmentSpec
 
@@ -83,7 +84,7 @@ def test_learning_on_a_gpu_equals_learning_on_the_cpu(name: str, cuda: Pretended
 def test_evaluation_on_a_gpu_equals_that_on_the_cpu(name: str, cuda: PretendedCuda, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.backends.cudnn, "allow_tf32", True)
     config = load_config(None, {"algorithm.name": name, "network.lstm_size": 128 if name == "ppo" else 0}, {})
-    given = specification_here(config.environment)
+    given = find_format(config.environment).spec
     observations, begins = torch.randn(5, 4, generator=torch.Generator().manual_seed(1)), torch.ones(5, dtype=torch.bool)
     parameters = {name: tensor.numpy() for name, tensor in build_parts(config, given, 0, CPU).flat.named_parameters().items()}
     with cuda:

@@ -22,7 +22,7 @@ from zpala.errors import ConfigError
 from zpala.node.build import check_parts
 from zpala.node.callbacks import find_callback
 from zpala.node.init_from import weights
-from zpala.results.agent import specification_here
+from zpala.simulators.trial import find_format
 from zpala.results.curves import read_runs
 from zpala.simulators.observations import Packing
 from zpala.runs.checkpoints import EVALUATION, CheckpointFolder, Content, best_checkpoint
@@ -49,7 +49,7 @@ def configure(**settings: object) -> Config:
 
 def record_with(**settings: object) -> Record:
     config = configure(**settings)
-    return make_record(config, specification_here(config.environment))
+    return make_record(config, find_format(config.environment).spec)
 
 
 @pytest.mark.parametrize("everything", [True, False])
@@ -62,7 +62,7 @@ def test_a_preset_does_not_replace_a_none_in_a_written_run_file(tmp_path: Path, 
 
 def test_a_record_keeps_every_kind_of_value() -> None:
     args = {"none": None, "day": date(2020, 1, 2), "limit": math.inf, "text": 'a\n"""b', "mixed": [1, None, {"a": 0.5}]}
-    record = make_record(configure(environment__args=args), specification_here(configure().environment))
+    record = make_record(configure(environment__args=args), find_format(configure().environment).spec)
     read = parse_record(record.to_toml(), Path())
     assert read == record
     assert read.settings["environment.args"] == args
@@ -136,7 +136,7 @@ def test_the_order_of_keys_does_not_change_the_input_of_the_network() -> None:
 
 def untrained(run: Path, **settings: object) -> Path:
     config = configure(**settings)
-    network = check_parts(config, specification_here(config.environment))
+    network = check_parts(config, find_format(config.environment).spec)
     save(run, "n0", config, {name: parameter.detach().numpy() for name, parameter in network.named_parameters()})
     return run
 

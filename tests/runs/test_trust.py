@@ -20,7 +20,7 @@ from zpala.node.build import build_parts
 from zpala.node.init_from import weights
 from zpala.node.metrics import Report
 from zpala.node.save_and_restore import restore
-from zpala.results.agent import specification_here
+from zpala.simulators.trial import find_format
 from zpala.runs import trust
 from zpala.runs.checkpoints import Checkpoint
 from zpala.runs.record import SourceFile, make_record
@@ -163,7 +163,7 @@ def test_a_changed_file_runs_and_is_named(tmp_path: Path, caplog: pytest.LogCapt
 @pytest.mark.parametrize(("callbacks", "args"), [([], "{}"), (["zpala:Callback"], '{"xml_file": ["/etc/passwd", 0]}')])
 def test_a_checkpoint_sets_arguments_of_environments_only_in_a_run_with_callbacks(callbacks: list[str], args: str) -> None:
     config = configure(run__callbacks=callbacks)
-    spec = specification_here(config.environment)
+    spec = find_format(config.environment).spec
     record, parts = make_record(config, spec), build_parts(config, spec, 0, torch.device("cpu"))
     report = Report(1, 10.0, 0.0)
     counts = dict.fromkeys(("env_steps", "cluster_env_steps", "updates", "optimizer_steps", "version"), 1)

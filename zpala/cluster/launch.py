@@ -145,9 +145,7 @@ def launch(
     output = output or own_stdout()
     print_headline(config, size, output)
     with progress("trying the environment and the network"):
-        trial, record = _check_before_start(
-            config, size, resume, local=isinstance(nodes, int)
-        )
+        trial, record = _check_before_start(config, size, resume, local=isinstance(nodes, int))
     spec = trial.spec
     images = "images " if spec.images else ""
     spaces = f"observations {images}{spec.observation()}, actions {spec.actions.describe()}"

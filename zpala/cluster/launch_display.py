@@ -35,7 +35,13 @@ from zpala.network.status_client import NoAnswer
 from zpala.node.evaluation import describe_best
 from zpala.runs.checkpoints import checkpoint_paths
 from zpala.runs.log_file import LogLine
-from zpala.runs.metrics_log import format_evaluation, format_number, format_percent, format_return, format_speed
+from zpala.runs.metrics_log import (
+    format_evaluation,
+    format_number,
+    format_percent,
+    format_return,
+    format_speed,
+)
 from zpala.runs.node_state import ProcessFacts, State
 from zpala.system.stdio import discard_output
 from zpala.system.tables_and_progress import console_for, in_notebook

@@ -389,7 +389,8 @@ class Protocol:
         """Builds the reply to ``zpala status`` or ``stop``: settings, progress and peers."""
         node = self._node
         peers = [
-            m.PeerStatus(peer.rank, peer.liveness, node.averaged_with(peer, now)) for peer in node.members
+            m.PeerStatus(peer.rank, peer.liveness, node.averaged_with(peer, now))
+            for peer in node.members
         ]
         condition = node.condition()
         env_steps = max(condition.env_steps, self._env_steps_made)

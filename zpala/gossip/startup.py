@@ -328,7 +328,9 @@ class Startup:
             Whether this node has begun to join the peer's run.
         """
         node = self._node
-        young = node.phase is Phase.RUNNING and now - node.since < self._young_s and not self._resumed
+        young = (
+            node.phase is Phase.RUNNING and now - node.since < self._young_s and not self._resumed
+        )
         if not young or not RUN_ID_PATTERN.fullmatch(run) or run >= node.run_id.hex():
             return False
         older_s = int.from_bytes(node.run_id[:4]) - int(run[:8], 16)

@@ -263,7 +263,7 @@ class Evaluations:
         return "the best so far"
 
     def _run_process(self, path: Path) -> Evaluation:
-        """Evaluates the checkpoint ``path`` in a child process. Raises RuntimeError if that fails."""
+        """Evaluates the checkpoint ``path`` in a child process, or raises RuntimeError."""
         self._progress = (0, 0)
         with self._output.open("wb") as output:
             process = self._process = ChildProcess(

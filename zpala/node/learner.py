@@ -294,6 +294,8 @@ class Learner:
             self._attend()
             if self._connection.view.finish_reason:
                 raise _RunIsOverError
+        rollout = self._collector.rollout
+        self._report.collecting(self.updates, self.env_steps, rollout, rollout_env_steps)
         if not self._learns_meanwhile:
             return
         with self._report.timed("learn"):

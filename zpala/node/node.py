@@ -56,7 +56,7 @@ from zpala.node.evaluation import Evaluations
 from zpala.node.ignored_settings import warn_of_ignored_settings
 from zpala.node.init_from import Weights, were_replaced_by_peer
 from zpala.node.learner import train
-from zpala.node.metrics import Report, Row, cluster_return_row, gossip_row
+from zpala.node.metrics import Report, Row, Totals, cluster_return_row, gossip_row
 from zpala.node.prometheus import Monitor
 from zpala.node.replay_keeping import ReplayKeeping
 from zpala.node.resume import Command, choose_run, known_nodes, starts_anew
@@ -88,6 +88,10 @@ from zpala.system.waiting import waiting_for
 _log = logging.getLogger(__name__)
 
 
+class StopTraining(Exception):
+    """Raised by the ``watch`` of ``run_node`` to end training at once, with exit status 0."""
+
+
 def run_node(
     config: Config,
     *,
@@ -98,6 +102,7 @@ def run_node(
     name: str | None,
     resume: Resume = Resume.NEVER,
     read_weights: Callable[[], Weights] | None = None,
+    watch: Callable[[Totals], None] | None = None,
 ) -> int:
     """Runs one node to the end of the run, and logs what happened.
 
@@ -111,6 +116,9 @@ def run_node(
         resume: Whether the node continues from a checkpoint.
         read_weights: Reads the weights that a new run starts from. If it is None, the run starts
             with random weights.
+        watch: Measures the node: it gets the totals before every wait for the environments, and
+            may raise ``StopTraining``. The node then prints nothing on stdout, and writes no final
+            checkpoint.
 
     Returns:
         The exit status; see ``zpala.errors``.
@@ -121,7 +129,7 @@ def run_node(
     """
     topology = load_topology(config.gossip.topology, len(hosts))
     with (
-        Console(followed=FOLLOWED_VARIABLE in os.environ) as console,
+        Console(followed=FOLLOWED_VARIABLE in os.environ, quiet=watch is not None) as console,
         Ending() as ending,
         ExitStack() as stack,
     ):
@@ -149,7 +157,10 @@ def run_node(
         warn_of_ignored_settings(config, built.spec, built.parts.algorithm.network, hosts)
         warn_of_rising_functions(built.config.algorithm)
         node = _Node(built, hosts, topology, hosts_file, directory, metrics, console, ending, stack)
-        node.finish(node.train())
+        built.report.watch = watch
+        reason = node.train()
+        if watch is None:
+            node.finish(reason)
     return ending.exit_code
 
 
@@ -237,7 +248,9 @@ def _build(
     machine = Machine()
     claim = _claim(config, hosts, hosts_source, name, machine, known_nodes(config, hosts))
     stack.callback(claim.close)
-    monitor = Monitor(config.node.metrics_port, claim.listener.getsockname()[0], config.environment.start_limit_s)
+    monitor = Monitor(
+        config.node.metrics_port, claim.listener.getsockname()[0], config.environment.start_limit_s
+    )
     _log.info("%s: starting %s", hosts[claim.rank].name, config.environment.label)
     local_ranks = [other.rank for other, address in machine.own_addresses(hosts).items() if address]
     nodes_here = max(1, len(local_ranks))
@@ -444,7 +457,14 @@ class _Node:
         terminate = partial(_terminate, built.claim.listener.fileno())
         return Connection(
             built.claim,
-            Cluster(hosts, topology, self._gossip, shared_settings, shortened(versions), config.environment.start_limit_s),
+            Cluster(
+                hosts,
+                topology,
+                self._gossip,
+                shared_settings,
+                shortened(versions),
+                config.environment.start_limit_s,
+            ),
             Goal(config.run.total_env_steps, targets),
             replace(history, starts_anew=built.starts_anew),
             LiveModel(parts.schema, parts.vectors, parts.flat.averaged),
@@ -559,6 +579,8 @@ class _Node:
                     working=self._note_work,
                 )
                 connection.drain(reason, last_progress, DRAIN_S + 5.0)
+        except StopTraining:
+            reason = EndReason.STOP
         except Interrupted:
             pass
         except Exception as error:  # It may come from any thread. ``finish`` still saves the state.

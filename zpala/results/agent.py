@@ -43,7 +43,7 @@ class Turn(NamedTuple):
 
 
 def isolated(settings: EnvironmentConfig) -> EnvironmentConfig:
-    """Gives each simulator its own worker, unless training has shown that they can share a process."""
+    """Gives each simulator its own worker, unless they have shared a process in training."""
     was_alone = settings.num_envs == 1 and not is_vector(settings) and not is_shipped(settings)
     if settings.worker_count or was_alone:
         return settings.model_copy(update={"workers": EVALUATION_MAX})
@@ -68,7 +68,7 @@ def playing_pool(
 
 
 def turns(agent: Algorithm, pool: Pool, sampler: torch.Generator | None) -> Iterator[Turn]:
-    """Lets ``agent`` play without end. It yields before every step, so the caller can render or stop.
+    """Lets ``agent`` play without end, and yields before every step.
 
     ``sampler`` is the random generator for actions. With None, the agent takes its best action.
     """

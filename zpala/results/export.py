@@ -241,7 +241,7 @@ def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool =
 
 
 def _samples(policy: Policy) -> Iterator[Sample]:
-    """Yields test cases for the ONNX file: random observations and masks, and the policy's actions."""
+    """Yields random observations and masks, with the policy's actions for them."""
     format = policy.format
     generator = np.random.default_rng(0)
     for step in range(OBSERVATIONS):
@@ -265,7 +265,7 @@ def _samples(policy: Policy) -> Iterator[Sample]:
 
 
 def _random_observation(space: spaces.Space[Any], generator: np.random.Generator) -> Any:
-    """Samples ``space``, without the huge numbers whose rounding errors would fail the comparison."""
+    """Samples ``space``, without huge numbers, whose rounding would fail the comparison."""
     match space:
         case spaces.Dict():
             return {key: _random_observation(inner, generator) for key, inner in space.items()}
