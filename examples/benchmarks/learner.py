@@ -52,7 +52,7 @@ class Learner:
         self._environments = Pool(
             e,
             numbered_instances(0, e.num_envs, temporary_folder()),
-            environment_seeds(config.run.seed, rank, 0, e.num_envs),
+            environment_seeds(config.run.seed, rank, e.num_envs),
             Options(workers=0, threads=threads, format=stored_format, strict=True),
         )
         self._environments.start()

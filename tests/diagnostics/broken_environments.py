@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import ctypes
 import importlib
+import os
 import random
 import signal
 import sys
-import threading
 import time
+import warnings
+from pathlib import Path
 from typing import Any, ClassVar
 
 import gymnasium
@@ -162,17 +165,46 @@ class MaskedSteering(Walk):
 
 
 class Hangs(Walk):
-    released = threading.Event()
-    waits = 0
+    def step(self, action: np.int64) -> Any:
+        ctypes.PyDLL(None).sleep(1000)  # It holds the GIL, so no timeout in this process works.
 
-    def __init__(self, call: str) -> None:
-        self.call = call
 
-    def look(self) -> Observation:
-        if self.call == ("step" if self.steps else "reset"):
-            Hangs.waits += 1
-            self.released.wait(30.0)
-        return super().look()
+class Ends(Walk):
+    def step(self, action: np.int64) -> Any:
+        os._exit(3)
+
+
+def killed() -> None:
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+class EndsInTheChecker(Walk):
+    def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> Any:
+        if seed is not None and seed < 1000:
+            os._exit(3)
+        return super().reset(seed=seed)
+
+
+class Warns(Walk):
+    def __init__(self) -> None:
+        warnings.warn("the licence ends soon", stacklevel=1)
+
+
+class StartsSlowly(Walk):
+    """Writes a line for each start and each step into the file ``ledger``."""
+
+    def __init__(self, ledger: str) -> None:
+        self.ledger = Path(ledger)
+        self.record("start")
+
+    def step(self, action: np.int64) -> Any:
+        self.record("step")
+        return super().step(action)
+
+    def record(self, call: str) -> None:
+        time.sleep(0.2)
+        with self.ledger.open("a") as file:
+            print(call, file=file)
 
 
 class ReusesItsBuffer(Walk):
@@ -218,12 +250,7 @@ class OwnDice(Walk):
 
 
 class GlobalDice(Walk):
-    """Draws from the random numbers that all environments share, and seeds them."""
-
-    def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> Any:
-        if seed is not None:
-            np.random.seed(seed)
-        return super().reset(seed=seed)
+    """Draws from the random numbers that all environments share."""
 
     def look(self) -> Observation:
         return super().look() + np.random.uniform(-0.01, 0.01, 2).astype(np.float32)
@@ -256,14 +283,6 @@ class Loud(Walk):
 
     def look(self) -> Observation:
         return super().look() * np.float32(5000)
-
-
-class Waits(Walk):
-    """For a simulator in another process."""
-
-    def step(self, action: Any) -> Any:
-        time.sleep(0.002)
-        return super().step(action)
 
 
 class Dashboard(Walk):

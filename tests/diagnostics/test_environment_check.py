@@ -3,20 +3,26 @@
 from __future__ import annotations
 
 import json
-import shlex
+import re
+import subprocess
+import sys
 from collections.abc import Iterator
+from itertools import islice
+from pathlib import Path
 from typing import Any
 
 import gymnasium
 import numpy as np
 import pytest
-from zpala.simulators.make import make_environments
 
-from tests.diagnostics.broken_environments import Hangs, Walk
+from tests.diagnostics.broken_environments import Walk
+from tests.simulators.pools import started
+from zpala.diagnostics import environment_check
 from zpala.diagnostics.environment_check import examine
 from zpala.diagnostics.environment_report import Examination
-from zpala.errors import ConfigError
-from zpala.rl.rollout import Rollout
+from zpala.errors import ConfigError, Error
+from zpala.simulators import trial
+from zpala.simulators.pool import Options
 from zpala.simulators.settings import EnvironmentConfig
 
 BROKEN = "tests.diagnostics.broken_environments"
@@ -30,7 +36,9 @@ def _not_installed() -> Iterator[None]:
 
 
 def check(env_id: str, steps: int = 800, num_envs: int = 4, **settings: Any) -> Examination:
-    return examine(EnvironmentConfig(id=env_id, num_envs=num_envs, **settings), steps)
+    """Runs in this process, unless ``settings`` have ``workers``."""
+    config = EnvironmentConfig(id=env_id, num_envs=num_envs, **{"workers": 0, **settings})
+    return examine(config, steps, in_process="workers" not in settings)
 
 
 @pytest.mark.parametrize(
@@ -131,28 +139,61 @@ def test_a_mistake_is_named(name: str, words: str) -> None:
     assert not found.usable
     assert words in "\n".join(found.errors)
     json.loads(found.json(), parse_constant=lambda constant: pytest.fail(f"{constant} is no JSON"))
-    assert "usable       no" in found.text()
+    assert found.verdict() == "usable       no"
 
 
-@pytest.mark.parametrize("call", ["reset", "step"])
-def test_an_environment_that_hangs_is_an_error(call: str) -> None:
-    Hangs.released.clear()
-    Hangs.waits = 0
-    found = check(f"{BROKEN}:Hangs", args={"call": call}, timeout_s=0.3)
-    Hangs.released.set()
-    assert Hangs.waits == 1, "the timeout is a minute"
-    assert "has not returned from a call for 0.3 s. If it is just slow, increase environment.timeout_s" in "\n".join(found.errors)
+@pytest.mark.slow
+@pytest.mark.parametrize("workers", ["auto", 0])
+@pytest.mark.parametrize(
+    ("name", "words"),
+    [
+        ("Ends", "env_step 1: its worker ended with exit status 3"),
+        ("killed", "its worker was killed by SIGKILL"),
+        ("Hangs", "has not returned from a call for 1 s. If it is just slow, increase environment.timeout_s"),
+    ],
+)
+def test_an_environment_that_ends_or_blocks_its_process_is_an_error(name: str, words: str, workers: object) -> None:
+    (error,) = check(f"{BROKEN}:{name}", workers=workers, timeout_s=1).errors
+    assert words in error
+
+
+@pytest.mark.slow
+def test_a_crash_in_gymnasiums_checker_is_a_warning() -> None:
+    found = check(f"{BROKEN}:EndsInTheChecker", workers=0)
+    assert found.usable
+    assert "exit status 3" in found.warnings[0]
+
+
+@pytest.mark.slow
+def test_a_slow_simulator_starts_once_and_its_findings_are_shown_at_once(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(trial, "SLOW_START_S", 0.1)
+    monkeypatch.setattr(environment_check, "SLOW_S", 0.1)
+    monkeypatch.setattr(environment_check, "LIMIT_S", 0.1)
+    ledger = tmp_path / "ledger"
+    ledger.touch()
+    calls_before: dict[str, list[str]] = {}
+    settings = EnvironmentConfig(id=f"{BROKEN}:StartsSlowly", args={"ledger": str(ledger)}, num_envs=8)
+    found = examine(settings, show=lambda line: calls_before.setdefault(line[:12].strip(), ledger.read_text().split()))
+    assert (calls_before["environment"], calls_before["observation"]) == ([], ["start"])
+    assert list(calls_before.items())[-1] == ("usable", ["start", "step", "step"])
+    assert (found.errors, found.warnings) == ([], [])
+    assert "not checked" in calls_before
+
+
+@pytest.mark.slow
+def test_a_warning_of_the_environment_is_printed_once() -> None:
+    command = ["env", "check", f"{BROKEN}:Warns", "--num-envs", "2", "--steps", "100", "--set", "environment.workers=2"]
+    root = Path(__file__).parents[2]
+    ended = subprocess.run([sys.executable, "-m", "zpala", *command], cwd=root, capture_output=True, text=True, timeout=60, check=True)
+    assert (ended.stdout + ended.stderr).count("the licence ends soon") == 1
+    assert ended.stdout.splitlines()[-1] == "usable       yes"
 
 
 def steps(env_id: str) -> bool:
     """Can a run step the environments?"""
-    environments = make_environments(env_id, 2, seeds=[1, 2])
-    rollout = Rollout(environments.spec, 1, 2)
     try:
-        environments.reset(rollout.observation(0, 0, 2))
-        for action in environments.spec.actions.sample(np.random.default_rng(0), 100, 2):
-            environments.step(action, rollout.row(0, 0, 2))
-    except Exception:
+        list(islice(trial.random_steps(started(env_id, 2, options=Options(strict=True))), 100))
+    except Error:
         return False
     return True
 
@@ -168,7 +209,7 @@ def test_what_is_against_the_rules_is_an_error_only_where_a_run_fails(name: str)
 @pytest.mark.parametrize(
     ("name", "words"),
     [
-        ("GlobalDice", "not deterministic: with the same seed and actions"),
+        ("GlobalDice", "Gymnasium's checker: Deterministic step observations are not equivalent"),
         ("OwnDice", "not deterministic: with the same seed and actions, step 0 differs"),
         ("Endless", "no episode ended within 200 steps"),
         ("Loud", "observations reach 4,"),
@@ -176,7 +217,6 @@ def test_what_is_against_the_rules_is_an_error_only_where_a_run_fails(name: str)
         ("Cinema", 'Shrink them to about 84 x 84, for example with --wrapper "ResizeObservation((84, 84))"'),
         ("CinemaAndCaption", "Shrink them to about 84 x 84, in the environment"),  # ResizeObservation takes no Dict
         ("ReusesItsBuffer", "share an object"),
-        ("Waits", "ms. --workers N steps the environments in N processes"),
         ("LongMask", "'action_mask' is no action mask: the agent may take any action"),
         ("MaskedSteering", "action masks are ignored"),
         ("Doubles", "not within the observation space"),
@@ -186,7 +226,7 @@ def test_what_is_no_mistake_and_worth_knowing_is_a_warning(name: str, words: str
     found = check(f"{BROKEN}:{name}")
     assert found.usable
     assert words in "\n".join(found.warnings)
-    assert "\nwarning" in found.text()
+    assert any(line.startswith("warning") for line in found.lines())
 
 
 @pytest.mark.parametrize(
@@ -200,16 +240,14 @@ def test_what_is_no_mistake_and_worth_knowing_is_a_warning(name: str, words: str
 def test_unsupported_spaces_are_rejected_with_the_reason(env_id: str, words: str) -> None:
     found = check(env_id)
     assert words in "\n".join(found.errors)
-    assert not found.use
 
 
 def test_the_wrappers_that_help_are_shown_and_do() -> None:
     found = check("tests.diagnostics.broken_environments:Captioned")
     assert not found.usable
-    assert len(found.use) == 2
-    for option in found.use:
-        name, wrapper = shlex.split(option)
-        assert name == "--wrapper"
+    wrappers = re.findall(r'--wrapper "(.*?)"', found.errors[0])
+    assert wrappers
+    for wrapper in wrappers:
         assert check("tests.diagnostics.broken_environments:Captioned", wrappers=[wrapper]).usable
 
 
@@ -218,17 +256,18 @@ def test_the_wrappers_that_help_are_shown_and_do() -> None:
     ("name", "error"),
     [
         ("OnlyOne", "only one emulator per process"),
-        ("ForMainThread", "only works in main thread"),
         ("SharesItsPlaceAndDice", "environments influence each other"),
     ],
 )
 def test_an_environment_that_needs_a_process_of_its_own_works_with_workers(name: str, error: str) -> None:
-    found = check(f"{BROKEN}:{name}", steps=8, num_envs=2)
-    assert error in "\n".join(found.errors)
-    assert found.use == ["--num-envs 2 --set environment.workers=2: as many processes as environments"]
-    assert check(f"{BROKEN}:{name}", steps=8, num_envs=2, workers=2).errors == []
+    (found,) = check(f"{BROKEN}:{name}", steps=8, num_envs=2, workers=0).errors
+    assert error in found
+    assert found.endswith("give each a worker: --set environment.workers=2")
+    for workers in (2, "auto"):
+        assert check(f"{BROKEN}:{name}", steps=8, num_envs=2, workers=workers).errors == []
 
 
+@pytest.mark.slow
 def test_a_constructor_that_ends_the_process_is_an_error_with_workers_too() -> None:
     assert "SystemExit: no licence" in "\n".join(check(f"{BROKEN}:unlicensed", workers=2).errors)
 
@@ -256,6 +295,6 @@ def test_the_document_says_what_the_lines_say() -> None:
     document = json.loads(found.json())
     assert (document["usable"], document["episodes"], document["length_min"]) == (True, 4, 200)
     assert document["steps_per_s"] > 0
-    lines = found.text().splitlines()
+    lines = found.lines()
     assert "observation  float32[2]" in lines
     assert "episodes     4 of 200 to 200 env_steps, mean return -200" in lines

@@ -7,8 +7,8 @@ import json
 import gymnasium
 import pytest
 from ale_py import roms
-from zpala.simulators.make import environment_spec
 
+from tests.simulators.pools import environment_spec
 from zpala.diagnostics.environment_list import listing
 from zpala.errors import ConfigError
 from zpala.simulators.names import AtariGame, resolve

@@ -168,16 +168,16 @@ def test_a_network_of_ones_own_learns_resumes_and_is_evaluated_from_anywhere(pro
 
 def test_pettingzoos_games_have_action_masks() -> None:
     pytest.importorskip("pettingzoo")
-    game = EnvironmentConfig(id=f"{EXAMPLES}/board_game.py:make", args={"game": "tictactoe_v3"}, num_envs=2)
-    found = examine(game, steps=200)
+    game = EnvironmentConfig(id=f"{EXAMPLES}/board_game.py:make", args={"game": "tictactoe_v3"}, num_envs=2, workers=0)
+    found = examine(game, steps=200, in_process=True)
     assert (found.errors, found.observation) == ([], "float32[3,3,2], action mask 9")
     assert (found.reward_min, found.reward_max) == (-1.0, 1.0)
 
 
 @pytest.mark.parametrize("steps_api", [4, 5])
 def test_environments_of_the_older_gym_are_converted(steps_api: int) -> None:
-    old = EnvironmentConfig(id=f"{EXAMPLES}/old_gym.py:make", args={"id": f"{__name__}:OldGym", "values": steps_api}, num_envs=2)
-    found = examine(old, steps=40)
+    old = EnvironmentConfig(id=f"{EXAMPLES}/old_gym.py:make", args={"id": f"{__name__}:OldGym", "values": steps_api}, num_envs=2, workers=0)
+    found = examine(old, steps=40, in_process=True)
     assert (found.errors, found.episodes, found.length_max) == ([], 4, 10)
 
 

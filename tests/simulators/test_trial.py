@@ -6,24 +6,20 @@ import os
 import subprocess
 import threading
 import time
-from contextlib import closing
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 import gymnasium
 import numpy as np
 import pytest
-from zpala.node.probe import Probe, probe_environment, specification
-from zpala.node.step_timing import slow_step_s
-from zpala.simulators.make import make_environments, probed_environment
 
-from zpala.config.precedence import load_config
-from zpala.config.sections import Config
+from tests.simulators.pools import started
 from zpala.errors import ConfigError
-from zpala.node import step_timing
-from zpala.node.build import check_environment, choose_workers
-from zpala.runs.record import add_revision, make_record
+from zpala.simulators import trial
 from zpala.simulators.instances import Instance, numbered_instances
+from zpala.simulators.pool import Options
+from zpala.simulators.settings import EnvironmentConfig
+from zpala.simulators.trial import find_format, try_environment
 
 
 class Sleeps(gymnasium.Env[Any, Any]):
@@ -86,11 +82,40 @@ class Numbered(Sleeps):
         (zpala_instance.directory / "identity").write_text(f"{zpala_instance.index} {instance}")
 
 
-def configure(name: str, **settings: object) -> Config:
-    overrides = {"environment.id": f"{__name__}:{name}", "environment.num_envs": 2}
-    return load_config(None, overrides | {key.replace("__", "."): value for key, value in settings.items()}, {})
+class Counts(gymnasium.Env[Any, Any]):
+    """Observes its step count and some noise. With ``shared``, a process has only one count, as in a C library."""
+
+    observation_space = gymnasium.spaces.Box(0, 100, (2,), np.float32)
+    action_space = gymnasium.spaces.Discrete(2)
+    of_process: ClassVar[dict[str, int]] = {}
+
+    def __init__(self, shared: bool, noise: str) -> None:
+        self.simulation = self.of_process if shared else {}
+        self.noise = {"none": float, "unseeded": np.random.default_rng().random, "global": np.random.random}[noise]
+
+    def reset(self, *, seed: int | None = None, options: Any = None) -> Any:
+        self.simulation["time"] = 0
+        return np.array([0, self.noise()], np.float32), {}
+
+    def step(self, action: Any) -> Any:
+        self.simulation["time"] += 1
+        return np.array([self.simulation["time"], self.noise()], np.float32), 1.0, self.simulation["time"] >= 20, False, {}
 
 
+def vector(num_envs: int, extra: int = 0) -> gymnasium.vector.SyncVectorEnv:
+    return gymnasium.vector.SyncVectorEnv([lambda: Counts(False, "none")] * (num_envs + extra))
+
+
+def configure(name: str, **settings: Any) -> EnvironmentConfig:
+    return EnvironmentConfig(**{"id": f"{__name__}:{name}", "num_envs": 2, **settings})
+
+
+@pytest.fixture
+def _in_this_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(trial, "is_shipped", lambda settings: True)
+
+
+@pytest.mark.usefixtures("_in_this_process")
 @pytest.mark.parametrize(
     ("args", "slow"),
     [
@@ -103,21 +128,21 @@ def configure(name: str, **settings: object) -> Config:
     ],
 )
 def test_steps_are_slow_if_their_mean_with_resets_is(monkeypatch: pytest.MonkeyPatch, args: dict[str, float], slow: bool) -> None:
-    monkeypatch.setattr(step_timing, "STEPS", 50)
-    with probed_environment(f"{__name__}:Sleeps", instance=None, args=args) as environments:
-        assert (slow_step_s(environments) is not None) == slow
+    monkeypatch.setattr(trial, "STEPS", 50)
+    assert try_environment(configure("Sleeps", args=args)).workers == (2 if slow else 0)
 
 
-@pytest.mark.parametrize(("step_s", "slow"), [(0.0, False), (0.01, True)])
-def test_the_steps_before_a_crash_decide(step_s: float, slow: bool) -> None:
-    with probed_environment(f"{__name__}:Raises", instance=None, args={"step_s": step_s}) as environments:
-        assert (slow_step_s(environments) is not None) == slow
+@pytest.mark.usefixtures("_in_this_process")
+def test_a_simulator_that_crashes_gets_workers() -> None:
+    tried = try_environment(configure("Raises"), keep=True)
+    assert (tried.workers, tried.kept) == (2, None)
+    assert "env_step 5: RuntimeError: the solver has diverged" in tried.failure
 
 
 @pytest.mark.parametrize("name", ["CartPole-v1", "Acrobot-v1", "pong"])
 def test_fast_environments_of_gymnasium_get_no_workers_and_start_no_process(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
-    monkeypatch.delattr("zpala.node.probe.ChildProcess")
-    assert not probe_environment(load_config(None, {"environment.id": name}, {}), 0).needs_workers
+    monkeypatch.delattr("zpala.simulators.worker.ChildProcess")
+    assert try_environment(EnvironmentConfig(id=name)).workers == 0
 
 
 @pytest.mark.slow
@@ -125,8 +150,8 @@ def test_fast_environments_of_gymnasium_get_no_workers_and_start_no_process(monk
     ("name", "settings", "workers", "reason"),
     [
         ("Sleeps", {}, 0, "less than 2 ms"),
-        ("Sleeps", {"environment__args": {"step_s": 0.2}}, 2, "a step takes about"),
-        ("Sleeps", {"environment__args": {"step_s": 0.2}, "run__deterministic": True}, 0, "deterministic"),
+        ("Sleeps", {"args": {"step_s": 0.2}}, 2, "a step takes about"),
+        ("Sleeps", {"args": {"step_s": 0.2}}, 0, "deterministic"),
         ("Crashes", {}, 2, "exit status 3"),
         ("Alone", {}, 2, "only one for each process"),
         ("needs_main_thread", {}, 2, "not the main thread"),
@@ -134,54 +159,65 @@ def test_fast_environments_of_gymnasium_get_no_workers_and_start_no_process(monk
     ],
 )
 def test_auto_decides_in_another_process(name: str, settings: dict[str, object], workers: int, reason: str) -> None:
-    probe = probe_environment(configure(name, **settings), 0)
-    assert probe.workers(2, 10**10) == workers
-    assert reason in probe.reason
-    assert probe.spec.masked is not None
+    tried = try_environment(configure(name, **settings), deterministic=reason == "deterministic")
+    assert tried.workers == workers
+    assert reason in tried.reason
+    assert tried.spec.masked is not None
     assert not Alone.exists
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("noise", ["none", "unseeded", "global"])
+@pytest.mark.parametrize("shared", [False, True])
+def test_only_instances_that_influence_each_other_get_workers(shared: bool, noise: str) -> None:
+    tried = try_environment(configure("Counts", args={"shared": shared, "noise": noise}))
+    assert tried.workers == (2 if shared else 0)
+    assert ("influence each other" in tried.reason) == shared
+
+
+@pytest.mark.slow
+def test_a_slow_simulator_makes_two_steps_and_is_kept() -> None:
+    settings = configure("Sleeps", args={"step_s": 0.5})
+    tried = try_environment(settings, keep=True)
+    pool = started(settings.id, 1, options=Options(format=tried.format, kept=tried.take_kept()), workers=1)
+    assert pool.inspect(steps_so_far) == 2
+
+
+def steps_so_far(simulator: Any) -> int:
+    return int(simulator.env.steps)
+
+
+def test_a_vector_factory_must_obey_num_envs() -> None:
+    assert find_format(configure("vector", workers=0)).spec.observation() == "float32[2]"
+    with pytest.raises(ConfigError, match="for num_envs=2, the factory returned 3"):
+        try_environment(configure("vector", workers=0, args={"extra": 1}))
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", ["auto", 2])
-def test_the_programs_of_a_probed_simulator_end_with_the_probe(tmp_path: Path, workers: object) -> None:
-    config = configure("leaves_program", environment__args={"pid_file": str(tmp_path / "pid")}, environment__workers=workers)
-    assert probe_environment(config, 0).needs_workers
+def test_the_programs_of_a_simulator_end_with_the_trial(tmp_path: Path, workers: object) -> None:
+    config = configure("leaves_program", args={"pid_file": str(tmp_path / "pid")}, workers=workers)
+    assert try_environment(config).workers == 2
     state = subprocess.run(["ps", "-o", "stat=", "-p", (tmp_path / "pid").read_text()], capture_output=True, text=True, check=False)
     assert state.stdout.strip()[:1] in ("", "Z")
 
 
-@pytest.mark.parametrize(("num_envs", "free_gb", "workers"), [(8, 0, 8), (64, 3, 30), (1000, 100, 128)])
-def test_memory_and_a_maximum_limit_the_workers(num_envs: int, free_gb: int, workers: int) -> None:
-    probe = Probe(specification(configure("Sleeps").environment), True, "")
-    assert probe.workers(num_envs, free_gb * 10**9) == workers
-
-
-def test_a_resumed_run_keeps_the_decision_unless_its_environments_have_changed() -> None:
-    config = configure("Sleeps")
-    probe = Probe(specification(config.environment), False, "")
-    earlier = make_record(config, probe.spec).model_copy(update={"workers": 2})
-    other = configure("Sleeps", environment__args={"length": 7})
-    assert choose_workers(config, probe, make_record(config, probe.spec), earlier, 0)[0] == 2
-    assert choose_workers(other, probe, make_record(other, probe.spec), earlier, 0)[0] == 0
-
-
-def test_a_run_that_has_decided_is_not_measured_again(tmp_path: Path) -> None:
-    config = load_config(None, {"run.directory": tmp_path}, {})
-    assert not check_environment(config, 0).needs_workers, "CartPole is fast"
-    node = tmp_path / "nodes/n0"
-    node.mkdir(parents=True)
-    add_revision(node, make_record(config, specification(config.environment)).model_copy(update={"workers": 2}))
-    assert check_environment(config, 0).needs_workers
+@pytest.mark.parametrize(("num_envs", "free_gb", "workers"), [(8, 0, 8), (64, 3, 30), (1000, 100, 500)])
+@pytest.mark.usefixtures("_in_this_process")
+def test_memory_and_a_maximum_limit_the_workers(monkeypatch: pytest.MonkeyPatch, num_envs: int, free_gb: int, workers: int) -> None:
+    monkeypatch.setattr(trial, "free_bytes", lambda: free_gb * 10**9)
+    monkeypatch.setattr(trial, "SLOW_START_S", -1.0)
+    assert try_environment(configure("Sleeps", num_envs=num_envs)).workers == workers
 
 
 @pytest.mark.parametrize("name", [f"{__name__}:Numbered", "Numbered-v0"])
 def test_a_class_gets_its_instance_beside_its_own_arguments(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, name: str) -> None:
     monkeypatch.setitem(gymnasium.registry, "Numbered-v0", gymnasium.envs.registration.EnvSpec("Numbered-v0", f"{__name__}:Numbered"))
-    with closing(make_environments(name, 2, seeds=[0, 1], instances=numbered_instances(256, 2, tmp_path), args={"instance": "la01"})):
-        written = {file.parent.name: file.read_text() for file in tmp_path.glob("*/identity")}
+    started(name, 2, instances=numbered_instances(256, 2, tmp_path), args={"instance": "la01"})
+    written = {file.parent.name: file.read_text() for file in tmp_path.glob("*/identity")}
     assert written == {"256": "256 la01", "257": "257 la01"}
 
 
 def test_more_instances_than_a_node_has_indices_are_refused() -> None:
     with pytest.raises(ConfigError, match="Use at most 224"):
-        probe_environment(configure("Numbered", environment__num_envs=225), 0)
+        try_environment(configure("Numbered", num_envs=225))

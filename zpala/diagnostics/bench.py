@@ -16,7 +16,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from zpala.config.sections import Config
+from zpala.config.sections import Config, RunConfig
 from zpala.errors import Error, ExitCode
 from zpala.gossip.hosts import parse_hosts
 from zpala.network.binding import free_ports
@@ -105,24 +105,19 @@ def endless(config: Config, directory: Path | None = None) -> Config:
     The copy has no step limit, target, evaluation, periodic checkpoint or W&B. Its run directory
     is ``directory``.
     """
-    run: dict[str, object] = {
-        "directory": directory,
-        "total_env_steps": ENDLESS,
-        "target_return": None,
-        "target": {},
-        "eval_every": None,
-        "eval_patience": None,
-        "eval_args": {},
-        "best_by": "max return",
-        "checkpoint_interval_s": float(ENDLESS),
-        "wandb": None,
-    }
-    if config.run.deterministic:  # Other runs would warn that this setting has no effect.
-        run["checkpoint_updates"] = ENDLESS
+    run = RunConfig(
+        seed=config.run.seed,
+        deterministic=config.run.deterministic,
+        callbacks=config.run.callbacks,
+        directory=directory,
+        total_env_steps=ENDLESS,
+    )
+    # A node warns if the setting for the other type of run is given.
+    interval = "checkpoint_updates" if run.deterministic else "checkpoint_interval_s"
     node = {"name": None, "listen": None, "insecure": False, "key": None, "metrics_port": None}
     return config.model_copy(
         update={
-            "run": config.run.model_copy(update=run),
+            "run": run.model_copy(update={interval: ENDLESS}),
             "node": config.node.model_copy(update=node),
             "gossip": config.gossip.model_copy(update={"wait_for": "all"}),
         }

@@ -47,6 +47,7 @@ class Cluster:
             (``Topology.digest``) when hosts.txt grows.
         versions: The versions of Python and packages on this node. A peer with other versions
             causes a warning.
+        start_limit_s: The longest time that a node may need to start its simulators.
     """
 
     hosts: HostList
@@ -54,6 +55,7 @@ class Cluster:
     settings: GossipSettings
     agreement: Mapping[str, str]
     versions: str = ""
+    start_limit_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

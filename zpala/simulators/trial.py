@@ -58,12 +58,16 @@ class Trial:
         workers: The number of worker processes for ``environment.num_envs`` environments.
         reason: The reason for that number. It completes a sentence after "because".
         kept: The actor whose simulator is still open, for ``Options.kept``, or None.
+        start_s: The seconds that the simulator needed to be created and reset.
+        failure: The error with which it crashed in the trial's steps, or "".
     """
 
     format: Format
     workers: int
     reason: str
     kept: Actor | None = field(default=None, repr=False)
+    start_s: float = 0.0
+    failure: str = ""
 
     @property
     def spec(self) -> EnvironmentSpec:
@@ -112,7 +116,7 @@ def random_steps(pool: Pool) -> Iterator[list[Episode]]:
 
 
 def first_results(pool: Pool) -> NDArray[np.float32]:
-    """Returns the observation, reward and flags of the first environment's last step as a vector."""
+    """Returns the first environment's last observation, reward and flags as one vector."""
     row = pool.row.part(slice(pool.format.spec.agents))
     results = (row.next_observation, row.reward, row.terminated, row.truncated)
     return np.concatenate([array.ravel() for array in results], dtype=np.float32)
@@ -158,16 +162,17 @@ def try_environment(
         )
     options = Options(workers=_trial_workers(settings), has_worked=has_worked)
     with trial_pool(settings, _trial_size(settings), options, first_index) as pool:
-        trial = Trial(pool.format, settings.worker_count, "the settings say so")
+        trial = Trial(
+            pool.format, settings.worker_count, "the settings say so", start_s=pool.busy_s
+        )
         alone: list[NDArray[np.float32]] = []
-        is_healthy = True
         if settings.workers == "auto" and is_vector(settings):
             trial.reason = "a vector environment steps all its environments itself"
         elif settings.workers == "auto":
             try:
                 trial.reason = _need_for_workers(settings, pool, deterministic, alone)
             except EnvironmentFailed as error:
-                is_healthy = False
+                trial.failure = str(error)
                 trial.reason = f"it crashed in the trial: {error}"
             trial.workers = settings.num_envs if trial.reason else 0
         fitting = min(WORKERS_MAX, max(WORKERS_ALWAYS, free_bytes() // nodes // WORKER_BYTES))
@@ -175,14 +180,8 @@ def try_environment(
             settings.workers != "auto" or is_vector(settings) or 0 < trial.workers <= fitting
         )
         # A simulator with an instance has a temporary folder, and steps would change a result.
-        is_reusable = is_healthy and not is_numbered and not deterministic
-        if (
-            keep
-            and is_decided
-            and is_reusable
-            and pool.uses_workers
-            and trial.workers >= settings.num_envs
-        ):
+        is_reusable = pool.uses_workers and not (trial.failure or is_numbered or deterministic)
+        if keep and is_decided and is_reusable and trial.workers >= settings.num_envs:
             trial.kept = pool.release()
     if is_decided:
         return trial
@@ -195,7 +194,7 @@ def try_environment(
                 f"environment.num_envs: each environment needs a worker, because {obstacle}. Use "
                 f"at most {WORKERS_MAX}, and more nodes."
             )
-        return Trial(trial.format, settings.num_envs, obstacle)
+        return replace(trial, workers=settings.num_envs, reason=obstacle)
     if trial.workers:
         return replace(trial, workers=fitting)
     if deterministic:
@@ -271,7 +270,9 @@ def _obstacle_to_sharing(
 
 
 def _trial_workers(settings: EnvironmentConfig) -> int:
-    return 0 if settings.workers == 0 or (is_shipped(settings) and not settings.worker_count) else 1
+    if settings.workers == "auto":
+        return 0 if is_shipped(settings) else 1
+    return min(1, settings.worker_count)
 
 
 def _trial_size(settings: EnvironmentConfig) -> int:
