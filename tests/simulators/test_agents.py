@@ -10,7 +10,7 @@ import pytest
 from tests.rl.parallel_environments import Scripted
 from tests.simulators import test_make
 from tests.simulators.pools import started
-from zpala.errors import Error, UnsupportedEnvironment
+from zpala.errors import ConfigError, Error, UnsupportedEnvironment
 from zpala.rl.observations import unpack
 from zpala.simulators.attributes import Argument
 from zpala.simulators.episodes import Episode
@@ -159,5 +159,5 @@ def test_the_advised_padding_works() -> None:
 def test_other_interfaces_are_refused_with_advice() -> None:
     with pytest.raises(UnsupportedEnvironment, match=r"AECEnv.*parallel_env"):
         play(env_id="mpe2.simple_spread_v4:env")
-    with pytest.raises(UnsupportedEnvironment, match=r"can't wrap a ParallelEnv.*SuperSuit"):
+    with pytest.raises(ConfigError, match=r"can't wrap a ParallelEnv.*SuperSuit"):
         play(wrappers=["NormalizeReward"])

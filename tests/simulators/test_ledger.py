@@ -238,7 +238,7 @@ def test_a_fault_at_every_point(
 @pytest.mark.parametrize("layout", LAYOUTS.values(), ids=LAYOUTS)
 def test_many_random_faults_and_slow_calls(make_pool: MakePool, layout: Layout, seeds: range) -> None:
     def run(seed: int) -> None:
-        generator = random.Random(seed)  # noqa: S311
+        generator = random.Random(seed)
 
         def fault_at(point: Point, now: float) -> Fault | None:
             faults = [fault for fault in possible_faults(point.call, layout) if layout.workers or fault is not Fault.HANG]

@@ -55,8 +55,10 @@ class Actor:
         self._result: Reply | BaseException
         self._abandoned: tuple[Calling, str] | None = None  # a call, and why it was given up
         self._is_stopping = False
-        self._address = f"inproc://actor-{next(_socket_numbers)}"
-        self.socket = sockets.thread_socket(self._address, bind=True, timeout_s=POLL_INTERVAL_S)
+        address = f"inproc://actor-{next(_socket_numbers)}"
+        # Both ends are created here, because a send fails until the other end is connected.
+        self._thread_socket = sockets.thread_socket(address, bind=True, timeout_s=POLL_INTERVAL_S)
+        self.socket = sockets.thread_socket(address, bind=False, timeout_s=POLL_INTERVAL_S)
         self._thread = threading.Thread(target=self._run, name="actor", daemon=True)
         self._thread.start()
 
@@ -95,7 +97,7 @@ class Actor:
 
     def _run(self) -> None:
         torch.set_flush_denormal(True)  # Arithmetic on denormal numbers is tens of times slower.
-        with sockets.thread_socket(self._address, bind=False, timeout_s=POLL_INTERVAL_S) as pool:
+        with self._thread_socket as pool:
             while not self._is_stopping:
                 with suppress(zmq.Again):
                     pool.recv()

@@ -8,13 +8,16 @@ from __future__ import annotations
 
 import random
 import resource
+import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
+from weakref import WeakValueDictionary
 
 import numpy as np
+from gymnasium.vector import SyncVectorEnv
 from numpy.typing import NDArray
 
 from zpala.errors import UnsupportedEnvironment
@@ -39,6 +42,10 @@ from zpala.system.programs import Programs
 STATE_COPY_SHARE = 0.01  # The largest fraction of the time that copying wrappers' states may take.
 # Only Linux counts the resource usage of a single thread.
 _THIS_THREAD = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)
+
+# The simulator that uses each innermost environment, by its id, across all hosts of this process.
+_users: WeakValueDictionary[int, Simulator] = WeakValueDictionary()
+_users_lock = threading.Lock()
 
 # It is called before each call of a simulator, with the simulator's index and the kind of call.
 Announce = Callable[[int, Call], None]
@@ -144,6 +151,32 @@ class Reply:
         return cls(np.zeros(count), np.zeros(count, np.bool_))
 
 
+def _innermost(simulator: Simulator) -> list[Any]:
+    env = simulator.env.unwrapped
+    return [part.unwrapped for part in env.envs] if isinstance(env, SyncVectorEnv) else [env]
+
+
+def _claim(simulator: Simulator) -> None:
+    """Raises UnsupportedEnvironment if an object of ``simulator`` is already in use."""
+    with _users_lock:
+        claimed: dict[int, Simulator] = {}
+        for env in _innermost(simulator):
+            if id(env) in _users or id(env) in claimed:
+                raise UnsupportedEnvironment(
+                    f"two environments share the same {type(env).__name__} object, so each step "
+                    "of one changes the other. Create a new object in every call of the factory."
+                )
+            claimed[id(env)] = simulator
+        _users.update(claimed)
+        simulator.claimed_ids = list(claimed)
+
+
+def _release(simulator: Simulator) -> None:
+    with _users_lock:
+        for key in simulator.claimed_ids:
+            del _users[key]
+
+
 class Host:
     """Creates, steps and closes simulators. One thread must make all calls.
 
@@ -218,14 +251,7 @@ class Host:
         if number not in self._simulators:
             with self._programs.started_by(number):
                 created = create_simulator(job.settings, start.instance, job.size, job.threads)
-            if any(
-                created.env.unwrapped is other.env.unwrapped for other in self._simulators.values()
-            ):
-                raise UnsupportedEnvironment(
-                    f"two environments share the same {type(created.env.unwrapped).__name__} "
-                    "object, so each step of one changes the other. Create a new object in every "
-                    "call of the factory."
-                )
+            _claim(created)
             self._simulators[number] = created
             self._attributes[number] = Attributes(created.env)
         simulator = self._simulators[number]
@@ -317,6 +343,7 @@ class Host:
 
     def _close(self, number: int) -> None:
         if (simulator := self._simulators.pop(number, None)) is not None:
+            _release(simulator)
             self._begin_call(number, Call.CLOSE)
             with suppress(Exception, SystemExit):  # A broken simulator can raise anything.
                 simulator.env.close()

@@ -55,12 +55,14 @@ class Simulator(ABC):
         format: The format of the rollout. It is set after the first reset, which shows any masks.
         acting: For each agent of a ``ParallelEnv``, whether its next action will be used.
         resets_itself: Whether ``step`` also begins the next episodes.
+        claimed_ids: The ids of its innermost environments, which no other simulator may use.
     """
 
     agents: Sequence[Hashable] = ()
     format: Format
     acting: NDArray[np.bool_] | None = None
     resets_itself = False
+    claimed_ids: Sequence[int] = ()
 
     def __init__(
         self, env: Any, observation_space: gymnasium.Space[Any], action_space: gymnasium.Space[Any]
