@@ -54,7 +54,8 @@ class AgentsSimulator(Simulator):
         self._active: list[Hashable] = []
         self._just_ended: set[Hashable] = set()  # the active agents that the last step has ended
         self._has_new_lives = False
-        self._returns: dict[Hashable, float] = {}  # of every agent that has been in this episode
+        # The return of every agent that has been in this episode.
+        self._returns: dict[Hashable, float] = {}
         self._return = 0.0
         self._last_infos: dict[Hashable, Any] = {}
         self._steps = 0

@@ -41,7 +41,8 @@ class Accounts:
         self.lengths = np.zeros(num_envs, np.int64)
         self.longest = 0
         self._returns = np.zeros(num_envs)
-        self._earlier_steps = np.zeros(num_envs, np.int64)  # of the simulator's ended episodes
+        # The steps of the episodes that each simulator has ended since it was created.
+        self._earlier_steps = np.zeros(num_envs, np.int64)
         self._args: list[Mapping[str, Any]] = [{}] * num_envs
 
     def started(self, environment: int, args: Mapping[str, Any]) -> None:
