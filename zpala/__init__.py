@@ -44,13 +44,13 @@ if typing.TYPE_CHECKING:
     from zpala.rl.algorithms.nstep_q import NStepQ, NStepQSettings
     from zpala.rl.algorithms.ppo import PPO, PPOSettings
     from zpala.rl.algorithms.sac import SAC, SACSettings
-    from zpala.simulators.instances import Instance
     from zpala.rl.learning.algorithm import Algorithm, Statistics
     from zpala.rl.learning.hyperparameters import AlgorithmSettings, Schedule
     from zpala.rl.learning.optimizers import Optimizer, clip_gradient_norm
     from zpala.rl.models.flat_parameters import FlatParameters
     from zpala.rl.models.networks import ActionValues, ActorCritic, Network, TwinCritics
     from zpala.rl.rollout import PerStep, Rollout
+    from zpala.simulators.instances import Instance
 
 
 __all__ = [

@@ -35,10 +35,9 @@ from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.diagnostics.bench import ENDLESS, machine, machine_text
 from zpala.network.binding import free_ports
-from zpala.simulators.atari import atari_vector
-from zpala.simulators.names import AtariGame
-from zpala.simulators.names import resolve
 from zpala.runs.checkpoints import load_checkpoint
+from zpala.simulators.atari import atari_vector
+from zpala.simulators.names import AtariGame, resolve
 
 ROOT = Path(__file__).parents[2]
 LIMIT_S = 300.0  # timeout of one process, in addition to its warm-up and window

@@ -10,11 +10,10 @@ from zpala.errors import ConfigError
 from zpala.rl.algorithms.dqn import DQNSettings
 from zpala.rl.algorithms.ppo import PPOSettings
 from zpala.rl.algorithms.sac import SACSettings
-from zpala.simulators.names import AtariGame
-from zpala.simulators.names import resolve
 from zpala.rl.learning.hyperparameters import value_at
 from zpala.rl.learning.off_policy import ReplaySettings
 from zpala.rl.learning.policy_gradient import PolicyGradientSettings
+from zpala.simulators.names import AtariGame, resolve
 
 
 def translate(config: Config) -> Recipe:

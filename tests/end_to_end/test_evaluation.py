@@ -8,12 +8,12 @@ import time
 from collections.abc import Callable
 
 import pytest
+from zpala.node.probe import specification
 
 from tests.end_to_end.processes import LIMIT_S, Processes, alive
 from tests.runs.evaluations import evaluation_json
 from zpala.config.precedence import load_config
 from zpala.errors import ExitCode
-from zpala.node.probe import specification
 from zpala.runs.checkpoints import EVALUATION, CheckpointFolder, Content, load_checkpoint
 from zpala.runs.metrics_log import read_rows
 from zpala.runs.record import make_record

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from zpala.node.probe import specification
 
 from tests.end_to_end.processes import PACED, Process, Processes, column, spread, vector
 from zpala.config.precedence import load_config
 from zpala.errors import ExitCode
-from zpala.node.probe import specification
 from zpala.rl.models.networks import build_network
 from zpala.runs.checkpoints import load_checkpoint
 from zpala.runs.metrics_log import read_rows

@@ -16,12 +16,12 @@ from imageio_ffmpeg import count_frames_and_secs
 
 from examples.benchmarks.allreduce import Task, run
 from tests.end_to_end.processes import SMALL, ZPALA, Processes, column, spread
-from zpala.simulators.settings import EnvironmentConfig
 from zpala.diagnostics.environment_check import examine
 from zpala.gossip.hosts import parse_hosts
 from zpala.network.binding import free_ports, is_own_address
 from zpala.results.evaluate import evaluate_runs
 from zpala.runs.metrics_log import read_rows
+from zpala.simulators.settings import EnvironmentConfig
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "examples"

@@ -6,13 +6,13 @@ import logging
 
 import pytest
 import torch
+from zpala.simulators.make import environment_spec
 
 from zpala.config.precedence import load_config
 from zpala.gossip.events import View
 from zpala.node.batch_share import BatchShare, own_environments
 from zpala.node.build import build_parts
 from zpala.rl.algorithms.ppo import PPO
-from zpala.simulators.make import environment_spec
 from zpala.rl.learning.algorithm import Statistics
 from zpala.rl.rollout import Rollout
 

@@ -10,6 +10,8 @@ import msgpack
 import numpy as np
 import pytest
 import torch
+from zpala.node.actor import stop_actors
+from zpala.node.probe import specification
 
 from tests.rl.rollouts import act_everywhere, fill_with_noise
 from zpala.config.precedence import load_config
@@ -18,7 +20,6 @@ from zpala.gossip.codec import UP_MAX
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.messages import ENTRIES_SENT_MAX, WORD_MAX
 from zpala.network.topology_files import load_topology
-from zpala.node.actor import stop_actors
 from zpala.node.build import (
     agreement,
     automatic_device,
@@ -30,7 +31,6 @@ from zpala.node.build import (
     choose_device,
 )
 from zpala.node.metrics import Report
-from zpala.node.probe import specification
 from zpala.rl.learning.algorithm import learn_from
 from zpala.rl.learning.cuda_graphs import Graphs
 from zpala.rl.registry import ALGORITHMS

@@ -14,17 +14,17 @@ import gymnasium
 import numpy as np
 import pytest
 import torch
+from zpala.node.actor import Actor, set_args_of, start_actors, stop_actors
+from zpala.simulators.make import environment_spec
+from zpala.simulators.plain import PlainEnvironments
+from zpala.simulators.stepping import Environments
 
 from zpala.config.precedence import load_config
-from zpala.node.actor import Actor, set_args_of, start_actors, stop_actors
 from zpala.node.build import build_collector, build_parts
 from zpala.node.collectors import Collector, FirstReady, LockStep
 from zpala.node.metrics import Report
 from zpala.rl import step_queue
 from zpala.rl.algorithms.ppo import PPO
-from zpala.simulators.make import environment_spec
-from zpala.simulators.plain import PlainEnvironments
-from zpala.simulators.stepping import Environments
 from zpala.rl.learning.policy_gradient import LOG_PROBABILITIES, VALUES
 from zpala.rl.learning.replay_buffer import Replay
 from zpala.rl.rollout import Rollout

@@ -11,6 +11,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from zpala.node.actor import stop_actors
+from zpala.node.probe import specification
 
 from tests.node.recording import Call, Recorder
 from zpala.averaging.connection import Connection, LiveModel, ProcessControl
@@ -22,11 +24,9 @@ from zpala.gossip.arguments import Cluster, Goal, History
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.network.binding import claim_rank, free_ports
 from zpala.network.topology_files import load_topology
-from zpala.node.actor import stop_actors
 from zpala.node.build import build_actors, build_collector, build_parts
 from zpala.node.learner import _save_batch, train
 from zpala.node.metrics import Report
-from zpala.node.probe import specification
 from zpala.rl.rollout import Rollout
 from zpala.system.threads import Supervisor
 

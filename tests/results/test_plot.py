@@ -13,13 +13,13 @@ from typing import Any
 
 import numpy as np
 import pytest
+from zpala.simulators.make import environment_spec
 
 from zpala.cli import commands as cli
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.results.curves import COLUMNS, POINTS_MAX, csv_text, curve, iqm_curve, mean_curve, read_runs, speed, title
 from zpala.results.plot import draw, plot_runs
-from zpala.simulators.make import environment_spec
 from zpala.runs.directory import create_node_directory
 from zpala.runs.record import add_revision, make_record
 

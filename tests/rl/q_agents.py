@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import TypeVar
 
 from tests.rl.rollouts import spec
-from zpala.rl.spec import EnvironmentSpec
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import ActionValues, build_network
+from zpala.rl.spec import EnvironmentSpec
 
 FOUR = spec(num_actions=4)
 

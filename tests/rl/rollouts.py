@@ -9,13 +9,13 @@ import torch
 from torch import Tensor, nn
 
 from zpala.rl.action_spaces import Discrete
-from zpala.rl.spec import EnvironmentSpec
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.models.distributions import Categorical, Evaluated
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import build_network
 from zpala.rl.rollout import Rollout
+from zpala.rl.spec import EnvironmentSpec
 
 
 def spec(shape: tuple[int, ...] = (3,), dtype: str = "float32", num_actions: int = 2) -> EnvironmentSpec:

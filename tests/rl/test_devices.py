@@ -17,9 +17,9 @@ from tests.rl.rollouts import spec
 from zpala.config.precedence import load_config
 from zpala.node.build import build_parts
 from zpala.results.agent import load_agent
-from zpala.simulators.trial import find_format
 from zpala.rl.action_spaces import Box
 from zpala.rl.spec import EnvironmentSpec
+from zpala.simulators.trial import find_format
 
 UPDATES = 3  # without an end of an episode in time, with some, and with reset steps
 

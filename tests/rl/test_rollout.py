@@ -5,11 +5,9 @@ import pytest
 import torch
 
 from tests.rl.rollouts import spec
-from zpala.rl.action_spaces import Box
-from zpala.rl.action_spaces import Discrete
-from zpala.rl.action_spaces import MultiDiscrete
-from zpala.rl.spec import EnvironmentSpec
+from zpala.rl.action_spaces import Box, Discrete, MultiDiscrete
 from zpala.rl.rollout import PerStep, Rollout
+from zpala.rl.spec import EnvironmentSpec
 
 
 def rollout(dtype: str = "float32") -> Rollout:

@@ -22,11 +22,11 @@ from zpala.errors import ConfigError
 from zpala.node.build import check_parts
 from zpala.node.callbacks import find_callback
 from zpala.node.init_from import weights
-from zpala.simulators.trial import find_format
 from zpala.results.curves import read_runs
-from zpala.simulators.observations import Packing
 from zpala.runs.checkpoints import EVALUATION, CheckpointFolder, Content, best_checkpoint
 from zpala.runs.record import Record, add_revision, make_record, newest_record, parse_record, read_revisions
+from zpala.simulators.observations import Packing
+from zpala.simulators.trial import find_format
 from zpala.system.user_code.objects import names_of
 
 NUMBER = Box(-1.0, 1.0, (1,), np.float32)

@@ -20,12 +20,12 @@ from zpala.node.build import build_parts
 from zpala.node.init_from import weights
 from zpala.node.metrics import Report
 from zpala.node.save_and_restore import restore
-from zpala.simulators.trial import find_format
 from zpala.runs import trust
 from zpala.runs.checkpoints import Checkpoint
 from zpala.runs.record import SourceFile, make_record
 from zpala.runs.trained_models import load_trained
 from zpala.runs.trust import settings_for_resuming
+from zpala.simulators.trial import find_format
 from zpala.system.user_code.objects import name_of
 
 # Each of these settings needs trust. The file leaves a marker when it is imported.

@@ -20,9 +20,9 @@ from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.node.build import Parts, build_parts
 from zpala.rl.action_spaces import Discrete
-from zpala.rl.spec import EnvironmentSpec
 from zpala.rl.learning.cuda_graphs import Graphs
 from zpala.rl.rollout import Rollout
+from zpala.rl.spec import EnvironmentSpec
 
 PONG = EnvironmentSpec("Pong", (4, 84, 84), np.dtype("uint8"), Discrete(6), 4, True, "Pong")
 STEPS = 5

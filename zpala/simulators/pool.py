@@ -155,7 +155,7 @@ class Pool:
         settings: EnvironmentConfig,
         instances: Sequence[Instance],
         seeds: Sequence[int],
-        options: Options = Options(),  # noqa: B008 - it is frozen
+        options: Options = Options(),
         threads: Threads = Threads(),  # noqa: B008 - it has no state
     ) -> None:
         self.num_envs = len(seeds)

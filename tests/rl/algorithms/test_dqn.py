@@ -13,13 +13,13 @@ from torch import Tensor
 from tests.rl.q_agents import FOUR, q_agent
 from tests.rl.rollouts import act_everywhere, fill_with_noise, noisy_rollout
 from zpala.errors import ConfigError
-from zpala.rl.algorithms.dqn import DQN, DQNSettings
 from zpala.rl.action_spaces import Discrete
-from zpala.rl.spec import EnvironmentSpec
+from zpala.rl.algorithms.dqn import DQN, DQNSettings
 from zpala.rl.learning.algorithm import learn_from
 from zpala.rl.learning.off_policy import SpareTime
 from zpala.rl.learning.replay_buffer import bytes_needed
 from zpala.rl.rollout import Rollout
+from zpala.rl.spec import EnvironmentSpec
 
 
 def going_on(agent: DQN, before: Rollout | None, seed: int, steps: int = 6, envs: int = 4) -> Rollout:

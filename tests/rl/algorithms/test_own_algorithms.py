@@ -15,8 +15,8 @@ from tests.rl.rollouts import agent_of, noisy_rollout, spec
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError
 from zpala.node.build import build_parts
-from zpala.rl.algorithms.ppo import PPO, PPOSettings
 from zpala.rl.action_spaces import Box
+from zpala.rl.algorithms.ppo import PPO, PPOSettings
 from zpala.rl.learning.algorithm import Algorithm, learn_from
 from zpala.rl.registry import ALGORITHMS, find_algorithm
 

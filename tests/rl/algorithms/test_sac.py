@@ -10,14 +10,14 @@ from torch import Tensor, nn
 from torch.distributions import Independent, Normal, TanhTransform, TransformedDistribution
 
 from tests.rl.rollouts import act_everywhere, fill_with_noise
-from zpala.rl.algorithms.sac import SAC, DropoutMasks, SACSettings
 from zpala.rl.action_spaces import Box
-from zpala.rl.observations import ObservationPart
-from zpala.rl.spec import EnvironmentSpec
+from zpala.rl.algorithms.sac import SAC, DropoutMasks, SACSettings
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import TwinCritics, build_network
+from zpala.rl.observations import ObservationPart
 from zpala.rl.rollout import Rollout
+from zpala.rl.spec import EnvironmentSpec
 
 LOW, HIGH = (-1.0, 0.0), (3.0, 10.0)
 SPEC = EnvironmentSpec("test", (3,), np.dtype(np.float32), Box(LOW, HIGH), 1, False, "test")

@@ -13,19 +13,19 @@ from torch import Tensor
 
 from tests.rl.rollouts import assert_views, spec
 from tests.rl.tape import TapeRecorder
+from zpala.rl.action_spaces import Box
 from zpala.rl.algorithms.a2c import A2C, A2CSettings
 from zpala.rl.algorithms.dqn import DQN, DQNSettings
 from zpala.rl.algorithms.nstep_q import NStepQ, NStepQSettings
 from zpala.rl.algorithms.ppo import PPO, PPOSettings
 from zpala.rl.algorithms.sac import SAC, SACSettings
-from zpala.rl.action_spaces import Box
-from zpala.rl.spec import EnvironmentSpec
 from zpala.rl.learning.algorithm import Algorithm, Executor, Fixed, learn_from
 from zpala.rl.learning.cuda_graphs import SHAPES_MAX, WARM_UP_RUNS, CudaRecorder, Graphs
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import build_network
 from zpala.rl.rollout import Rollout
+from zpala.rl.spec import EnvironmentSpec
 
 CPU = torch.device("cpu")
 STEPS, ENVS, GROUPS, UPDATES = 4, 6, ((0, 3), (3, 6)), 10

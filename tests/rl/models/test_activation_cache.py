@@ -10,16 +10,16 @@ import torch
 from torch import Tensor
 
 from tests.rl.rollouts import assert_views, spec
-from zpala.rl.algorithms.a2c import A2C, A2CSettings
 from zpala.rl.action_spaces import Discrete
-from zpala.rl.observations import ObservationPart
-from zpala.rl.spec import EnvironmentSpec
+from zpala.rl.algorithms.a2c import A2C, A2CSettings
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.models.activation_cache import Activations, Convolution
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import build_network
+from zpala.rl.observations import ObservationPart
 from zpala.rl.rollout import Rollout
+from zpala.rl.spec import EnvironmentSpec
 
 IMAGES = spec((4, 44, 44), "uint8", 6)
 Learner = tuple[type[Algorithm], type[Any]]

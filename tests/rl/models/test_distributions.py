@@ -11,9 +11,7 @@ from torch.distributions import Categorical as Reference
 from torch.distributions import Independent, Normal, TransformedDistribution
 from torch.distributions.transforms import TanhTransform
 
-from zpala.rl.action_spaces import Box
-from zpala.rl.action_spaces import Discrete
-from zpala.rl.action_spaces import MultiDiscrete
+from zpala.rl.action_spaces import Box, Discrete, MultiDiscrete
 from zpala.rl.models.distributions import Distribution, Gaussian, SquashedGaussian, distribution_for
 
 INFINITY = float("inf")

@@ -9,12 +9,11 @@ from torch import nn
 
 from tests.rl.rollouts import assert_views
 from zpala.averaging.flat_vector import ALIGNMENT
-from zpala.rl.action_spaces import Box
-from zpala.rl.action_spaces import Discrete
-from zpala.rl.spec import EnvironmentSpec
+from zpala.rl.action_spaces import Box, Discrete
 from zpala.rl.learning.optimizers import RMSprop
 from zpala.rl.models.flat_parameters import FlatParameters, matching
 from zpala.rl.models.networks import ActorCritic, Heads, build_network
+from zpala.rl.spec import EnvironmentSpec
 
 
 def small() -> nn.Sequential:

@@ -8,12 +8,12 @@ from numpy.typing import NDArray
 from tests.rl.rollouts import assert_views, spec
 from zpala.gossip.snapshots import delta_into
 from zpala.rl.action_spaces import Discrete
-from zpala.rl.observations import ObservationPart
-from zpala.rl.spec import EnvironmentSpec
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import ActorCritic, Inputs, build_network
 from zpala.rl.models.normalizer import HORIZON, Normalizer
 from zpala.rl.models.trunks import Combined
+from zpala.rl.observations import ObservationPart
+from zpala.rl.spec import EnvironmentSpec
 
 
 def data(count: int, seed: int) -> torch.Tensor:

@@ -15,10 +15,10 @@ from torch import Tensor, nn
 
 from tests.rl.rollouts import spec
 from zpala.rl.action_spaces import Box
-from zpala.simulators.observations import Packing
-from zpala.rl.spec import EnvironmentSpec
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import ActorCritic, Network, TwinCritics, build_network
+from zpala.rl.spec import EnvironmentSpec
+from zpala.simulators.observations import Packing
 
 SEEN: list[Any] = []
 
