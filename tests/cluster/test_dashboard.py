@@ -154,11 +154,15 @@ def test_silent_connections_take_few_threads_of_a_node(monkeypatch: pytest.Monke
 def test_a_node_that_hangs_is_not_healthy(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 1.0
     monkeypatch.setattr(time, "monotonic", lambda: now)
-    monitor = prometheus.Monitor(None, "127.0.0.1")
+    monitor = prometheus.Monitor(None, "127.0.0.1", start_limit_s=3000.0)
     assert [monitor.answer(path)[0] for path in ("/healthz", "/readyz")] == [200, 503]
-    monitor.updated()
-    now += prometheus.HANGS_S + 1
+    monitor.working()
+    now += 2999
+    assert monitor.answer("/healthz")[0] == 200, "a simulator may still be starting"
+    now += 2
     assert [monitor.answer(path)[0] for path in ("/healthz", "/readyz")] == [503, 200]
+    monitor.finished()
+    assert monitor.answer("/healthz")[0] == 200, "the last evaluation may take any time"
 
 
 def test_a_chart_shows_the_chosen_metric_of_the_environment() -> None:

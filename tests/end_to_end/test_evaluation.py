@@ -8,10 +8,10 @@ import time
 from collections.abc import Callable
 
 import pytest
-from zpala.node.probe import specification
 
 from tests.end_to_end.processes import LIMIT_S, Processes, alive
 from tests.runs.evaluations import evaluation_json
+from tests.simulators.pools import specification
 from zpala.config.precedence import load_config
 from zpala.errors import ExitCode
 from zpala.runs.checkpoints import EVALUATION, CheckpointFolder, Content, load_checkpoint

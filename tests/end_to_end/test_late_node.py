@@ -7,9 +7,9 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from zpala.node.probe import specification
 
 from tests.end_to_end.processes import PACED, Process, Processes, column, spread, vector
+from tests.simulators.pools import specification
 from zpala.config.precedence import load_config
 from zpala.errors import ExitCode
 from zpala.rl.models.networks import build_network

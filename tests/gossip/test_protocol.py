@@ -376,10 +376,11 @@ def test_stop_of_another_run_is_rejected() -> None:
 
 
 def test_slow_updates_are_averaged_less_often() -> None:
+    node = alone_with_a_session(stoppable=False)[0]._node
     peer = Member(rank=1, averaged_at=0.0, update_period_s=1.0)
-    assert (peer.averaged(29.0), peer.averaged(50.0)) == (True, False)
+    assert (node.averaged_with(peer, 29.0), node.averaged_with(peer, 50.0)) == (True, False)
     peer.update_period_s = 40.0
-    assert peer.averaged(50.0)
+    assert node.averaged_with(peer, 50.0)
 
 
 def test_a_peer_leaves_once() -> None:

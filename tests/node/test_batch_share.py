@@ -6,8 +6,8 @@ import logging
 
 import pytest
 import torch
-from zpala.simulators.make import environment_spec
 
+from tests.simulators.pools import environment_spec
 from zpala.config.precedence import load_config
 from zpala.gossip.events import View
 from zpala.node.batch_share import BatchShare, own_environments

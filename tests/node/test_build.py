@@ -7,13 +7,11 @@ from pathlib import Path
 
 import gymnasium
 import msgpack
-import numpy as np
 import pytest
 import torch
-from zpala.node.actor import stop_actors
-from zpala.node.probe import specification
 
 from tests.rl.rollouts import act_everywhere, fill_with_noise
+from tests.simulators.pools import specification
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, Error, ExitCode
 from zpala.gossip.codec import UP_MAX
@@ -23,19 +21,16 @@ from zpala.network.topology_files import load_topology
 from zpala.node.build import (
     agreement,
     automatic_device,
-    build_actors,
-    build_collector,
     build_parts,
-    check_evaluation,
     check_parts,
     choose_device,
 )
-from zpala.node.metrics import Report
+from zpala.node.environments import check_environment
 from zpala.rl.learning.algorithm import learn_from
 from zpala.rl.learning.cuda_graphs import Graphs
 from zpala.rl.registry import ALGORITHMS
 from zpala.rl.rollout import Rollout
-from zpala.system.threads import Supervisor
+from zpala.runs.directory import Resume
 from zpala.system.user_code.objects import name_of
 
 HOSTS = "127.0.0.1:5670\n127.0.0.1:5671\n"
@@ -47,6 +42,8 @@ class Line(gymnasium.Env):
     def __init__(self, size, goal):
         self.observation_space = gymnasium.spaces.Box(-1.0, 1.0, (size,), np.float32)
         self.action_space = gymnasium.spaces.Discrete(2)
+    def reset(self, *, seed=None, options=None):
+        return self.observation_space.sample(), {}
 def make(size=2, goal=1):
     return Line(size, goal)
 """
@@ -180,20 +177,6 @@ def test_graphs_are_for_algorithms_that_are_known_to_be_fit(settings: dict[str, 
     assert isinstance(parts.algorithm.executor, Graphs) is replays
 
 
-def test_global_generators_differ_between_nodes_and_repeat_with_the_seed() -> None:
-    """Environments may use them, and the nodes of one launcher are copies of one process."""
-    config, drawn = load_config(None, {}, {}), []
-    spec = specification(config.environment)
-    for rank in (0, 1, 0):
-        algorithm = build_parts(config, spec, rank, torch.device("cpu")).algorithm
-        collector = build_collector(config, spec, algorithm, Report(1, 1.0, 0.0))
-        stop_actors(build_actors(config, spec, Supervisor(), collector, rank, Path(), 1, lambda: False))
-        drawn.append((np.random.rand(), torch.rand(()).item()))
-    assert drawn[0] == drawn[2]
-    assert drawn[0][0] != drawn[1][0]
-    assert drawn[0][1] != drawn[1][1]
-
-
 def test_a_frozen_layer_stays_when_its_optimiser_still_has_momentum() -> None:
     """As after a resume with another network file."""
     config = load_config(None, {"algorithm.name": "ppo"}, {})
@@ -261,7 +244,7 @@ def test_arguments_of_evaluations_keep_the_spaces(tmp_path: Path) -> None:
     def check(**args: object) -> None:
         run = {"run.eval_every": 1, "run.eval_args": args}
         config = load_config(None, {"environment.id": f"{tmp_path}/line.py:make", "environment.args": {"size": 3}, **run}, {})
-        check_evaluation(config, specification(config.environment))
+        check_environment(config.with_workers(0), 0, Resume.NEVER)
 
     check(goal=2)
     with pytest.raises(ConfigError, match=r"run.eval_args: .*float32\[4\].*float32\[3\]"):

@@ -6,7 +6,6 @@ import json
 import math
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import numpy as np
 import pytest
@@ -15,6 +14,7 @@ from zpala.errors import ConfigError, Error, ExitCode
 from zpala.gossip.events import View
 from zpala.gossip.messages import UNDECIDED, Decision
 from zpala.node.callbacks import Callbacks, find_callback
+from zpala.simulators.attributes import Arguments
 from zpala.simulators.episodes import Episode
 
 CODE = """
@@ -152,17 +152,16 @@ def test_only_one_node_decides_and_the_others_follow() -> None:
 
 def test_every_call_sets_its_attributes_and_no_others_on_all_nodes() -> None:
     deciding, following = connected(), connected(decides=False)
-    actors = [mock.Mock(), mock.Mock()]
-    for callbacks, actor in zip((deciding, following), actors, strict=True):
-        callbacks.connect(callbacks._connection, [actor])
+    received: list[list[Arguments]] = [[], []]
+    for callbacks, calls in zip((deciding, following), received, strict=True):
+        callbacks.connect(callbacks._connection, calls.append)
     for args in ({"next_task": True}, {"next_task": True}, {"level": 2}):
         deciding.set_env_args(args)
         following._connection.decision = deciding._connection.decision
         following.updated([], 0.5)
         following.updated([], 0.5)
-    again = mock.call({"next_task": True}, [])
-    for actor in actors:
-        assert actor.set_args.call_args_list == [again, again, mock.call({"level": 2, "next_task": True}, ["next_task"])]
+    expected = [{"next_task": (True, 1)}, {"next_task": (True, 2)}, {"level": (2, 1), "next_task": (True, 2)}]
+    assert received == [expected, expected]
 
 
 @pytest.mark.parametrize(

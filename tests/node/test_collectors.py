@@ -5,20 +5,16 @@ from __future__ import annotations
 import random
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
 from typing import Any
 
 import gymnasium
 import numpy as np
 import pytest
 import torch
-from zpala.node.actor import Actor, set_args_of, start_actors, stop_actors
-from zpala.simulators.make import environment_spec
-from zpala.simulators.plain import PlainEnvironments
-from zpala.simulators.stepping import Environments
 
+from tests.simulators.pools import environment_spec, started
 from zpala.config.precedence import load_config
 from zpala.node.build import build_collector, build_parts
 from zpala.node.collectors import Collector, FirstReady, LockStep
@@ -28,11 +24,14 @@ from zpala.rl.algorithms.ppo import PPO
 from zpala.rl.learning.policy_gradient import LOG_PROBABILITIES, VALUES
 from zpala.rl.learning.replay_buffer import Replay
 from zpala.rl.rollout import Rollout
-from zpala.system.threads import Supervisor
+from zpala.simulators.attributes import Argument
+from zpala.simulators.instances import Instance
+from zpala.simulators.pool import Options
 
 EPISODE_STEPS = 7
 NUM_STEPS = 6
 STEP_S = (0.0, 0.004, 0.0, 0.02)  # the mean duration of each environment's steps
+ENVS: list[Numbered] = []  # the environments of the running test
 
 
 @pytest.fixture(autouse=True)
@@ -91,25 +90,23 @@ def collector_for(algorithm: str, **settings: object) -> Collector:
 
 
 @contextmanager
-def running(collector: Collector) -> Iterator[tuple[list[Numbered], list[Actor]]]:
+def running(collector: Collector) -> Iterator[list[Numbered]]:
     """Gives each environment an actor. Threads are enough here, because the environments only sleep."""
-    envs = [Numbered(number) for number in range(len(STEP_S))]
-
-    def make(env: Numbered, alive: Callable[[], None]) -> Environments:
-        return PlainEnvironments([env], collector.rollout.spec, [env.number], alive=alive)
-
-    supervisor = Supervisor()
-    actors = [Actor(supervisor, "actor", partial(make, env), collector.buffer, range(n, n + 1)) for n, env in enumerate(envs)]
+    envs = ENVS[:] = [Numbered(number) for number in range(len(STEP_S))]
+    collector.attach(started(f"{__name__}:numbered", len(envs), options=Options(actors=len(envs))))
     try:
-        start_actors(actors)
-        yield envs, actors
+        yield envs
     finally:
         for env in envs:
             env.running.set()
-        assert stop_actors(actors)
+        assert collector.pool.close()
 
 
-def rollouts(collector: Collector, actors: list[Actor], count: int, in_rounds: bool = False) -> Iterator[Rollout]:
+def numbered(instance: Instance) -> Numbered:
+    return ENVS[instance.index]
+
+
+def rollouts(collector: Collector, count: int, in_rounds: bool = False) -> Iterator[Rollout]:
     """With ``in_rounds``, the rollouts have random lengths, and peers end some of them early."""
     rng = random.Random(0)
     for _ in range(count):
@@ -117,7 +114,7 @@ def rollouts(collector: Collector, actors: list[Actor], count: int, in_rounds: b
         if in_rounds:
             collector.shorten(rng.randint(2, NUM_STEPS))
             is_due = lambda steps: steps > 0 and rng.random() < 0.35  # noqa: E731
-        collector.collect(actors, 0.0, lambda env_steps, time_left: None, is_due)
+        collector.collect(0.0, lambda env_steps, time_left: None, is_due)
         yield collector.rollout
         collector.carry()
 
@@ -142,8 +139,8 @@ def test_rollouts_that_get_shorter_or_end_early_lose_no_step(workers: int) -> No
     collector = collector_for("ppo", environment__workers=workers)
     seen: list[list[int]] = [[] for _ in STEP_S]
     ended_early = 0
-    with running(collector) as (envs, actors):
-        for rollout in rollouts(collector, actors, 12, in_rounds=True):
+    with running(collector) as envs:
+        for rollout in rollouts(collector, 12, in_rounds=True):
             ended_early += not rollout.valid.all()
             for (t, n), number, step in steps_of(rollout):
                 seen[number].append(step)
@@ -160,8 +157,8 @@ def test_every_step_is_in_one_rollout_with_its_action_and_results(monkeypatch: p
     collector = collector_for("ppo")
     seen: list[list[int]] = [[] for _ in STEP_S]
     splits = 0
-    with running(collector) as (envs, actors):
-        for rollout in rollouts(collector, actors, 30):
+    with running(collector) as envs:
+        for rollout in rollouts(collector, 30):
             assert rollout.valid.all()
             splits += rollout.split.sum()
             for (t, n), number, step in steps_of(rollout):
@@ -176,41 +173,18 @@ def test_every_step_is_in_one_rollout_with_its_action_and_results(monkeypatch: p
 
 def test_a_step_that_lasts_for_several_updates_holds_up_nothing_and_is_kept() -> None:
     collector = collector_for("ppo")
-    with running(collector) as (envs, actors):
+    with running(collector) as envs:
         envs[0].running.clear()
-        for rollout in rollouts(collector, actors, 3):
+        for rollout in rollouts(collector, 3):
             assert 0 not in [number for _, number, _ in steps_of(rollout)]
-            set_args_of(actors, {"level": 3}, [])
+            collector.pool.set_args({"level": Argument(3, 1)})
         first_log_probability = collector.buffer.extra[LOG_PROBABILITIES][0, 0].item()
         collector.algorithm.flat.parameters.add_(0.1)
         envs[0].running.set()
-        rollout = next(rollout for rollout in rollouts(collector, actors, 50) if rollout.observations[0, 0, 0] == 0)
+        rollout = next(rollout for rollout in rollouts(collector, 50) if rollout.observations[0, 0, 0] == 0)
         assert rollout.observations[0, 0].tolist() == [0, 0, 0]
         assert rollout.extra[LOG_PROBABILITIES][0, 0] == first_log_probability, "it is that of the policy that chose the action"
-        assert any(all(env.level == 3 for env in envs) for _ in rollouts(collector, actors, 500))
-
-
-def test_new_arguments_while_all_simulators_step_stop_none_of_them() -> None:
-    collector = collector_for("ppo")
-    with running(collector) as (envs, actors):
-        for env, actor in zip(envs, actors, strict=True):
-            env.running.clear()
-            actor.send_actions(0)  # All are busy if a peer ends the rollout between two of their steps.
-        for env in envs:
-            env.running.set()
-        set_args_of(actors, {"level": 3}, [])
-        assert any(min(len(env.actions) for env in envs) > 1 for _ in rollouts(collector, actors, 200))
-
-
-def test_a_simulator_that_hangs_gets_the_last_of_thousands_of_new_arguments() -> None:
-    collector = collector_for("ppo")
-    with running(collector) as (envs, actors):
-        envs[0].running.clear()
-        next(rollouts(collector, actors, 1))
-        for level in range(3001):  # ZeroMQ's default is a queue of 2,000 messages
-            set_args_of(actors, {"level": level}, [])
-        envs[0].running.set()
-        assert any(envs[0].level == 3000 for _ in rollouts(collector, actors, 200))
+        assert any(all(env.level == 3 for env in envs) for _ in rollouts(collector, 500))
 
 
 @pytest.mark.parametrize(("workers", "in_rounds"), [(4, False), (4, True), (0, True)])
@@ -230,8 +204,8 @@ def test_an_lstm_remembers_exactly_the_episode_of_each_step(workers: int, in_rou
         return float(value)
 
     splits = 0
-    with running(collector) as (_, actors):
-        for rollout in rollouts(collector, actors, 6, in_rounds):
+    with running(collector):
+        for rollout in rollouts(collector, 6, in_rounds):
             splits += rollout.split.sum()
             learned_values = agent._forward(agent._fixed(rollout)).values.detach().view(rollout.num_steps, -1)
             batch = agent._batch(rollout)
@@ -253,8 +227,8 @@ def test_n_step_targets_follow_an_environment_through_columns_and_rollouts() -> 
     replay = Replay(collector.rollout.spec, 200, len(STEP_S))
     stored = [0] * len(STEP_S)
     rollout_of: dict[tuple[int, int], int] = {}  # by the numbers of environment and step
-    with running(collector) as (_, actors):
-        for index, rollout in enumerate(rollouts(collector, actors, 20)):
+    with running(collector):
+        for index, rollout in enumerate(rollouts(collector, 20)):
             replay.add(rollout)
             for _, number, step in steps_of(rollout):
                 stored[number] += 1

@@ -11,10 +11,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from zpala.node.actor import stop_actors
-from zpala.node.probe import specification
 
 from tests.node.recording import Call, Recorder
+from tests.simulators.pools import specification, started
 from zpala.averaging.connection import Connection, LiveModel, ProcessControl
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
@@ -24,10 +23,12 @@ from zpala.gossip.arguments import Cluster, Goal, History
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.network.binding import claim_rank, free_ports
 from zpala.network.topology_files import load_topology
-from zpala.node.build import build_actors, build_collector, build_parts
+from zpala.node.build import build_collector, build_parts
 from zpala.node.learner import _save_batch, train
 from zpala.node.metrics import Report
 from zpala.rl.rollout import Rollout
+from zpala.rl.seeding import environment_seeds
+from zpala.simulators.pool import Options
 from zpala.system.threads import Supervisor
 
 LIMIT_S = 40.0
@@ -72,7 +73,14 @@ class Node:
         def interrupted() -> bool:
             return all(event.is_set() for event in self.over) or time.monotonic() > deadline
 
-        actors = build_actors(self.config, spec, supervisor, collector, self.rank, Path(), 1, interrupted)
+        def check() -> None:
+            supervisor.raise_if_failed()
+            if interrupted():
+                raise Interrupted
+
+        settings = self.config.environment
+        seeds = environment_seeds(self.config.run.seed, self.rank, settings.num_envs, 0)
+        collector.attach(started(settings.id, settings.num_envs, seeds, options=Options(check=check), args=settings.args))
         connection = Connection(
             claim,
             Cluster(self.hosts, load_topology("full", len(self.hosts)), self.config.gossip, agreement={}),
@@ -87,22 +95,19 @@ class Node:
                 self.over[self.rank].set()
 
         try:
-            for actor in actors:
-                actor.start()
             with connection as self.port:
                 self.port.join(30.0)
                 with pytest.raises(Interrupted):
                     train(
                         self.config,
                         collector,
-                        actors,
                         self.port,
                         report,
                         log=log,
                         faults=self.folder,
                     )
         finally:
-            stop_actors(actors)
+            collector.pool.close()
             claim.close()
         assert time.monotonic() < deadline, f"node {self.rank} never had enough"
 

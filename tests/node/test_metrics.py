@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from unittest import mock
 
 import pytest
@@ -15,6 +16,12 @@ from zpala.runs.metrics_log import format_line
 from zpala.simulators.episodes import Episode
 
 STATISTICS = Statistics(True, {"policy_loss": 0.5, "entropy": 1.5, "of_mine": 7.0})
+
+
+def record(report: Report, episodes: Iterable[Episode]) -> None:
+    """Reports episodes that end in the order in which they have begun."""
+    ended = list(episodes)
+    report.episodes(ended, ended)
 
 
 def test_speed_counts_the_interval_and_not_the_wait_before_the_start() -> None:
@@ -38,8 +45,8 @@ def test_speed_counts_the_interval_and_not_the_wait_before_the_start() -> None:
 def test_returns_are_of_the_last_hundred_episodes() -> None:
     report = Report(1, 1.0, 0.0)
     assert "charts/episodic_return" not in report.row(1.0, env_steps=1, updates=1)
-    report.episodes([Episode(0, 1000.0, 5)] * 3)
-    report.episodes(Episode(0, float(i), 10) for i in range(100))
+    record(report, [Episode(0, 1000.0, 5)] * 3)
+    record(report, (Episode(0, float(i), 10) for i in range(100)))
     row = report.row(2.0, env_steps=2, updates=2)
     assert row["charts/episodic_return"] == pytest.approx(49.5)
     assert row["charts/episodic_length"] == 10.0
@@ -48,11 +55,9 @@ def test_returns_are_of_the_last_hundred_episodes() -> None:
 
 def test_metrics_of_the_environment_are_means_of_the_episodes_that_have_them() -> None:
     report = Report(1, 1.0, 0.0)
-    report.episodes([Episode(0, 0.0, 1, {"env/old": 1.0})])
-    report.episodes(
-        Episode(0, 0.0, 1, {"env/is_success": float(number % 4 == 0)} if number % 2 else {"env/energy": 1e-7}) for number in range(99)
-    )
-    report.episodes([Episode(0, 0.0, 1, {"env/is_success": 1.0})])
+    record(report, [Episode(0, 0.0, 1, {"env/old": 1.0})])
+    record(report, (Episode(0, 0.0, 1, {"env/is_success": float(number % 4 == 0)} if number % 2 else {"env/energy": 1e-7}) for number in range(99)))
+    record(report, [Episode(0, 0.0, 1, {"env/is_success": 1.0})])
     row = report.row(1.0, env_steps=1, updates=1)
     assert {name: value for name, value in row.items() if name.startswith("env/")} == {"env/energy": 1e-7, "env/is_success": 0.02}
     resumed = Report(1, 1.0, 0.0)
@@ -62,7 +67,7 @@ def test_metrics_of_the_environment_are_means_of_the_episodes_that_have_them() -
 
 def test_metrics_of_targets_are_of_the_same_episodes_as_the_return() -> None:
     report = Report(1, 1.0, 0.0, targets=[Measure("env/is_success"), Measure("env/other")])
-    report.episodes(Episode(0, 0.0, 1, {"env/is_success": float(number >= 90)} if number % 2 else {}) for number in range(100))
+    record(report, (Episode(0, 0.0, 1, {"env/is_success": float(number >= 90)} if number % 2 else {}) for number in range(100)))
     assert report.newest_metrics(20) == ((0.5, 10), (0.0, 0))
     assert report.newest_metrics(100) == ((0.1, 50), (0.0, 0))
 
@@ -70,9 +75,9 @@ def test_metrics_of_targets_are_of_the_same_episodes_as_the_return() -> None:
 def test_for_targets_a_crashed_episode_counts_as_the_worst_so_far_also_after_resuming() -> None:
     targets = [Measure("return"), Measure("env/waiting", lower_is_better=True)]
     before = Report(1, 1.0, 0.0, targets)
-    before.episodes([Episode(0, -200.0, 9, {"env/waiting": 50.0})])
-    before.episodes([Episode(0, -100.0, 9, {"env/waiting": 10.0})] * 100)
-    before.episodes([Episode(0, -1.0, 1, crashed=True)] * 2)
+    record(before, [Episode(0, -200.0, 9, {"env/waiting": 50.0})])
+    record(before, [Episode(0, -100.0, 9, {"env/waiting": 10.0})] * 100)
+    record(before, [Episode(0, -1.0, 1, crashed=True)] * 2)
     report = Report(1, 1.0, 0.0, targets)
     report.load_state(json.loads(json.dumps(before.state(1.0))), 1, 1)
     assert report.newest_metrics(10) == ((-120.0, 10), (-18.0, 10))
@@ -83,15 +88,15 @@ def test_for_targets_a_crashed_episode_counts_as_the_worst_so_far_also_after_res
 
 def test_a_target_that_no_episode_has_is_one_warning(caplog: pytest.LogCaptureFixture) -> None:
     report = Report(1, 1.0, 0.0, targets=[Measure("return"), Measure("env/success"), Measure("env/energy")])
-    report.episodes([Episode(0, 0.0, 1, {"env/is_success": 1.0, "env/energy": 1.0})] * 99)
+    record(report, [Episode(0, 0.0, 1, {"env/is_success": 1.0, "env/energy": 1.0})] * 99)
     report.row(1.0, env_steps=1, updates=1)
     assert not caplog.records, "it may come"
-    report.episodes([Episode(0, 0.0, 1)])
+    record(report, [Episode(0, 0.0, 1)])
     report.row(2.0, env_steps=2, updates=2)
     report.check_targets()
-    (record,) = caplog.records
-    assert record.getMessage().startswith("the target env/success can't be reached: none of the last 100 episodes had it")
-    assert record.getMessage().endswith("env/is_success, env/energy")
+    (warning,) = caplog.records
+    assert warning.getMessage().startswith("the target env/success can't be reached: none of the last 100 episodes had it")
+    assert warning.getMessage().endswith("env/is_success, env/energy")
 
 
 def test_losses_and_staleness_of_the_interval() -> None:
@@ -117,7 +122,7 @@ def test_stages_are_milliseconds_per_update() -> None:
 def test_the_newest_episodes_are_this_nodes_share_of_the_clusters() -> None:
     report = Report(1, 1.0, 0.0)
     assert report.newest(25) == (0.0, 0)
-    report.episodes(Episode(0, float(number), 1) for number in range(200))
+    record(report, (Episode(0, float(number), 1) for number in range(200)))
     assert report.newest(25) == (sum(range(175, 200)) / 25, 25)
     assert report.newest() == (sum(range(100, 200)) / 100, 100)
 

@@ -13,8 +13,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-from zpala.simulators.make import environment_spec
 
+from tests.simulators.pools import environment_spec
 from zpala.cli import commands as cli
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, RunDirectoryError

@@ -44,4 +44,8 @@ def given_vector(num_envs: int) -> VectorEnv[Any, Any, Any]:
 
 
 def environment_spec(env_id: str, **settings: Any) -> EnvironmentSpec:
-    return find_format(EnvironmentConfig(**{"id": env_id, "num_envs": 1, "workers": 0, **settings})).spec
+    return specification(EnvironmentConfig(**{"id": env_id, "num_envs": 1, **settings}))
+
+
+def specification(settings: EnvironmentConfig) -> EnvironmentSpec:
+    return find_format(settings.model_copy(update={"workers": 0})).spec

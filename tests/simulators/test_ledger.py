@@ -99,7 +99,7 @@ def lock_step(pool: Pool, rollout: Rollout) -> list[Episode]:
 def own_pace(pool: Pool, rollout: Rollout) -> list[Episode]:
     episodes = []
     sent = dict.fromkeys(pool.groups, 0)
-    stepping = set()
+    stepping: set[Any] = set()
     while stepping or min(sent.values()) < rollout.num_steps:
         for group, t in sent.items():
             if group.is_ready and t < rollout.num_steps:
@@ -378,7 +378,9 @@ def test_the_limit_grows_with_the_longest_step(make_pool: MakePool) -> None:
     step_durations = iter([200.0, 700.0, 1.0])
     world = World(planned({Point(0, Call.STEP, 2): Fault.HANG}), lambda call, _: next(step_durations) if call is Call.STEP else 0.0)
     play(make_pool(world, ALONE), world, 3)
-    assert world.abandoned == [(Call.STEP, pytest.approx(4 * 700, abs=2 * SLACK_S))]
+    ((call, waited_s),) = world.abandoned
+    assert call is Call.STEP
+    assert waited_s == pytest.approx(4 * 700, abs=2 * SLACK_S)
 
 
 @pytest.mark.parametrize(("seconds", "notices"), [(4.5, 0), (5.5, 1), (70.0, 3)])

@@ -91,7 +91,8 @@ class Counts(gymnasium.Env[Any, Any]):
 
     def __init__(self, shared: bool, noise: str) -> None:
         self.simulation = self.of_process if shared else {}
-        self.noise = {"none": float, "unseeded": np.random.default_rng().random, "global": np.random.random}[noise]
+        sources: dict[str, Any] = {"none": float, "unseeded": np.random.default_rng().random, "global": np.random.random}
+        self.noise = sources[noise]
 
     def reset(self, *, seed: int | None = None, options: Any = None) -> Any:
         self.simulation["time"] = 0

@@ -47,8 +47,8 @@ from zpala.system.tables_and_progress import progress
 if TYPE_CHECKING:
     from zpala.simulators.trial import Trial
 
-# After a signal, the nodes have this much time to save a checkpoint before they are killed. They get
-# ``environment.timeout_s`` in addition, to close their simulators.
+# After a signal, the nodes have this much time to save a checkpoint before they are killed. They
+# get ``environment.timeout_s`` in addition, to close their simulators.
 STOP_LIMIT_S = 25.0
 REPLAY_LIMIT_S = 600.0  # The limit is longer if the checkpoint includes a replay buffer.
 # Remote nodes get this in addition, because their signal may wait for the copy of a checkpoint.

@@ -1,7 +1,7 @@
 """The settings of a run, with their defaults and descriptions.
 
-Each section of the run file has one class, and ``Config`` combines them. Three sections are declared
-elsewhere: ``[environment]`` in ``zpala/simulators/settings.py``, ``[gossip]`` in
+Each section of the run file has one class, and ``Config`` combines them. Three sections are
+declared elsewhere: ``[environment]`` in ``zpala/simulators/settings.py``, ``[gossip]`` in
 ``zpala/gossip/settings.py``, and ``[algorithm]`` by the algorithm that it names, in
 ``zpala/rl/algorithms/``.
 

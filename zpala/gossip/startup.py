@@ -31,7 +31,7 @@ MISSING_SHOWN = 10  # The largest number of node names in one log line.
 # After this many failed transfers, a node that joins again keeps its own state.
 REJOIN_FAILURES = 3
 RUN_ID_PATTERN = re.compile("[0-9a-f]{16}")
-# A run never joins another one if it is older than this, plus the time that a node may need to start.
+# A run never joins another one if it is older than this plus ``Cluster.start_limit_s``.
 YOUNG_S = 30.0
 
 

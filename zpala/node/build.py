@@ -32,13 +32,11 @@ from zpala.rl.registry import ALGORITHMS, build_algorithm, find_algorithm
 from zpala.rl.rollout import Rollout
 from zpala.rl.seeding import torch_seed
 from zpala.rl.spec import EnvironmentSpec
-from zpala.system.locks import ForkSafeLock
+from zpala.system.global_state import network_lock
 from zpala.system.memory import STOP_SHARE
 from zpala.system.user_code.files import file_label
 from zpala.system.user_code.sources import checksum, source_files
 
-# Hold this lock while building a network: PyTorch draws weights from the process's one generator.
-network_lock = ForkSafeLock()
 # A node needs this much memory besides a replay buffer: for PyTorch, an image network and a
 # rollout.
 NODE_BYTES = 500_000_000

@@ -134,7 +134,7 @@ class Callbacks:
             self._callbacks.append((callback, file_label(text)))
 
     def connect(self, connection: Connection, set_args: Callable[[Arguments], None]) -> None:
-        """Connects the callbacks to the peers, and to ``Pool.set_args``. Call it before ``start``."""
+        """Connects the callbacks to the peers and to ``Pool.set_args``, before ``start``."""
         self._connection = connection
         self._set_args = set_args
 

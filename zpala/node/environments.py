@@ -83,7 +83,7 @@ def evaluation_instances(config: Config, rank: int, folder: Path) -> list[Instan
 
 
 def _check_evaluation(settings: EnvironmentConfig, trial: Trial, rank: int) -> None:
-    """Raises ConfigError unless the environment of evaluations works, with the spaces of training."""
+    """Raises ConfigError unless the evaluations' environment starts and has the same spaces."""
     try:
         spec = find_format(settings, BLOCK * rank + TRAINING_MAX, evaluation=True).spec
     except ConfigError as error:

@@ -383,7 +383,7 @@ class _Node:
 
         # The stack runs these steps in reverse order when the node ends.
         stack.callback(ending.end_within)
-        # The simulators and the upload close before that timeout starts, because they have their own.
+        # The simulators and the upload have their own timeouts, so they close before this one.
         stack.callback(self._stop_environments)
         if self._config.run.wandb is not None:
             stack.callback(WandbUpload(directory.path, self._config.run.wandb).close)

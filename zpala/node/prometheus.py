@@ -21,7 +21,7 @@ from zpala.network.sockets import listening_socket
 from zpala.runs.metrics_log import Row
 
 # A learner counts as hanging after this time without a sign of life, or after PATIENCE times its
-# longest silence so far, or after the time that a simulator may need to start: whichever is longest.
+# longest silence so far, or after a simulator's limit for starting, whichever is longest.
 HANGS_S = 300.0
 PATIENCE = 10.0
 REQUEST_S = 5.0  # timeout of a connection that sends nothing

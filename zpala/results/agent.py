@@ -13,7 +13,6 @@ from numpy.typing import NDArray
 
 from zpala.config.sections import Config
 from zpala.errors import ConfigError, RunDirectoryError
-from zpala.node.build import network_lock
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
@@ -28,6 +27,7 @@ from zpala.simulators.instances import EVALUATION_MAX, Instance
 from zpala.simulators.pool import Options, Pool
 from zpala.simulators.settings import EnvironmentConfig
 from zpala.simulators.trial import is_shipped
+from zpala.system.global_state import network_lock
 
 
 class Turn(NamedTuple):

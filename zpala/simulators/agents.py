@@ -198,7 +198,7 @@ class AgentsSimulator(Simulator):
 
 
 def _shared_space(env: Any, method: str) -> gymnasium.Space[Any]:
-    """Returns the space that all agents share. ``method`` is "observation_space" or "action_space"."""
+    """Returns the agents' common space. ``method`` is "observation_space" or "action_space"."""
     first, *others = env.possible_agents
     space_of = getattr(env, method)
     space = space_of(first) if callable(space_of) else None

@@ -40,7 +40,7 @@ class Attributes:
     def update(self, args: Arguments) -> None:
         """Sets the arguments that are new, and restores the attributes that ``args`` has dropped.
 
-        An attribute that doesn't exist yet is left for the next call, because a reset may create it.
+        A missing attribute is left for the next call, because a reset may create it.
         """
         for name in self._applied.keys() - args.keys():
             del self._applied[name]

@@ -138,7 +138,7 @@ class CrashMonitor:
             raise UnsupportedEnvironment(f"{where}: {crash.problem}")
         if crash.call is Call.INSPECT or (self._strict and not is_start):
             self._fail(crash, where)
-        is_proven = self.has_stepped or (is_start and self.has_started)
+        is_proven = not self._strict and (self.has_stepped or (is_start and self.has_started))
         # Simulators that start together may compete for a port, so each gets a second attempt.
         have_all_failed = self._strict or all(life.failures >= 2 for life in lives)
         if have_all_failed and not is_proven and (crash.is_typo or not self._has_worked()):

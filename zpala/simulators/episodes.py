@@ -46,7 +46,7 @@ class Accounts:
         self._args: list[Mapping[str, Any]] = [{}] * num_envs
 
     def started(self, environment: int, args: Mapping[str, Any]) -> None:
-        """Records that a new simulator has begun its first episode, with the attributes ``args``."""
+        """Records that a new simulator has begun an episode with the attributes ``args``."""
         self._earlier_steps[environment] = 0
         self._args[environment] = args
 
@@ -68,7 +68,7 @@ class Accounts:
         return Episode(environment, return_, length, {}, self._args[environment])
 
     def end(self, environment: int, next_args: Mapping[str, Any]) -> Episode:
-        """Returns the running episode, and begins the next one with the attributes ``next_args``."""
+        """Returns the running episode, and begins the next with the attributes ``next_args``."""
         episode = self.running(environment)
         self.longest = max(self.longest, episode.length)
         self._earlier_steps[environment] += episode.length

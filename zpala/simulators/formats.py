@@ -31,7 +31,7 @@ class Format:
         spec: The description of the stored observations and of the policy's actions.
         observation_space: The Gymnasium space of one agent's observations.
         action_space: The Gymnasium space of one agent's actions.
-        agents: The names of a ``ParallelEnv``'s possible agents. It is empty for other environments.
+        agents: The names of a ``ParallelEnv``'s possible agents. Other environments have none.
         packing: The converter of observations.
         for_simulator: Converts a batch of the policy's actions to ``action_space``.
     """
@@ -109,7 +109,7 @@ class Format:
     def random_actions(
         self, rows: NDArray[Any], generators: Sequence[np.random.Generator]
     ) -> Actions:
-        """Returns a random legal action for each observation in ``rows``, from its own generator."""
+        """Returns a random legal action for each observation in ``rows``, from its generator."""
         space = self.spec.actions
         if self.spec.masked is None or isinstance(space, Box):
             return np.concatenate([space.sample(generator, 1) for generator in generators])

@@ -258,7 +258,7 @@ class Pool:
         return Ready(groups, self.take_episodes())
 
     def has_stepped(self, groups: Sequence[Group]) -> bool:
-        """Returns whether ``groups`` have finished their step, and any simulator can make the next."""
+        """Returns whether ``groups`` have finished their step, and any simulator is up."""
         for group in groups:
             if group.request is not None and (self._options.deterministic or group.is_up):
                 return False
@@ -306,7 +306,7 @@ class Pool:
         return have_all_ended
 
     def release(self) -> Actor:
-        """Hands the only actor over, with its open simulator, for ``Options.kept`` of another pool."""
+        """Hands over the only actor with its open simulator, for ``Options.kept``."""
         return self.groups.pop().actor
 
     # ---- without waiting -------------------------------------------------------------------------
@@ -455,7 +455,7 @@ class Pool:
             self._accounts.started(environment, _values(args))
 
     def _allocate(self, started: Started) -> None:
-        """Creates ``row`` and assigns the columns, when the first simulator has shown its format."""
+        """Creates ``row`` and assigns the columns, when the first simulator has started."""
         self.format = started.format
         self._placeholder = started.observations[0]
         self.row = self.format.empty_row(self.num_envs)
@@ -610,7 +610,8 @@ class Pool:
     def _describe(self, group: Group, calling: Calling, now: float) -> str:
         name = self._name(group.simulators[calling.simulator])
         limit_s = self._limits.limit_s(calling.call)
-        return f"{name} {calling.call.value} ({now - calling.since:,.0f} s; the limit is {limit_s:,.0f} s)"
+        waited_s = now - calling.since
+        return f"{name} {calling.call.value} ({waited_s:,.0f} s; the limit is {limit_s:,.0f} s)"
 
 
 def _values(args: Arguments) -> Mapping[str, Any]:

@@ -1,4 +1,4 @@
-"""The section ``[environment]`` of the settings. Importing it loads neither PyTorch nor Gymnasium."""
+"""The settings of ``[environment]``. Importing them loads neither PyTorch nor Gymnasium."""
 
 from __future__ import annotations
 

@@ -123,7 +123,8 @@ class SingleSimulator(Simulator):
         return first
 
     def has_mask(self, first: Any, size: int) -> bool:
-        return self.env.has_wrapper_attr(MASK_METHOD) or offers_mask(*first, size)
+        observation, info = first
+        return self.env.has_wrapper_attr(MASK_METHOD) or offers_mask(observation, info, size)
 
     def store_first(self, first: Any, rows: NDArray[Any]) -> None:
         observation, info = first

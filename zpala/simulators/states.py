@@ -48,7 +48,7 @@ class Call(Enum):
 
 
 class Limits:
-    """Gives each call its timeout, from ``environment.timeout_s`` and the calls that have returned."""
+    """Gives each call its timeout, from ``environment.timeout_s`` and from earlier calls."""
 
     def __init__(self, settings: EnvironmentConfig) -> None:
         self._settings = settings
@@ -123,7 +123,7 @@ class Life:
         self.failures = 0
 
     def failed(self, now: float) -> None:
-        """Any state becomes WAITING. The first attempt follows at once, and then the pauses double."""
+        """Any state becomes WAITING. The first attempt follows at once; later pauses double."""
         self.state = State.WAITING
         self.failures += 1
         if self.failures == 1:

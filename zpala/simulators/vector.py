@@ -41,7 +41,7 @@ class VectorSimulator(Simulator):
         self._resets_on_next_step = mode == AutoresetMode.NEXT_STEP
         self._nowhere = np.zeros(env.num_envs, np.bool_)
         self._resetting = self._nowhere  # The environments whose next step only resets them.
-        self._info: dict[str, Any] = {}  # The info of the latest reset or step.
+        self._info: Any = {}  # The info of the latest reset or step.
 
     def reset(self, seeds: Sequence[int] = ()) -> Any:
         observations, self._info = values_of("reset", self.env.reset(seed=seeds[0]))

@@ -228,5 +228,5 @@ class _Server:
         except OSError:
             self.interrupt()  # The actor is gone. An OSError would count as the simulator's crash.
 
-    def _keep_warning(self, message: Any, category: type[Warning], *_: Any) -> None:
+    def _keep_warning(self, message: Any, category: type[Warning], *_: Any, **__: Any) -> None:
         self._reply.warnings.append(f"{category.__name__}: {message}")

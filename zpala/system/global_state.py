@@ -19,8 +19,11 @@ from contextlib import contextmanager, suppress
 import numpy as np
 import torch
 
+from zpala.system.locks import ForkSafeLock
 from zpala.system.logging_guard import restore_loggers
 
+# Hold this lock while building a network: PyTorch draws weights from the process's one generator.
+network_lock = ForkSafeLock()
 _lock = threading.Lock()
 # The working directory that the user's code has changed to, if any.
 _directory_of_environments: str | None = None

@@ -1,4 +1,4 @@
-"""Tells the user what a command is waiting for, so that a slow simulator never looks like a hang."""
+"""Tells the user what a command is waiting for, so that slowness never looks like a hang."""
 
 from __future__ import annotations
 

@@ -37,8 +37,8 @@ from zpala.runs.trust import note_as_trusted
 from zpala.system.line_buffer import LINE_MAX, Lines
 from zpala.system.waiting import NOTICE_PREFIX, Notices
 
-# The longest silence of a node that checks its machine. Importing PyTorch from a network drive takes
-# minutes. A node that waits for its simulator prints notices, and has its own timeouts.
+# The longest silence of a node that checks its machine. Importing PyTorch from a network drive
+# takes minutes. A node that waits for its simulator prints notices, and has its own timeouts.
 CHECK_S = 600.0
 CHECK_VIEW_S = 0.2
 QUICK_DATA_BYTES = 50_000_000  # Larger data is not uploaded if the start is bound to fail.
