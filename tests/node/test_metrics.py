@@ -56,7 +56,10 @@ def test_returns_are_of_the_last_hundred_episodes() -> None:
 def test_metrics_of_the_environment_are_means_of_the_episodes_that_have_them() -> None:
     report = Report(1, 1.0, 0.0)
     record(report, [Episode(0, 0.0, 1, {"env/old": 1.0})])
-    record(report, (Episode(0, 0.0, 1, {"env/is_success": float(number % 4 == 0)} if number % 2 else {"env/energy": 1e-7}) for number in range(99)))
+    record(
+        report,
+        (Episode(0, 0.0, 1, {"env/is_success": float(number % 4 == 0)} if number % 2 else {"env/energy": 1e-7}) for number in range(99)),
+    )
     record(report, [Episode(0, 0.0, 1, {"env/is_success": 1.0})])
     row = report.row(1.0, env_steps=1, updates=1)
     assert {name: value for name, value in row.items() if name.startswith("env/")} == {"env/energy": 1e-7, "env/is_success": 0.02}
