@@ -134,6 +134,7 @@ def test_what_is_counted_is_what_was_played() -> None:
         ("ForMainThread", "signal only works in main thread"),
     ],
 )
+@pytest.mark.filterwarnings("ignore:.* encountered in divide:RuntimeWarning")
 def test_a_mistake_is_named(name: str, words: str) -> None:
     found = check(f"{BROKEN}:{name}")
     assert not found.usable

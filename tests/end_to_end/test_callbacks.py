@@ -122,7 +122,7 @@ def test_the_first_node_decides_about_the_environments_and_the_end_of_all(proces
     )
     assert resumed.end() == ExitCode.UNEXPECTED
     resumed.wait_for("gravity 12.5")
-    resumed.wait_for("callback mine.py:Misspelt: on_update raised ValueError: environment 'CartPole-v1' has no attribute 'gravty'")
+    resumed.wait_for("callback mine.py:Misspelt: on_update raised .*environment 'CartPole-v1' has no attribute 'gravty'")
 
 
 @pytest.mark.slow

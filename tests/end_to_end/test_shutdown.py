@@ -70,7 +70,7 @@ def test_a_signal_ends_a_node_whose_environment_hangs(processes: Processes) -> N
     node.wait_for("step 50: hang")
     node.send(signal.SIGINT)
     assert node.end(LIMIT_S) == ExitCode.INTERRUPTED
-    node.wait_for("actor 0: did not stop within")
+    node.wait_for("a simulator is still in a call")
     assert status_of(processes.folder / "run/nodes/n0") == ExitCode.INTERRUPTED
     assert load_checkpoint(processes.folder / "run/nodes/n0").state["finish_reason"] == "signal"
 
@@ -82,17 +82,16 @@ def test_a_signal_ends_a_node_whose_environment_hangs(processes: Processes) -> N
 def failed(shared: Processes) -> dict[str, Process]:
     """One node for each fault, at the same time; each has its own run directory of the fault's name. All have ended."""
     broken_learner = ("--algorithm", f"{HERE / 'broken_learner.py'}:BrokenLearner")
+    short = ("--total-env-steps", "4000", "--set", "environment.timeout_s=0.35")  # An outage may last 7 s.
     started = {
-        fault: shared.node(
-            shared.hosts(1, f"{fault}.txt"), "--run-dir", fault, *FAULTY, "--total-env-steps", "4000", "--env-arg", f"fault={fault}"
-        )
+        fault: shared.node(shared.hosts(1, f"{fault}.txt"), "--run-dir", fault, *FAULTY, *short, "--env-arg", f"fault={fault}")
         for fault in ("exception", "reward", "disk")
     }
     started["loss"] = shared.node(shared.hosts(1, "loss.txt"), "--run-dir", "loss", *LONG, "--lr", "1e30")
     started["learner"] = shared.node(shared.hosts(1, "learner.txt"), "--run-dir", "learner", *LONG, *broken_learner)
     for fault, text in (
-        ("exception", "step 50: exception"),
-        ("reward", "step 50: reward"),
+        ("exception", "No simulator has worked"),
+        ("reward", "No simulator has worked"),
         ("disk", "step 50: disk"),
         ("loss", "is not finite"),
         ("learner", "lost its way"),
@@ -110,7 +109,7 @@ def test_an_exception_in_an_actor_is_exit_7_with_the_environments_own_words(shar
     node = failed["exception"]
     assert node.end() == ExitCode.ACTORS
     node.wait_for("env_step 50: RuntimeError: the joint of the arm is broken.* Replacing it")
-    node.wait_for("actor 0: .*RuntimeError: the joint of the arm is broken.* Most episodes crash")
+    node.wait_for("RuntimeError: the joint of the arm is broken.* No simulator has worked for")
     node.wait_for(r'File ".*/faulty_environment.py", line \d+, in step')
     directory = directory_of(shared, "exception")
     assert status_of(directory) == ExitCode.ACTORS

@@ -18,7 +18,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, NamedTuple
 
-from zpala.cluster.launch_display import Display, print_headline
+from zpala.cluster.launch_display import Display
 from zpala.cluster.preload import preload_nodes
 from zpala.cluster.remote.node import RemoteNode, RemoteProcess
 from zpala.cluster.remote.plan import is_on_machines, load_plan
@@ -142,8 +142,6 @@ def launch(
         size = nodes
     load_topology(config.gossip.topology, size)
     preload_nodes()  # the fork server prepares while the settings are checked
-    output = output or own_stdout()
-    print_headline(config, size, output)
     with progress("trying the environment and the network"):
         trial, record = _check_before_start(config, size, resume, local=isinstance(nodes, int))
     spec = trial.spec
@@ -166,7 +164,7 @@ def launch(
             config,
             run,
             names,
-            output,
+            output or own_stdout(),
             spaces=spaces,
             verbose=verbose,
             repeated=repeated,

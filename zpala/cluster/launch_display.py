@@ -108,15 +108,6 @@ class ShownNode:
             self.row["charts/SPS"] = _value(self.row, "env_steps") / time_s
 
 
-def print_headline(config: Config, nodes: int, output: IO[str]) -> None:
-    """Prints the first line of a launch, which needs no trial of the environment."""
-    topology = Path(config.gossip.topology).name
-    gossip = f"topology {topology}" if config.gossip.enabled else "no gossip"
-    learners = "1 node learns" if nodes == 1 else f"{nodes} nodes learn"
-    text = f"{learners} {config.environment.label} ({config.algorithm.label}, {gossip})"
-    print(text, file=_Output(output), flush=True)
-
-
 class Display:
     """Shows the progress of a run. Use it as a context manager around the run.
 
@@ -176,6 +167,11 @@ class Display:
 
     def __enter__(self) -> Display:
         """Prints the lines that introduce the run, and starts the live view on a terminal."""
+        config = self._config
+        topology = Path(config.gossip.topology).name
+        gossip = f"topology {topology}" if config.gossip.enabled else "no gossip"
+        nodes = "1 node learns" if len(self.states) == 1 else f"{len(self.states)} nodes learn"
+        self._print_line(f"{nodes} {config.environment.label} ({config.algorithm.label}, {gossip})")
         if self._spaces:
             self._print_line(self._spaces)
         self._print_line(f"run directory {self._run}")

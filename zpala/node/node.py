@@ -251,12 +251,12 @@ def _build(
     monitor = Monitor(
         config.node.metrics_port, claim.listener.getsockname()[0], config.environment.start_limit_s
     )
-    _log.info("%s: starting %s", hosts[claim.rank].name, config.environment.label)
     local_ranks = [other.rank for other, address in machine.own_addresses(hosts).items() if address]
     nodes_here = max(1, len(local_ranks))
     # This imports the environment's module even after a launcher's trial, because some modules
     # expect the main thread.
-    resolve(config.environment.id)
+    with waiting_for(f"the import of {config.environment.label}"):
+        resolve(config.environment.id)
     if inherited_trials:
         trial = inherited_trials.pop()
     else:
