@@ -170,8 +170,10 @@ def test_a_run_that_another_launch_has_just_taken_is_left_to_it(tmp_path: Path, 
 
 
 def test_a_child_that_does_not_leave_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(launching, "STOP_LIMIT_S", 0.5)
-    status, text = start(configure(tmp_path, n0="interrupt", n1="deaf"))
+    monkeypatch.setattr(launching, "STOP_LIMIT_S", 0.25)
+    config = configure(tmp_path, n0="interrupt", n1="deaf")
+    environment = config.environment.model_copy(update={"timeout_s": 0.25})  # Closing a simulator may take this time.
+    status, text = start(config.model_copy(update={"environment": environment}))
     assert status == ExitCode.INTERRUPTED
     assert "[n1] still running 0.5 s after the signal: killed" in text
     assert "exit status" not in text, "it blames something else"

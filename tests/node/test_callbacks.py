@@ -72,7 +72,7 @@ class Cluster:
 
 def connected(*calls: str, decides: bool = True) -> Callbacks:
     callbacks = Callbacks(calls)
-    callbacks.connect(Cluster(decides=decides), [])  # type: ignore[arg-type]
+    callbacks.connect(Cluster(decides=decides), lambda args: None)  # type: ignore[arg-type]
     callbacks.start()
     return callbacks
 

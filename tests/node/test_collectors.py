@@ -102,8 +102,8 @@ def running(collector: Collector) -> Iterator[list[Numbered]]:
         assert collector.pool.close()
 
 
-def numbered(instance: Instance) -> Numbered:
-    return ENVS[instance.index]
+def numbered(zpala_instance: Instance) -> Numbered:
+    return ENVS[zpala_instance.index]
 
 
 def rollouts(collector: Collector, count: int, in_rounds: bool = False) -> Iterator[Rollout]:

@@ -15,6 +15,7 @@ from gymnasium.spaces import Box, Dict, Discrete
 from tests.results.test_evaluate import change_record, save
 from tests.results.test_plot import make_run, rows_of
 from tests.runs.evaluations import evaluation_json
+from tests.simulators.pools import specification
 from zpala import load_policy
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
@@ -26,7 +27,6 @@ from zpala.results.curves import read_runs
 from zpala.runs.checkpoints import EVALUATION, CheckpointFolder, Content, best_checkpoint
 from zpala.runs.record import Record, add_revision, make_record, newest_record, parse_record, read_revisions
 from zpala.simulators.observations import Packing
-from zpala.simulators.trial import find_format
 from zpala.system.user_code.objects import names_of
 
 NUMBER = Box(-1.0, 1.0, (1,), np.float32)
@@ -49,7 +49,7 @@ def configure(**settings: object) -> Config:
 
 def record_with(**settings: object) -> Record:
     config = configure(**settings)
-    return make_record(config, find_format(config.environment).spec)
+    return make_record(config, specification(config.environment))
 
 
 @pytest.mark.parametrize("everything", [True, False])
@@ -62,7 +62,7 @@ def test_a_preset_does_not_replace_a_none_in_a_written_run_file(tmp_path: Path, 
 
 def test_a_record_keeps_every_kind_of_value() -> None:
     args = {"none": None, "day": date(2020, 1, 2), "limit": math.inf, "text": 'a\n"""b', "mixed": [1, None, {"a": 0.5}]}
-    record = make_record(configure(environment__args=args), find_format(configure().environment).spec)
+    record = make_record(configure(environment__args=args), specification(configure().environment))
     read = parse_record(record.to_toml(), Path())
     assert read == record
     assert read.settings["environment.args"] == args
@@ -136,7 +136,7 @@ def test_the_order_of_keys_does_not_change_the_input_of_the_network() -> None:
 
 def untrained(run: Path, **settings: object) -> Path:
     config = configure(**settings)
-    network = check_parts(config, find_format(config.environment).spec)
+    network = check_parts(config, specification(config.environment))
     save(run, "n0", config, {name: parameter.detach().numpy() for name, parameter in network.named_parameters()})
     return run
 

@@ -353,11 +353,9 @@ class KnownProcesses:
         if env_steps != env_steps_before:
             self._last_update = (now, env_steps)
             self._window_s = max(RATE_WINDOW_S, RATE_WINDOW_UPDATES * (now - updated_at))
-        # The current update may already be longer than the last one, or be the first.
-        window_s = max(self._window_s, RATE_WINDOW_UPDATES * (now - updated_at))
         if not self._samples or now - self._samples[-1][0] >= RATE_SAMPLE_S:
             self._samples.append((now, self._growth, env_steps))
-        while len(self._samples) > 2 and now - self._samples[1][0] >= window_s:
+        while len(self._samples) > 2 and now - self._samples[1][0] >= self._window_s:
             self._samples.popleft()
         since, growth_before, _ = self._samples[0]
         return (self._growth - growth_before) / (now - since) if now > since else 0.0

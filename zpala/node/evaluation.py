@@ -293,7 +293,9 @@ class Evaluations:
         """Returns the child's next message, or the reason why none has come."""
         # Counting the polls leaves out any time in which all processes were paused.
         for _ in range(math.ceil(limit_s / POLL_INTERVAL_S)):
-            has_ended = self._stopped or process.poll() is not None
+            if self._stopped:
+                return "it was stopped"
+            has_ended = process.poll() is not None
             with suppress(EOFError, OSError):
                 if process.connection.poll(POLL_INTERVAL_S):
                     message: Message = process.connection.recv()

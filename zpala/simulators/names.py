@@ -156,7 +156,7 @@ def _unknown_name_message(env_id: str) -> str:
     close = [names[name] for name in matches]
     hint = f"Did you mean {', '.join(close)}?" if close else "No registered name is close to it."
     return (
-        f"unknown environment {env_id!r}. "
+        f"environment.id: unknown environment {env_id!r}. "
         f"{hint} Name environments of other packages package:ID, such as "
         f"{PACKAGE_EXAMPLE}, and your own module:factory or path/to/file.py:factory."
     )
