@@ -241,6 +241,7 @@ def test_a_detached_run_of_a_script_is_stopped_and_gets_its_missing_machine(
         place.boot(second)
         launcher.wait_for(r"\[m1\] its machine answers now", LIMIT_S)
         desk.wait_for_rows("m1")
+        wait_until(lambda: column(desk.run / "nodes/m1", "updates")[-1] > 0, LIMIT_S)  # A row may precede the first update.
         launcher.send(signal.SIGINT)
         assert launcher.end(LIMIT_S) == ExitCode.INTERRUPTED, launcher.text
         steps = column(desk.run / "nodes/m0", "env_steps")

@@ -22,6 +22,7 @@ HERE = Path(__file__).parent
 LIMIT_S = 10.0  # between the event and the end
 LONG = ("--total-env-steps", "2_000_000")  # minutes: nothing but the event ends it, and a process that is left behind ends too
 FAULTY = ("--env", f"{HERE / 'faulty_environment.py'}:make", "--workers", "0", *LONG)
+SHORT_OUTAGE = ("--set", "environment.timeout_s=0.35")  # A node ends after an outage of 7 s.
 
 
 def status_of(directory: Path) -> object:
@@ -82,7 +83,7 @@ def test_a_signal_ends_a_node_whose_environment_hangs(processes: Processes) -> N
 def failed(shared: Processes) -> dict[str, Process]:
     """One node for each fault, at the same time; each has its own run directory of the fault's name. All have ended."""
     broken_learner = ("--algorithm", f"{HERE / 'broken_learner.py'}:BrokenLearner")
-    short = ("--total-env-steps", "4000", "--set", "environment.timeout_s=0.35")  # An outage may last 7 s.
+    short = ("--total-env-steps", "4000", *SHORT_OUTAGE)
     started = {
         fault: shared.node(shared.hosts(1, f"{fault}.txt"), "--run-dir", fault, *FAULTY, *short, "--env-arg", f"fault={fault}")
         for fault in ("exception", "reward", "disk")
@@ -260,7 +261,7 @@ def test_nodes_end_in_order_when_launch_is_killed(processes: Processes) -> None:
 
 @pytest.mark.slow
 def test_launch_ends_with_the_status_of_the_node_that_failed(processes: Processes) -> None:
-    process = processes("launch", "-n", "2", *SMALL, *FAULTY, "--env-arg", "fault=exception", "--run-dir", "run")
+    process = processes("launch", "-n", "2", *SMALL, *FAULTY, *SHORT_OUTAGE, "--env-arg", "fault=exception", "--run-dir", "run")
     assert process.end() == ExitCode.ACTORS
     process.wait_for(r"\[n[01].*\] .*RuntimeError: the joint of the arm is broken")
     process.wait_for(rf"\[n[01].*\] ended with exit status 7: {ExitCode.ACTORS.meaning}")

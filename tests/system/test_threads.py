@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from zpala.errors import ConfigError, EnvironmentFailed, Error, ExitCode
+from zpala.errors import ConfigError, Error, ExitCode
 from zpala.system.threads import Supervisor, Worker
 
 
@@ -53,24 +53,6 @@ def test_a_thread_that_is_not_ready_in_time_is_stopped(supervisor: Supervisor) -
     assert stopped.wait(10.0)
 
 
-def test_progress_extends_the_time_to_get_ready_and_may_end_the_wait(supervisor: Supervisor) -> None:
-    def body(worker: Worker) -> None:
-        worker.stopping.wait(0.5)
-        idle(worker)
-
-    worker = Worker("slow", body, supervisor)
-    worker.start(0.2, progress=lambda: True)
-    worker.join()
-
-    def stop() -> bool:
-        raise KeyboardInterrupt
-
-    worker = Worker("slow", body, supervisor)
-    with pytest.raises(KeyboardInterrupt):
-        worker.start(10.0, stop)
-    worker.join()
-
-
 def test_the_first_of_several_exceptions_is_kept(supervisor: Supervisor) -> None:
     supervisor.report(Error("actor 2"))
     supervisor.report(Error("actor 1"))
@@ -78,25 +60,16 @@ def test_the_first_of_several_exceptions_is_kept(supervisor: Supervisor) -> None
         supervisor.raise_if_failed()
 
 
-@pytest.mark.parametrize(
-    ("raised", "failure", "exit_code"),
-    [
-        (RuntimeError("broken"), Error, ExitCode.UNEXPECTED),
-        (RuntimeError("broken"), EnvironmentFailed, ExitCode.ACTORS),
-        (ConfigError("broken"), EnvironmentFailed, ExitCode.USAGE),
-    ],
-)
-def test_a_failure_has_the_exit_status_of_its_thread_unless_the_exception_has_one(
-    supervisor: Supervisor, raised: Exception, failure: type[Error], exit_code: ExitCode
-) -> None:
+@pytest.mark.parametrize(("raised", "exit_code"), [(RuntimeError("broken"), ExitCode.UNEXPECTED), (ConfigError("broken"), ExitCode.USAGE)])
+def test_a_failure_has_the_exit_status_of_its_exception(supervisor: Supervisor, raised: Exception, exit_code: ExitCode) -> None:
     def body(worker: Worker) -> None:
         worker.ready()
         raise raised
 
-    worker = Worker("actor 2", body, supervisor, failure)
+    worker = Worker("proxy", body, supervisor)
     worker.start()
     worker.join()
-    with pytest.raises(failure, match=r"actor 2: .*broken") as caught:
+    with pytest.raises(Error, match=r"proxy: .*broken") as caught:
         supervisor.raise_if_failed()
     assert caught.value.exit_code == exit_code
     assert caught.value.__cause__ is raised

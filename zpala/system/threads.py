@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
 from collections.abc import Callable
 
 import torch
@@ -45,50 +44,27 @@ class Worker:
         body: A function that calls ``worker.ready()`` once, and returns soon after
             ``worker.stopping`` is set.
         supervisor: The object that receives the error if the body fails after it was ready.
-        failure: The error class in which timeouts and the exceptions of ``body`` are reported.
     """
 
-    def __init__(
-        self,
-        name: str,
-        body: Callable[[Worker], None],
-        supervisor: Supervisor,
-        failure: type[Error] = Error,
-    ) -> None:
+    def __init__(self, name: str, body: Callable[[Worker], None], supervisor: Supervisor) -> None:
         self.name = name
         self.stopping = threading.Event()
         self._body = body
         self._supervisor = supervisor
-        self._failure = failure
         self._started = threading.Event()  # set when the body is ready or has failed before that
         self._start_error: Error | None = None
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
 
-    def launch(self) -> None:
-        """Starts the thread unless it has been started. Unlike ``start``, it doesn't wait."""
-        if self._thread.ident is None:
-            self._thread.start()
-
-    def start(self, limit_s: float = 10.0, progress: Callable[[], bool] = lambda: False) -> None:
+    def start(self, limit_s: float = 10.0) -> None:
         """Starts the thread, and waits until its function ``body`` has called ``ready()``.
 
-        Args:
-            limit_s: The timeout in seconds.
-            progress: A function that tells whether the thread has made progress. It is polled, and
-                True restarts the timeout. Its exceptions are passed on.
-
         Raises:
-            Error: The body failed before it was ready, or the timeout has passed. The error has the
-                class that the constructor got as ``failure``.
+            Error: The body failed before it was ready, or ``limit_s`` seconds have passed.
         """
-        self.launch()
-        deadline = time.monotonic() + limit_s
-        while not self._started.wait(POLL_INTERVAL_S):
-            if progress():
-                deadline = time.monotonic() + limit_s
-            elif time.monotonic() > deadline:
-                self.stopping.set()
-                raise self._failure(f"{self.name}: not ready within {limit_s:g} s")
+        self._thread.start()
+        if not self._started.wait(limit_s):
+            self.stopping.set()
+            raise Error(f"{self.name}: not ready within {limit_s:g} s")
         if self._start_error is not None:
             raise self._start_error
 
@@ -105,7 +81,7 @@ class Worker:
         if self._thread.ident is not None:
             self._thread.join(limit_s)
         if self._thread.is_alive():
-            raise self._failure(f"{self.name}: did not stop within {limit_s:g} s")
+            raise Error(f"{self.name}: did not stop within {limit_s:g} s")
 
     def _run(self) -> None:
         """Runs the thread's function, and reports it if the function raises or ends too early.
@@ -129,6 +105,6 @@ class Worker:
     def _failure_from(self, error: BaseException) -> Error:
         """Wraps ``error`` in a zpala error that names the thread and has the same exit code."""
         exit_code = error.exit_code if isinstance(error, Error) else None
-        failure = self._failure(f"{self.name}: {type(error).__name__}: {error}", exit_code)
+        failure = Error(f"{self.name}: {type(error).__name__}: {error}", exit_code)
         failure.__cause__ = error
         return failure
