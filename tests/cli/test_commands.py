@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import signal
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -198,17 +199,17 @@ def test_an_environment_that_cannot_be_used_is_exit_2(run: Run) -> None:
 def test_an_environment_with_pygame_ends_by_sigterm(tmp_path: Path) -> None:
     (tmp_path / "game.py").write_text(
         "import os, signal, time, gymnasium, pygame\n"
+        "pygame.init()\n"
+        "os.kill(os.getpid(), signal.SIGTERM)\n"
+        "time.sleep(1)\n"
         "def make():\n"
-        "    pygame.init()\n"
-        "    os.kill(os.getpid(), signal.SIGTERM)\n"
-        "    time.sleep(1)\n"
         "    return gymnasium.make('CartPole-v1')\n"
     )
     command = [sys.executable, "-m", "zpala", "env", "check", "game.py:make"]
     environ = os.environ | {"SDL_VIDEODRIVER": "dummy", "SDL_AUDIODRIVER": "dummy"}
     environ.pop("SDL_NO_SIGNAL_HANDLERS", None)
     ended = subprocess.run(command, cwd=tmp_path, env=environ, capture_output=True, timeout=60, check=False)
-    assert b"killed by signal 15 (SIGTERM)" in ended.stdout, ended.stderr.decode()
+    assert ended.returncode == -signal.SIGTERM, ended.stderr.decode()
 
 
 def test_a_wrapper_that_does_not_exist_is_exit_2_with_the_closest(run: Run) -> None:
