@@ -94,7 +94,7 @@ class ForMainThread(Walk):
 
 class Blind(Walk):
     def look(self) -> Observation:
-        return super().look() / np.float32(self.steps != 20)
+        return super().look() / np.float32(self.steps != 3)  # No episode can end that early.
 
 
 class NanReward(Walk):

@@ -109,7 +109,7 @@ def test_what_is_counted_is_what_was_played() -> None:
     [
         ("Objects", "has the type object, its space says float32"),
         ("Longer", "has the shape (3,), its space says (2,)"),
-        ("Blind", "env_step 20: the observation has the value"),
+        ("Blind", "env_step 3: the observation has the value"),
         ("NanReward", "env_step 9: the reward is nan"),
         (
             "FourValues",

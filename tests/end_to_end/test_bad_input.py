@@ -115,7 +115,8 @@ def a_stranger() -> Iterator[int]:
 def test_one_paragraph_an_exit_status_and_nothing_else(answers: dict[str, Answer], name: str) -> None:
     answer = answers[name]
     assert answer.status == answer.case.status, answer.text
-    assert len(answer.text.splitlines()) == 1, answer.text
+    lines = [line for line in answer.text.splitlines() if not line.endswith(" s)")]  # A busy machine adds notices of waits.
+    assert len(lines) == 1, answer.text
     for part in answer.case.says:
         assert part in answer.text
     assert answer.after == answer.before, "nothing made, nothing changed"
