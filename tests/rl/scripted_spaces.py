@@ -26,6 +26,9 @@ class PartsEnv(ScriptedEnv):
     def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> Any:
         return self.observation_space.sample(), {}
 
+    def step(self, action: Any) -> Any:
+        return self.observation_space.sample(), 0.0, False, False, {}
+
 
 def make_choices() -> ScriptedEnv:
     return ChoicesEnv()
