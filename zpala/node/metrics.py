@@ -8,9 +8,9 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -72,6 +72,27 @@ class Totals(NamedTuple):
     num_steps: int
 
 
+class _Stopwatch:
+    """Sums the time of ``with`` blocks. A generator would slow fast environments down."""
+
+    def __init__(self) -> None:
+        self.total_s = 0.0
+        self._reported_s = 0.0
+        self._began = 0.0
+
+    def __enter__(self) -> None:
+        self._began = time.perf_counter()
+
+    def __exit__(self, *exception: object) -> None:
+        self.total_s += time.perf_counter() - self._began
+
+    def take_lap_s(self) -> float:
+        """Returns the seconds that have been added since the last call."""
+        lap_s = self.total_s - self._reported_s
+        self._reported_s = self.total_s
+        return lap_s
+
+
 class Report:
     """Collects a node's training metrics, and summarises them in one log row per interval.
 
@@ -104,8 +125,7 @@ class Report:
         self._warned = False
         self.ended: list[Episode] = []  # the episodes since the caller last cleared this list
         self.watch: Callable[[Totals], None] | None = None  # ``collecting`` calls it
-        self._spent_s: dict[str, float] = {}
-        self._total_s: dict[str, float] = {}  # like ``_spent_s``, but a row doesn't reset it
+        self._stopwatches: dict[str, _Stopwatch] = defaultdict(_Stopwatch)
         self._staleness: list[int] = []
         self._update_metrics: Row = {}
         # The time, env_steps and updates of the earlier processes that this one resumes.
@@ -235,16 +255,9 @@ class Report:
                 ", ".join(known) or "none",
             )
 
-    @contextmanager
-    def timed(self, stage: str) -> Iterator[None]:
+    def timed(self, stage: str) -> AbstractContextManager[None]:
         """Adds the wall time of the ``with`` block to the metric ``time/<stage>_ms``."""
-        start = time.perf_counter()
-        try:
-            yield
-        finally:
-            spent_s = time.perf_counter() - start
-            self._spent_s[stage] = self._spent_s.get(stage, 0.0) + spent_s
-            self._total_s[stage] = self._total_s.get(stage, 0.0) + spent_s
+        return self._stopwatches[stage]
 
     def collecting(
         self, updates: int, env_steps: int, rollout: Rollout, rollout_env_steps: int
@@ -255,7 +268,7 @@ class Report:
         totals = Totals(
             time_s=self.elapsed_s(time.monotonic()),
             cpu_s=time.process_time(),
-            stages_s=dict(self._total_s),
+            stages_s={stage: watch.total_s for stage, watch in self._stopwatches.items()},
             updates=updates,
             env_steps=env_steps,
             rollout_env_steps=rollout_env_steps,
@@ -333,9 +346,9 @@ class Report:
         if interval_updates := updates - self._last_updates:
             row |= {
                 f"time/{stage}_ms": round(1000 * spent_s / interval_updates, 4)
-                for stage, spent_s in sorted(self._spent_s.items())
+                for stage, watch in sorted(self._stopwatches.items())
+                if (spent_s := watch.take_lap_s())
             }
-            self._spent_s = {}
         self._last_row_at = now
         self._last_env_steps = env_steps
         self._last_updates = updates

@@ -59,6 +59,8 @@ class StepRow(NamedTuple):
 
     def part(self, columns: slice) -> StepRow:
         """Returns views of the ``columns`` of all arrays."""
+        if columns.start == 0 and columns.stop == len(self.valid):
+            return self
         return StepRow._make([array[columns] for array in self])
 
 

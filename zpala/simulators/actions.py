@@ -70,7 +70,7 @@ def for_simulator(space: spaces.Space[Any]) -> Callable[[Actions], Actions]:
 
     def clip(actions: Actions) -> Actions:
         """Clips actions to the Box, rounds them if it has integers, and restores its shape."""
-        clipped: Actions = np.clip(actions.astype(clip_dtype), low, high)
+        clipped: Actions = actions.astype(clip_dtype, copy=False).clip(low, high)
         if is_integer:
             clipped = np.rint(clipped)
         return clipped.astype(dtype, copy=False).reshape(-1, *shape)

@@ -55,6 +55,7 @@ class Actor:
         self._result: Reply | BaseException
         self._abandoned: tuple[Calling, str] | None = None  # a call, and why it was given up
         self._is_stopping = False
+        self._has_replied = False
         address = f"inproc://actor-{next(_socket_numbers)}"
         # Both ends are created here, because a send fails until the other end is connected.
         self._thread_socket = sockets.thread_socket(address, bind=True, timeout_s=POLL_INTERVAL_S)
@@ -69,9 +70,20 @@ class Actor:
         self._work = (request, row)
         self.socket.send(b"", zmq.DONTWAIT)
 
+    def wait_for_reply(self) -> bool:
+        """Waits at most ``POLL_INTERVAL_S`` seconds. If it returns True, call ``take_reply``."""
+        try:
+            self.socket.recv()
+        except zmq.Again:
+            return False
+        self._has_replied = True
+        return True
+
     def take_reply(self) -> Reply:
         """Returns the reply, after ``Threads.answered`` has named this actor."""
-        self.socket.recv()
+        if not self._has_replied:
+            self.socket.recv()
+        self._has_replied = False
         if isinstance(self._result, BaseException):
             raise self._result
         return self._result
@@ -192,6 +204,8 @@ class Threads:
         if not actors:
             time.sleep(wait_s)
             return []
+        if len(actors) == 1 and wait_s == POLL_INTERVAL_S:  # This saves several system calls.
+            return list(actors) if actors[0].wait_for_reply() else []
         polled = [(actor.socket, zmq.POLLIN) for actor in actors]
         readable = dict(zmq.zmq_poll(polled, round(1000 * wait_s)))
         return [actor for actor in actors if actor.socket in readable]

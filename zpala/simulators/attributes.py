@@ -42,6 +42,8 @@ class Attributes:
 
         A missing attribute is left for the next call, because a reset may create it.
         """
+        if not args and not self._applied:
+            return
         for name in self._applied.keys() - args.keys():
             del self._applied[name]
             setattr(_owner_of(self._env, name), name, self._originals.pop(name))

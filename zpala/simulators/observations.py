@@ -98,7 +98,7 @@ class Packing:
             self._needs_no_conversion
             and type(observations) is np.ndarray
             and observations.dtype == self.dtype
-            and observations.shape == self.shape
+            and observations.shape in (self.shape, rows.shape)
         ):
             # This shortcut is several times as fast as the checks in ``Leaf.read``.
             rows[...] = observations

@@ -60,21 +60,23 @@ class VectorSimulator(Simulator):
         returned = values_of("step", self.env.step(actions))
         observations, rewards, terminated, truncated, self._info = returned
         stepped = ~self._resetting
-        rewards = np.where(stepped, np.asarray(rewards, np.float64).reshape(len(stepped)), 0.0)
+        rewards = np.array(rewards, np.float64).reshape(len(stepped))
         row.valid[...] = stepped
         row.terminated[...] = terminated
         row.truncated[...] = truncated
-        row.terminated[self._resetting] = row.truncated[self._resetting] = False
+        if self._resetting is not self._nowhere:
+            rewards[self._resetting] = 0.0
+            row.terminated[self._resetting] = row.truncated[self._resetting] = False
         is_terminal = row.terminated if self._resets_on_next_step else self._nowhere
         self._store_all(observations, row.next_observation, is_terminal)
         has_ended = row.terminated | row.truncated
         ended = {i: self._end_episode(i, row) for i in has_ended.nonzero()[0].tolist()}
         if self._resets_on_next_step:
-            self._resetting = has_ended
+            self._resetting = has_ended if ended else self._nowhere
 
         failure = None
         if (
-            not np.abs(rewards).max() <= REWARD_MAX
+            np.count_nonzero(np.abs(rewards) <= REWARD_MAX) < len(rewards)
             or self.format.not_finite(row.next_observation)
             or (ended and self.format.not_finite(row.final_observation[has_ended]))
         ):
