@@ -116,7 +116,7 @@ def test_the_rate_is_steady_when_an_update_takes_a_minute() -> None:
         node.set_own(600 * (second // 60))
         node.merge([ProcessEntry(1, 1, 600 * ((second + 7) // 60))], RUN, float(second))
         rate = node.rate(float(second))
-        assert second < 300 or rate == pytest.approx(20.0, rel=0.1)
+        assert (second < 300 and second != 60) or rate == pytest.approx(20.0, rel=0.1)
 
 
 def test_a_chain_of_nodes_never_makes_news_younger() -> None:

@@ -26,6 +26,7 @@ from zpala.gossip.messages import (
     Leave,
     Offer,
     ProcessEntry,
+    Query,
     Reject,
     StateData,
     StateRequest,
@@ -381,6 +382,24 @@ def test_slow_updates_are_averaged_less_often() -> None:
     assert (node.averaged_with(peer, 29.0), node.averaged_with(peer, 50.0)) == (True, False)
     peer.update_period_s = 40.0
     assert node.averaged_with(peer, 50.0)
+
+
+def test_peers_count_as_averaged_during_a_long_first_rollout() -> None:
+    cluster = VirtualCluster(2, periods=400.0)
+    cluster.run(100.0)
+    node = cluster.nodes[0].protocol._node
+    assert node.updates == 0
+    assert node.averaged_with(node.live()[0], cluster.now)
+
+
+def test_the_steps_of_an_unfinished_rollout_are_shown_but_use_no_budget() -> None:
+    protocol, _ = alone_with_a_session()
+    published = protocol._node.published
+    assert published is not None
+    actions = protocol.on_progress(published, 2 * 10**6, 0.6)
+    actions += protocol.on_up(b"z", Query(), 0.7)
+    (status,) = of_type(actions, Status)
+    assert (status.condition.env_steps, status.condition.finish_reason) == (published.env_steps + 2 * 10**6, "")
 
 
 def test_a_peer_leaves_once() -> None:

@@ -114,7 +114,7 @@ class KnownProcesses:
         self._samples: deque[tuple[float, int, int]] = deque()
         # The time at which ``rate`` last saw this process's env_steps change, and their number.
         self._last_update: tuple[float, int] | None = None
-        self._window_s = RATE_WINDOW_S
+        self._window_s = math.inf  # The duration of an update is unknown before the first one.
 
     @property
     def _own_key(self) -> tuple[int, int]:
@@ -349,7 +349,8 @@ class KnownProcesses:
         0.0 until time has passed since the first sample.
         """
         env_steps = self._own_env_steps
-        updated_at, env_steps_before = self._last_update or (now, -1)
+        self._last_update = self._last_update or (now, env_steps)
+        updated_at, env_steps_before = self._last_update
         if env_steps != env_steps_before:
             self._last_update = (now, env_steps)
             self._window_s = max(RATE_WINDOW_S, RATE_WINDOW_UPDATES * (now - updated_at))

@@ -285,6 +285,7 @@ class Partners:
         """
         member = exchange.peer
         member.averaged_at = now
+        member.averaged_at_update = self._node.updates
         member.strikes = 0
         member.unanswered = 0
         self.divergence.mark_near(member.rank)
