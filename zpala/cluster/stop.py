@@ -10,15 +10,19 @@ from pathlib import Path
 from zpala.cluster.remote.control import Control
 from zpala.cluster.remote.plan import is_on_machines
 from zpala.cluster.status import NodeReport, look, report_of
+from zpala.errors import RunDirectoryError
 from zpala.gossip.membership import ENDED
 from zpala.network.discovery import read_hosts
 from zpala.network.status_client import NoAnswer, wait_until_closed
 from zpala.node.resume import LAUNCH_HEADER
-from zpala.runs.directory import is_locked, node_path
+from zpala.runs.directory import STOP_REQUEST, is_locked, node_path, write_atomically
 from zpala.runs.node_state import State
+from zpala.simulators.settings import EnvironmentConfig
+from zpala.system.waiting import waiting_for
 
-START_S = 15.0  # A node may need this long to answer, because it first starts its environments.
-END_S = 60.0  # A node may need this long to end, because a large replay buffer is slow to write.
+START_S = 15.0  # A node may need this long to answer, because it first loads PyTorch.
+# A node may need a minute to write a large replay buffer, and then closes its simulators.
+END_S = 60.0 + EnvironmentConfig().timeout_s
 _STILL_RUNNING = (
     f"still running after {END_S:g} s: it writes a large checkpoint, or hangs; read its log.txt"
 )
@@ -45,22 +49,50 @@ def stop(peers: Path, key: Path | None) -> list[Result]:
     ``peers`` is a run directory or a hosts.txt, and ``key`` is the secret key file for nodes that
     require one. It raises RunDirectoryError if ``peers`` is neither.
     """
-    if is_on_machines(peers):
-        with closing(Control()) as control:
-            return [
-                _remote_result(report_of(*before), report_of(*after))
-                for before, after in control.stop(peers, END_S)
-            ]
+    with waiting_for("the nodes to write their checkpoints and close their simulators"):
+        return _stop_on_machines(peers) if is_on_machines(peers) else _stop_by_ports(peers, key)
+
+
+def _stop_on_machines(run: Path) -> list[Result]:
+    with closing(Control()) as control:
+        return [
+            _remote_result(report_of(*before), report_of(*after))
+            for before, after in control.stop(run, END_S)
+        ]
+
+
+def _stop_by_ports(peers: Path, key: Path | None) -> list[Result]:
+    """Stops the nodes over their ports, and those that don't answer through the run directory."""
     _wait_for_start(peers)
     reports = look(peers, key, START_S, stop=True)
+    # These nodes are starting their simulators, or waiting for their last evaluation.
+    busy = {
+        report.answer.host: node_path(peers, report.answer.host.name)
+        for report in reports
+        if report.state in (State.STARTING, NoAnswer.SILENT)
+        and report.process is not None
+        and report.process.alive
+        and report.process.exit_code is None
+    }
+    for directory in busy.values():
+        try:
+            write_atomically(directory / STOP_REQUEST, "")
+        except OSError as error:
+            raise RunDirectoryError(
+                f"{directory}: can't ask the node to stop ({error.strerror}). Send it SIGTERM."
+            ) from None
+    deadline = time.monotonic() + END_S
     asked = [report.answer.host for report in reports if report.answer.status is not None]
     closed = dict(zip(asked, wait_until_closed(asked, END_S), strict=True))
-    deadline = time.monotonic() + END_S
+    results = []
     for report in reports:
-        # The nodes have started by now, so a live process with a closed port is ending.
-        if report.state is State.STARTING:
-            closed[report.answer.host] = _wait_for_end(peers, report.answer.host.name, deadline)
-    return [_result(report, closed.get(report.answer.host, True)) for report in reports]
+        host = report.answer.host
+        if host in busy:
+            has_ended = _wait_for_end(busy[host], deadline)
+            results.append(Result(host.name, "stopped" if has_ended else _STILL_RUNNING, has_ended))
+        else:
+            results.append(_result(report, closed.get(host, True)))
+    return results
 
 
 def _wait_for_start(peers: Path) -> None:
@@ -89,12 +121,9 @@ def _wait_for_start(peers: Path) -> None:
         time.sleep(0.1)
 
 
-def _wait_for_end(run: Path, node: str, deadline: float) -> bool:
-    """Waits until the process of the node named ``node`` exits, and returns whether it did in time.
-
-    ``run`` is the run directory, and ``deadline`` is a value of ``time.monotonic()``.
-    """
-    while is_locked(node_path(run, node)):
+def _wait_for_end(node: Path, deadline: float) -> bool:
+    """Returns whether the process in the directory ``node`` exits before ``deadline``."""
+    while is_locked(node):
         if time.monotonic() > deadline:
             return False
         time.sleep(0.1)
@@ -132,13 +161,7 @@ def _result(report: NodeReport, closed: bool) -> Result:
             name, "finished already" if status.condition.phase in ENDED else "stopped", ended=True
         )
     match report.state:
-        case State.STARTING if not closed:
-            return Result(
-                name,
-                f"still running after {END_S:g} s: it waits for its last evaluation",
-                ended=False,
-            )
-        case State.STARTING | State.FINISHED:
+        case State.FINISHED:
             return Result(name, "finished already", ended=True)
         case State.INTERRUPTED:
             return Result(name, "stopped already", ended=True)

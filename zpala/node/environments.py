@@ -53,19 +53,23 @@ def check_environment(
     )
     if earlier is not None and is_decided:
         settings = config.with_workers(earlier.workers).environment
+
+    def has_worked() -> bool:
+        return earlier is not None or peers_have_stepped()
+
     trial = try_environment(
         settings,
         BLOCK * rank,
         deterministic=config.run.deterministic,
         keep=keep and not config.run.eval_args,  # There may be no licence for a second one.
         nodes=nodes_here,
-        has_worked=lambda: earlier is not None or peers_have_stepped(),
+        has_worked=has_worked,
     )
     if is_decided:
         trial.reason = "the run has decided so before"
     if config.run.eval_args:
         settings = config.with_workers(trial.workers).environment.with_args(config.run.eval_args)
-        _check_evaluation(settings, trial, rank)
+        _check_evaluation(settings, trial, rank, has_worked)
     return trial
 
 
@@ -82,10 +86,13 @@ def evaluation_instances(config: Config, rank: int, folder: Path) -> list[Instan
     )
 
 
-def _check_evaluation(settings: EnvironmentConfig, trial: Trial, rank: int) -> None:
+def _check_evaluation(
+    settings: EnvironmentConfig, trial: Trial, rank: int, has_worked: Callable[[], bool]
+) -> None:
     """Raises ConfigError unless the evaluations' environment starts and has the same spaces."""
     try:
-        spec = find_format(settings, BLOCK * rank + TRAINING_MAX, evaluation=True).spec
+        index = BLOCK * rank + TRAINING_MAX
+        spec = find_format(settings, index, evaluation=True, has_worked=has_worked).spec
     except ConfigError as error:
         raise ConfigError(
             f"run.eval_args: {str(error).replace('--env-arg', '--eval-arg')}"

@@ -67,7 +67,13 @@ from zpala.rl.learning.hyperparameters import warn_of_rising_functions
 from zpala.rl.seeding import environment_seeds, seed_process
 from zpala.rl.spec import EnvironmentSpec
 from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, Content, checkpoint_paths
-from zpala.runs.directory import NodeDirectory, Resume, create_node_directory, node_path
+from zpala.runs.directory import (
+    STOP_REQUEST,
+    NodeDirectory,
+    Resume,
+    create_node_directory,
+    node_path,
+)
 from zpala.runs.metrics_log import EVAL, MetricsLog
 from zpala.runs.record import Record, add_revision, make_record
 from zpala.runs.trust import note_as_trusted
@@ -143,6 +149,7 @@ def run_node(
             resume=built.resumes,
         )
         ending.preparing = False
+        ending.stop_file = directory.path / STOP_REQUEST
         stack.callback(lambda: directory.finish(ending.exit_code))
         console.log_to(directory.log_path)
         start = 0 if built.earlier is None else int(built.earlier.state["env_steps"])
@@ -494,7 +501,8 @@ class _Node:
 
     def _interrupted(self) -> bool:
         """Returns whether the node has to stop, because of a signal or its memory limit."""
-        return self._ending.signal is not None or self._built.memory.exceeded(time.monotonic())
+        now = time.monotonic()
+        return self._ending.is_requested(now) or self._built.memory.exceeded(now)
 
     # ---- environments ----------------------------------------------------------------------------
 
@@ -548,6 +556,7 @@ class _Node:
         failure: Exception | None = None
         try:
             with connection:
+                ending.stop_file = None  # The port answers now, and a shared disk may be slow.
                 if self._peer_count and self._config.gossip.wait_for != 1:
                     _log.info(
                         "%s: waiting for the other nodes, at most %g s",
@@ -739,6 +748,7 @@ class _Node:
             self._call_back(self._callbacks.call, "on_checkpoint", checkpoint)
         self._call_back(self._callbacks.call, "on_run_end", reason.value)
         self._built.monitor.finished()
+        ending.stop_file = self._directory.path / STOP_REQUEST
         if ending.exit_code in (ExitCode.FINISHED, ExitCode.TARGET_MISSED):
             self._evaluations.finish(
                 self._connection.view.other_env_steps + progress.env_steps, self._interrupted

@@ -9,6 +9,7 @@ import sys
 import threading
 import time
 from contextlib import suppress
+from pathlib import Path
 from types import FrameType, TracebackType
 from typing import Any
 
@@ -20,6 +21,7 @@ from zpala.system.signals import SAME_SIGNAL_S, ending_signals, exit_status_afte
 
 PREPARATION_LIMIT_S = 3.0
 EXIT_LIMIT_S = 6.0
+STOP_FILE_S = 0.5  # time between two looks for the file of ``zpala stop``
 
 _log = logging.getLogger(__name__)
 
@@ -41,6 +43,8 @@ class Ending:
         exit_code: The exit status, as far as it is known.
         abandoned: Whether a thread hangs in an environment, so that the interpreter can't shut down
             normally.
+        stop_file: A file whose existence counts as SIGTERM, or None. ``zpala stop`` writes it if
+            the node doesn't answer on its port, because it starts simulators or only evaluates.
     """
 
     def __init__(self) -> None:
@@ -48,6 +52,8 @@ class Ending:
         self.preparing = False
         self.exit_code = int(ExitCode.UNEXPECTED)
         self.abandoned = False
+        self.stop_file: Path | None = None
+        self._next_look_at = 0.0
         self._signalled_at = 0.0
         self._timer: threading.Timer | None = None
         self._handlers: dict[int, Any] = {}
@@ -104,6 +110,14 @@ class Ending:
     def signal_status(self) -> int:
         """The exit status for the signal that was received, or 0 without one."""
         return 0 if self.signal is None else exit_status_after(self.signal)
+
+    def is_requested(self, now: float) -> bool:
+        """Returns whether a signal has come, or ``stop_file`` exists."""
+        if self.stop_file is not None and now >= self._next_look_at:
+            self._next_look_at = now + STOP_FILE_S
+            if self.stop_file.exists():
+                self._handle(signal.SIGTERM, None)
+        return self.signal is not None
 
     def wait_for_signal(self, limit_s: float) -> bool:
         """Returns whether a signal has come, or comes within ``limit_s`` seconds.

@@ -9,6 +9,7 @@ RUN/
     config.toml                     the node's resolved settings
     records/                        see ``zpala.runs.record``
     metrics.jsonl  tb/  log.txt
+    stop                            written by zpala stop if the node doesn't answer on its port
     checkpoints/                    see ``zpala.runs.checkpoints``
 
 Files of another run are never overwritten or deleted: a node directory that exists already is an
@@ -44,6 +45,7 @@ from zpala.version import __version__
 FORMAT_VERSION = 1
 # run.json records only these environment variables, because others may hold secrets.
 RECORDED_VARIABLES = ("CUDA_VISIBLE_DEVICES", "OMP_NUM_THREADS", "SLURM_JOB_ID", "SLURM_PROCID")
+STOP_REQUEST = "stop"
 LOCK_S = 1.0  # time for which a node tries to get its lock
 _log = logging.getLogger(__name__)
 _PACKAGES = ("torch", "numpy", "pyzmq", "msgpack", "gymnasium", "ale-py")
@@ -177,6 +179,7 @@ def create_node_directory(
             if resume:
                 _log_checkpoints_of_other_nodes(run, node)
         lock(path)
+        (path / STOP_REQUEST).unlink(missing_ok=True)
         write_run_files(run, config_toml=config_toml, hosts_text=hosts_text, command=command)
         # zpala status reads the addresses from the run's hosts.txt. Nodes may be appended during a
         # run, even after this node has read the file, so a longer version is kept.

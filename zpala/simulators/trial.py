@@ -123,10 +123,13 @@ def first_results(pool: Pool) -> NDArray[np.float32]:
 
 
 def find_format(
-    settings: EnvironmentConfig, first_index: int = FIRST_OF_COMMANDS, evaluation: bool = False
+    settings: EnvironmentConfig,
+    first_index: int = FIRST_OF_COMMANDS,
+    evaluation: bool = False,
+    has_worked: Callable[[], bool] = lambda: False,
 ) -> Format:
     """Starts one simulator briefly, and returns the format of its observations and actions."""
-    options = Options(workers=_trial_workers(settings))
+    options = Options(workers=_trial_workers(settings), has_worked=has_worked)
     with trial_pool(settings, _trial_size(settings), options, first_index, evaluation) as pool:
         return pool.format
 
