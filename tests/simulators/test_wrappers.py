@@ -50,8 +50,9 @@ def test_invalid_names_are_rejected(text: str, words: str) -> None:
 
 
 def test_an_error_of_a_wrapper_names_it() -> None:
-    with pytest.raises(ConfigError, match=r"wrapper FrameStackObservation\(stack=3\): TypeError"):
+    with pytest.raises(ConfigError, match=r"wrapper FrameStackObservation\(stack=3\): TypeError") as raised:
         environment_spec("Acrobot-v1", wrappers=["FrameStackObservation(stack=3)"])
+    assert "--env-arg" not in str(raised.value)
 
 
 def test_frames_are_stacked_as_by_hand() -> None:

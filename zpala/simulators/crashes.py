@@ -30,6 +30,9 @@ _TOLERATED_WITH_PENALTY = 200
 _TYPO_ERRORS = (NameError, AttributeError, TypeError, ImportError)
 _ALWAYS_LOGGED = 20  # Each of the first N crashes is logged.
 _LOG_INTERVAL_S = 30.0  # Later crashes are logged at most once in this interval.
+_ARGS_ADVICE = (
+    "If it needs other arguments, set them with --env-arg, or write a function that creates it"
+)
 
 _log = logging.getLogger(__name__)
 
@@ -49,7 +52,7 @@ class Crash:
         is_typo: Whether the type of the exception suggests a mistake in the code.
         is_unsupported: Whether zpala has refused the simulator, so that another wouldn't help.
         ended_worker: Whether the process is gone, with all its simulators.
-        advice: The remedy for a missing package, or an empty string.
+        advice: The remedy if the simulator can't be created, or an empty string.
     """
 
     simulator: int
@@ -77,7 +80,7 @@ class Crash:
             is_typo=isinstance(error, _TYPO_ERRORS),
             # An error with a cause comes from the user's code, such as a wrapper's constructor.
             is_unsupported=isinstance(error, ConfigError) and error.__cause__ is None,
-            advice=install_advice(error),
+            advice="" if isinstance(error, ConfigError) else install_advice(error) or _ARGS_ADVICE,
         )
 
 
@@ -176,13 +179,9 @@ class CrashMonitor:
             raise EnvironmentFailed(f"{where}: {crash.problem}{reason}") from cause
         args = self._settings.args
         given = ", ".join(f"{name}={value!r}" for name, value in args.items()) or "no arguments"
-        advice = crash.advice or (
-            "If it needs other arguments, set them with --env-arg, or write a function that "
-            "creates it"
-        )
         raise ConfigError(
             f"environment.id: {self._settings.id!r} can't be created with {given}: "
-            f"{crash.problem}{f'. {advice}' if crash.traceback else ''}."
+            f"{crash.problem}{f'. {crash.advice}' if crash.advice else ''}."
         ) from cause
 
     def _log(self, crash: Crash, where: str, now: float) -> None:
