@@ -184,6 +184,16 @@ def test_a_slow_simulator_makes_two_steps_and_is_kept() -> None:
     assert pool.inspect(steps_so_far) == 2
 
 
+@pytest.mark.slow
+def test_a_pool_with_a_kept_simulator_waits_for_the_slow_starts_of_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zpala.simulators.pool.FIRST_NOTICE_S", 0.0)
+    args = {"step_s": 0.5, "reset_s": 3.0}
+    settings = configure("Sleeps", args=args)
+    tried = try_environment(settings, keep=True)
+    pool = started(settings.id, 2, options=Options(format=tried.format, kept=tried.take_kept()), workers=2, args=args)
+    assert pool.down() == []
+
+
 def steps_so_far(simulator: Any) -> int:
     return int(simulator.env.steps)
 

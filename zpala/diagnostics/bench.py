@@ -24,6 +24,7 @@ from zpala.runs.directory import process_facts
 from zpala.system.cgroups import available_cores, cpu_name
 from zpala.system.memory import used_bytes
 from zpala.system.stdio import print_result
+from zpala.system.waiting import waiting_for
 
 if TYPE_CHECKING:
     from zpala.node.metrics import Totals
@@ -84,7 +85,10 @@ def bench(config: Config, *, as_json: bool = False) -> int:
             raise StopTraining
 
     hosts_text = f"n0 127.0.0.1:{free_ports(1)[0]}\n"
-    with tempfile.TemporaryDirectory(prefix="zpala-bench-") as folder:
+    with (
+        tempfile.TemporaryDirectory(prefix="zpala-bench-") as folder,
+        waiting_for("the measurement"),
+    ):
         status = run_node(
             endless(config, Path(folder, "run")),
             hosts=parse_hosts(hosts_text, "hosts.txt"),

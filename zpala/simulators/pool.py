@@ -219,7 +219,9 @@ class Pool:
             self._receive(POLL_INTERVAL_S)
         deadline = math.inf
         if self.uses_workers and not self._options.deterministic:
-            deadline = began + max(FIRST_NOTICE_S, PATIENCE * (self._threads.now() - began))
+            # A simulator that the trial has kept is up at once, but its start was measured.
+            start_s = max(self._threads.now() - began, self._limits.longest_s)
+            deadline = began + max(FIRST_NOTICE_S, PATIENCE * start_s)
         while any(
             group.request is not None and (group.is_up or self._threads.now() < deadline)
             for group in self.groups

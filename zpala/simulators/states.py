@@ -53,14 +53,14 @@ class Limits:
     def __init__(self, settings: EnvironmentConfig) -> None:
         self._settings = settings
         self.longest_step_s = 0.0
-        self._longest_s = 0.0
+        self.longest_s = 0.0
 
     def returned(self, call: Call, seconds: float) -> None:
         """Records the duration of a call. Any thread may do this."""
         if call is Call.STEP:
             self.longest_step_s = max(self.longest_step_s, seconds)
         if call is not Call.SPAWN:
-            self._longest_s = max(self._longest_s, seconds)
+            self.longest_s = max(self.longest_s, seconds)
 
     def limit_s(self, call: Call) -> float:
         """Returns the seconds after which a call counts as hanging."""
@@ -73,9 +73,9 @@ class Limits:
             case Call.CLOSE:
                 return settings.timeout_s
             case Call.RESET:  # Many simulators start anew for every episode.
-                return max(settings.timeout_s, PATIENCE * self._longest_s)
+                return max(settings.timeout_s, PATIENCE * self.longest_s)
             case _:
-                return max(settings.start_limit_s, PATIENCE * self._longest_s)
+                return max(settings.start_limit_s, PATIENCE * self.longest_s)
 
 
 @dataclass(slots=True)

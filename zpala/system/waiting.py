@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -22,6 +23,9 @@ printers: list[Callable[[str], None]] = [print_error]
 class Notices:
     """Logs "waiting for ..." once a wait has lasted five seconds, and then twice a minute."""
 
+    # The time of this process's last notice, which makes a more general reminder superfluous.
+    last_told_at = -math.inf
+
     def __init__(self) -> None:
         self._told_at = -NOTICE_INTERVAL_S
 
@@ -32,6 +36,7 @@ class Notices:
     def tell(self, subject: str, now: float) -> None:
         """Logs a notice. ``subject`` completes the words "waiting for"."""
         self._told_at = now
+        Notices.last_told_at = time.monotonic()
         tell(subject)
 
 
@@ -52,7 +57,7 @@ def waiting_for(subject: str) -> AbstractContextManager[None]:
 def reminders(remind: Callable[[float], None]) -> Iterator[None]:
     """Calls ``remind`` in a thread once the block has lasted five seconds, then twice a minute.
 
-    ``remind`` gets the seconds since the block began.
+    ``remind`` gets the seconds since the block began. It isn't called while ``Notices`` are told.
     """
     began = time.monotonic()
     ended = threading.Event()
@@ -60,8 +65,11 @@ def reminders(remind: Callable[[float], None]) -> Iterator[None]:
     def repeat() -> None:
         pause_s = FIRST_NOTICE_S
         while not ended.wait(pause_s):
-            remind(time.monotonic() - began)
-            pause_s = NOTICE_INTERVAL_S
+            now = time.monotonic()
+            pause_s = Notices.last_told_at + NOTICE_INTERVAL_S + FIRST_NOTICE_S - now
+            if pause_s <= 0.0 or Notices.last_told_at < began:
+                remind(now - began)
+                pause_s = NOTICE_INTERVAL_S
 
     thread = threading.Thread(target=repeat, name="notices", daemon=True)
     thread.start()

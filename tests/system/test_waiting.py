@@ -1,0 +1,22 @@
+"""Notices and reminders during a long wait."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+from zpala.system import waiting
+from zpala.system.waiting import Notices, reminders
+
+
+def test_reminders_fill_only_the_time_without_notices(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(waiting, "FIRST_NOTICE_S", 0.5)
+    monkeypatch.setattr(waiting, "NOTICE_INTERVAL_S", 0.5)
+    reminded_after_s: list[float] = []
+    with reminders(reminded_after_s.append):
+        Notices().tell("a simulator", 0.0)
+        deadline = time.monotonic() + 10.0
+        while not reminded_after_s and time.monotonic() < deadline:
+            time.sleep(0.05)
+    assert reminded_after_s[0] >= 1.0, "the notice replaces the reminder at 0.5 s"
