@@ -117,8 +117,11 @@ class StepQueue:
         """
         source = slice(columns.start, columns.stop)
         target = slice(self._size, self._size + len(columns))
-        for finished, current in zip(_tensors(self._finished), _tensors(self.current), strict=True):
-            finished[:, target] = current[:, source]
+        finished = self._finished.arrays()  # NumPy copies a few numbers faster than PyTorch.
+        for name, array in self.current.arrays().items():
+            finished[name][:, target] = array[:, source]
+        for name, tensor in self.current.extra.items():
+            self._finished.extra[name][:, target] = tensor[:, source]
         self._pauses[source] = pauses
         self._origins[target] = columns
         self._size += len(columns)

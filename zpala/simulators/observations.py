@@ -97,7 +97,7 @@ class Packing:
         if (
             self._needs_no_conversion
             and type(observations) is np.ndarray
-            and observations.dtype == self.dtype
+            and observations.dtype == self.leaves[0].space_dtype
             and observations.shape in (self.shape, rows.shape)
         ):
             # This shortcut is several times as fast as the checks in ``Leaf.read``.
@@ -111,6 +111,10 @@ class Packing:
 
         The message is empty if all numbers are finite.
         """
+        if not self.parts and (
+            rows.itemsize == 1 or np.count_nonzero(np.isfinite(rows)) == rows.size
+        ):
+            return ""  # This shortcut serves every step of the usual environments.
         for leaf, view in zip(self.leaves, self._views(rows), strict=True):
             if view.dtype != np.uint8 and np.count_nonzero(np.isfinite(view)) < view.size:
                 return f"{leaf.label} has the value {view[~np.isfinite(view)][0]}"

@@ -605,9 +605,10 @@ class Pool:
                 f"a simulator to work again (none has for {failing_s:,.0f} s; the limit is "
                 f"{self._settings.outage_limit_s:,.0f} s)"
             )
-        group = max(self.groups, key=lambda group: group.watched[1])
-        calling = group.watched[0]
-        return "the simulators" if calling is None else self._describe(group, calling, now)
+        for group in sorted(self.groups, key=lambda group: group.watched[1], reverse=True):
+            if (calling := group.watched[0]) is not None:
+                return self._describe(group, calling, now)
+        return "the simulators"
 
     def _describe(self, group: Group, calling: Calling, now: float) -> str:
         name = self._name(group.simulators[calling.simulator])

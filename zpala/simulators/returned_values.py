@@ -35,6 +35,8 @@ def values_of(call: str, returned: Any, where: str = "") -> Any:
             ``where``.
     """
     names = _VALUES[call]
+    if type(returned) is tuple and len(returned) == len(names):
+        return returned
     if not isinstance(returned, tuple | list) or len(returned) != len(names):
         size = f" of {len(returned)}" if isinstance(returned, tuple | list) else ""
         advice = "" if where else f". If it was written for the older package gym, {OLD_GYM}"
@@ -50,6 +52,8 @@ def single_number(reward: Any, where: str) -> float:
 
     Otherwise it raises UnsupportedEnvironment, with a message that starts with ``where``.
     """
+    if isinstance(reward, float):  # NumPy's float64 is one, too.
+        return float(reward)
     try:
         if not isinstance(reward, int | float):
             reward = (reward if hasattr(reward, "item") else np.asarray(reward)).item()

@@ -57,10 +57,10 @@ class Limits:
 
     def returned(self, call: Call, seconds: float) -> None:
         """Records the duration of a call. Any thread may do this."""
-        if call is Call.STEP:
-            self.longest_step_s = max(self.longest_step_s, seconds)
-        if call is not Call.SPAWN:
-            self.longest_s = max(self.longest_s, seconds)
+        if seconds > self.longest_step_s and call is Call.STEP:
+            self.longest_step_s = seconds
+        if seconds > self.longest_s and call is not Call.SPAWN:
+            self.longest_s = seconds
 
     def limit_s(self, call: Call) -> float:
         """Returns the seconds after which a call counts as hanging."""
