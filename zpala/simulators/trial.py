@@ -44,6 +44,7 @@ SLOW_STEP_S = 0.002
 # A slower start calls for workers: without them, a node's simulators start one after the other.
 SLOW_START_S = 10.0
 STEPS = 200  # The number of steps of a fast simulator.
+COMPARED_STEPS = 100  # The most steps in which two instances show whether they can share a process.
 FIRST_SEED = 1_000
 WORKERS_ALWAYS = 16  # Lack of memory never limits the workers to fewer than this.
 WORKER_BYTES = 100_000_000  # The memory of a worker without its simulator, with a margin.
@@ -252,6 +253,7 @@ def _obstacle_to_sharing(
     The first must give the results that it gave ``alone``, which is played here if it is empty.
     Only numbers that repeat without a second instance are compared, because others may be noise.
     """
+    alone = alone[:COMPARED_STEPS]
     steps = len(alone) or 2
 
     def play(num_envs: int) -> NDArray[np.float32]:
