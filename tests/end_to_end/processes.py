@@ -9,6 +9,7 @@ import signal
 import sys
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Any
@@ -174,7 +175,11 @@ def column(node_directory: Path, key: str) -> list[float]:
 
 def children(pid: int) -> list[int]:
     """The processes that ``pid`` has started and that live."""
-    return [int(child) for child in " ".join(file.read_text() for file in Path(f"/proc/{pid}/task").glob("*/children")).split()]
+    pids: list[int] = []
+    for file in Path(f"/proc/{pid}/task").glob("*/children"):
+        with suppress(FileNotFoundError, ProcessLookupError):  # The thread has just ended.
+            pids += map(int, file.read_text().split())
+    return pids
 
 
 def launched_nodes(pid: int) -> list[int]:
