@@ -17,7 +17,7 @@ import pytest
 import yaml
 
 from examples.benchmarks.slow_environments import CARTPOLE
-from tests.end_to_end.processes import SMALL, ZPALA, Process, Processes, column
+from tests.end_to_end.processes import SMALL, ZPALA, Process, Processes, children, column
 from tests.faults import namespaces
 from tests.faults.namespaces import Host, run
 from zpala.errors import ExitCode
@@ -232,8 +232,7 @@ def test_a_slurm_job_that_is_preempted_continues(processes: Processes, tmp_path:
 
 def tree(pid: int) -> list[int]:
     """``pid`` and all processes below it."""
-    below = [int(child) for file in Path(f"/proc/{pid}/task").glob("*/children") for child in file.read_text().split()]
-    return [pid, *(found for child in below for found in tree(child))]
+    return [pid, *(found for child in children(pid) for found in tree(child))]
 
 
 @pytest.mark.filterwarnings("ignore:Exception ignored:pytest.PytestUnraisableExceptionWarning")  # Ray leaves sockets open

@@ -220,13 +220,17 @@ def launch(
 ) -> None:
     """Train with several nodes: on this machine, or with --peers on others."""
     from zpala.cluster.preload import preload_nodes
+    from zpala.system.child_process import kill_fork_server
     from zpala.system.signals import end_on_signals
 
     # Until there are nodes to stop, these signals end the command at once. Ctrl-C is not among
     # them, because it has to restore the terminal.
-    end_on_signals((signal.SIGTERM, signal.SIGUSR1))
+    ending = (signal.SIGTERM, signal.SIGUSR1)
+    end_on_signals(ending, before=kill_fork_server)
     # The fork server starts first, so that its slow imports run in parallel with those below.
+    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, ending)  # The handler needs its process id.
     preload_nodes()
+    signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
     from zpala.cluster.launch import choose_nodes
     from zpala.cluster.launch import launch as launch_nodes
     from zpala.cluster.remote.start import Machines

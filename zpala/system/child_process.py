@@ -272,6 +272,18 @@ def start_fork_server(*modules: str) -> StartMethod:
     return "forkserver"
 
 
+def kill_fork_server() -> None:
+    """Kills the fork server before this process exits. A signal handler may call it.
+
+    The server would notice the exit only after its imports, which can take minutes on a network
+    file system. Until then it would keep this process's stdout and stderr open.
+    """
+    server: Any = vars(forkserver)["_forkserver"]
+    if (pid := server._forkserver_pid) is not None:  # noqa: SLF001
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+
+
 def stop_fork_server() -> None:
     """Kills the fork server and resource tracker of ``multiprocessing``, unless a child still runs.
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from zpala.errors import ExitCode
 
@@ -36,13 +36,19 @@ def exit_status_after(number: int) -> int:
     return int(ExitCode.STOPPED) if number in (signal.SIGTERM, signal.SIGUSR1) else 128 + number
 
 
-def end_on_signals(numbers: Sequence[int] = ()) -> None:
-    """Installs signal handlers that exit the process at once, without any cleanup.
+def end_on_signals(numbers: Sequence[int] = (), before: Callable[[], None] = lambda: None) -> None:
+    """Installs signal handlers that exit the process at once, without Python's cleanup.
 
     The exit status is 75 after SIGTERM and SIGUSR1, and otherwise 128 + the signal's number.
 
     Args:
         numbers: The signals. The default is SIGINT, SIGTERM, SIGUSR1, and SIGHUP unless ignored.
+        before: Is called before the exit. It must neither wait nor raise.
     """
+
+    def end(number: int, frame: object) -> None:
+        before()
+        os._exit(exit_status_after(number))
+
     for number in numbers or ending_signals():
-        signal.signal(number, lambda number, frame: os._exit(exit_status_after(number)))
+        signal.signal(number, end)
