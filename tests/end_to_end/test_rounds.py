@@ -1,43 +1,100 @@
-"""Real nodes with a slow simulator divide the batch, and average within their updates."""
+"""Real nodes with a slow simulator make the updates of one machine."""
 
 from __future__ import annotations
 
+import signal
 from pathlib import Path
 
+import numpy as np
 import pytest
+import torch
 
 import zpala
+from tests.end_to_end.processes import Processes
+from tests.end_to_end.shared_task import SHUFFLING_SEED
+from tests.simulators.pools import specification
+from zpala.config.precedence import load_config
+from zpala.errors import ExitCode
+from zpala.node.build import build_parts
+from zpala.rl.rollout import Rollout
+from zpala.runs.metrics_log import read_rows
+from zpala.simulators.instances import BLOCK
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
-NODES = 3
-BATCH = 2 * 96
-EPOCHS = 4
-UPDATES = 12
+TASK = "tests.end_to_end.shared_task"
+NUM_ENVS = 2
+NUM_STEPS = 192
+UPDATES = 3
 
 
-@pytest.mark.parametrize(("workers", "lstm_size"), [(0, 0), (2, 0), (0, 8)])
-def test_three_nodes_make_the_updates_of_one_together(tmp_path: Path, workers: int, lstm_size: int) -> None:
+@pytest.mark.parametrize(("env", "agents", "lstm_size"), [("Signed", 1, 0), ("Signed", 1, 8), ("SignedPair", 2, 0)])
+def test_three_nodes_make_the_update_that_one_makes_from_their_batch(tmp_path: Path, env: str, agents: int, lstm_size: int) -> None:
     run_file = tmp_path / "run.toml"
-    algorithm = f"[algorithm]\nname = 'ppo'\nnum_steps = 96\ngae_lambda = 0.9\nepochs = {EPOCHS}\nminibatch_size = 24\n"
-    run_file.write_text(f"{algorithm}[network]\nlstm_size = {lstm_size}\n", encoding="utf-8")
-    # An LSTM's minibatch has at least all steps of one environment.
-    optimiser_steps = EPOCHS * BATCH // (96 if lstm_size else 24)
-    run = zpala.train(
-        run_file,
-        env="examples.benchmarks.slow_simulator:slow",
-        env_args={"id": "CartPole-v1", "step_s": 0.01},
-        nodes=NODES,
-        num_envs=2,
-        workers=workers,
-        total_env_steps=UPDATES * BATCH,
-        run_dir=tmp_path / "run",
+    run_file.write_text(
+        f"[environment]\nid = '{TASK}:{env}'\nnum_envs = {NUM_ENVS}\n[network]\nlstm_size = {lstm_size}\n"
+        f"[algorithm]\nname = '{TASK}:Saving'\nfolder = '{tmp_path}'\nnum_steps = {NUM_STEPS}\nepochs = 2\n"
     )
-    for rank in range(NODES):
-        last = {name: column[-1] for name, column in run.metrics(f"n{rank}").items()}
-        assert UPDATES - 3 <= last["updates"] <= UPDATES + 3, "with whole batches, each node would make a third of the updates"
-        assert last["gossip/exchanges"] / last["updates"] > optimiser_steps / 8
-        assert last["gossip/staleness_timeouts"] == 0
+    batch = NUM_ENVS * NUM_STEPS * agents
+    run = zpala.train(run_file, nodes=3, total_env_steps=UPDATES * batch, run_dir=tmp_path / "run")
+    first, *others = [dict(np.load(path)) for path in tmp_path.glob("*.npz")]
+    assert len(others) == 2
+
+    # The batch has consecutive steps of every simulator, each with its own successor.
+    assert first["valid"].all()
+    signatures = first["observations"][:-1].reshape(-1, 3)
+    assert len(np.unique(signatures, axis=0)) == batch
+    assert set(signatures[:, 0]) == {BLOCK * rank + index for rank in range(3) for index in range(NUM_ENVS)}
+    successors = np.where(first["truncated"][..., None], first["final_observations"], first["observations"][1:])
+    assert (successors - first["observations"][:-1] == [0, 1, 0]).all()
+
+    config = load_config(run_file, {"algorithm.folder": str(tmp_path / "run")}, {})
+    spec = specification(config.environment)
+    alone = build_parts(config, spec, 0, torch.device("cpu")).algorithm
+    rollout = Rollout(spec, NUM_STEPS, NUM_ENVS * agents, extra=alone.per_step())
+    for name, tensor in {**rollout.tensors(), **rollout.extra}.items():
+        tensor.copy_(torch.from_numpy(first[name]))
+    alone.flat.parameters.copy_(torch.from_numpy(first["before"]))
+    alone._streams["generator"].manual_seed(SHUFFLING_SEED)
+    zpala.PPO.update(alone, rollout, config.algorithm.lr, 0.0)  # type: ignore[arg-type]
+    assert np.abs(first["after"] - first["before"]).max() > 1e-4
+    for node in (first, *others):
+        np.testing.assert_allclose(node["after"], alone.flat.parameters.numpy(), atol=1e-6)
+    for rank in range(3):
+        assert run.metrics(f"n{rank}")["updates"][-1] == UPDATES
+
+
+def test_unequal_nodes_add_up_and_one_that_was_paused_copies_a_state(processes: Processes) -> None:
+    """The first node starts alone, in a hosts.txt with one line."""
+    hosts = processes.hosts(2)
+    first_line, second_line = hosts.read_text().splitlines()
+    hosts.write_text(f"{first_line} envs=1\n")
+    task = ("--env", f"{TASK}:Signed", "--algorithm", "ppo", "--num-envs", 2, "--total-env-steps", 10**6)
+    settings = ("--set", "algorithm.num_steps=32", "--set", "algorithm.epochs=2", "--set", "algorithm.gae_lambda=0.5")
+    command = ("node", "--peers", hosts, "--run-dir", "run", "--set", "run.log_interval_s=0.1", *task, *settings)
+    small = processes(*command, "--name", "n0")
+    small.wait_for(r"env_steps [1-9]")
+    hosts.write_text(f"{first_line} envs=1\n{second_line} envs=3\n")
+    large = processes(*command, "--name", "n1")
+    large.wait_for(r"env_steps \d{3} ", 60.0)
+    small.send(signal.SIGSTOP)
+    large.wait_for("n0 is dead")
+    small.send(signal.SIGCONT)
+    small.wait_for("has missed an update, and copies n1's state")
+    large.wait_for(r"env_steps 1,[5-9]\d\d ", 60.0)
+    for node in (small, large):
+        node.send(signal.SIGTERM)
+    assert (small.end(), large.end()) == (ExitCode.STOPPED,) * 2
+
+    rows = {
+        name: [row for row in read_rows(processes.folder / f"run/nodes/{name}/metrics.jsonl") if "batch/parts" in row]
+        for name in ("n0", "n1")
+    }
+    together = [row for row in rows["n0"][-10:] if row["batch/parts"] == 2]
+    assert together
+    assert {row["batch/env_steps"] for row in together} == {64}
+    assert max(row["batch/part_age_max"] for row in rows["n0"] + rows["n1"]) <= 1
+    assert rows["n0"][-1]["gossip/consensus_distance"] < 0.01
 
 
 def test_two_nodes_of_dqn_make_the_optimiser_steps_of_both_with_half_the_batch(tmp_path: Path) -> None:

@@ -40,6 +40,9 @@ SAMPLES: list[m.Message] = [
     m.Done(session=SESSION, xid=XID, reason="busy"),
     m.Leave(session=SESSION, reason="budget"),
     m.StateData(session=SESSION, state_id=5, part=1, checksum=2, run_id=RUN_ID, version=4711, optimizer_steps=12, processes=DIGEST),
+    m.RoundNews(session=SESSION, run_id=RUN_ID, round=m.Round(7, 200, 4), newest=7, held=(b"\x05", b"\xff")),
+    m.PartRequest(session=SESSION, part=m.PartId(7, 2)),
+    m.PartData(session=SESSION, part=m.PartId(7, 2), columns=4, checksum=3),
     m.Query(),
     m.Stop(node="n1"),
     m.Status(
@@ -93,7 +96,7 @@ def test_every_message_has_a_sample() -> None:
 
 
 def test_hand_worked_frame() -> None:
-    frame = b"ZPA1" + bytes([9, 4, 0x83, 0xA7]) + b"session" + bytes([5, 0xA8]) + b"state_id" + bytes([0, 0xA4]) + b"part" + bytes([1])
+    frame = b"ZPA1" + bytes([10, 4, 0x83, 0xA7]) + b"session" + bytes([5, 0xA8]) + b"state_id" + bytes([0, 0xA4]) + b"part" + bytes([1])
     assert encode(m.StateRequest(session=5, part=1)) == frame
     assert decode_up(frame) == m.StateRequest(session=5, part=1)
 
@@ -106,7 +109,7 @@ def test_numpy_numbers_become_plain_ones() -> None:
 
 @pytest.mark.parametrize(
     ("start", "code"),
-    [(b"ZPA2\x01\x07", "magic"), (b"GET / ", "magic"), (b"ZPA1\x01\x07", "version"), (b"ZPA1\x09\x3f", "type"), (b"ZPA1\x09", "limit")],
+    [(b"ZPA2\x01\x07", "magic"), (b"GET / ", "magic"), (b"ZPA1\x01\x07", "version"), (b"ZPA1\x0a\x3f", "type"), (b"ZPA1\x0a", "limit")],
 )
 def test_frames_of_others(start: bytes, code: str) -> None:
     assert refusal(start + b"\x80" * (code != "limit")) == code

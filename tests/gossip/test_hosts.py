@@ -38,6 +38,14 @@ def test_every_form_of_a_line() -> None:
     )
 
 
+def test_a_line_may_have_its_number_of_environments() -> None:
+    first, second = parse_hosts(f"big 10.0.0.1:1 envs=32 {KEY}\n10.0.0.2:1 {'e' * 64} envs=1", "h")
+    assert (first.num_envs, first.key, first.line) == (32, KEY, "big 10.0.0.1:1 envs=32")
+    assert (second.num_envs, second.name) == (1, "10.0.0.2:1")
+    for word in ("envs=0", "envs=many", "envs=501"):
+        assert str(outcome_of(f"10.0.0.1:1 {word}")).startswith(f"h:1: {word!r} is no number of environments")
+
+
 def test_a_list_of_hosts_is_a_sequence() -> None:
     hosts = parse_hosts(FILE, "hosts.txt")
     assert len(hosts) == 4

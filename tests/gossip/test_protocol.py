@@ -484,8 +484,8 @@ def test_the_topology_must_fit_the_hosts() -> None:
 def test_payload_arrays_are_the_callers() -> None:
     buffers, parts = vectors(BUFFERS_MIN), {"parameters": vectors(1)[0], "slot": vectors(1)[0]}
     protocol = make(memory=ModelMemory(schema_of(NUMEL), buffers, parts))
-    assert protocol.payload_array(Payload("buffer", 3)) is buffers[3]
-    assert protocol.payload_array(Payload("state", 1)) is parts["slot"]
+    assert protocol.payload_bytes(Payload("buffer", 3)).obj is buffers[3]
+    assert protocol.payload_bytes(Payload("state", 1)).obj is parts["slot"]
 
 
 def test_the_learner_always_has_a_buffer_for_its_next_snapshot() -> None:

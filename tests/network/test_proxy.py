@@ -22,7 +22,7 @@ from zpala.gossip import messages as m
 from zpala.gossip.events import Action, Dial, Hangup, Log, Payload, SendDown, SendUp, ToLearner
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.protocol import Protocol
-from zpala.gossip.snapshots import BufferPool, Vector
+from zpala.gossip.snapshots import Vector
 from zpala.network import sockets
 from zpala.network.binding import Claim
 from zpala.network.proxy import Proxy
@@ -48,7 +48,7 @@ class Script(Protocol):
         self.answers: dict[str, Callable[..., list[Action]]] = {}
         self.due = math.inf
         self.array: Vector = np.zeros(NUMEL, dtype=np.float32)
-        self._pool = BufferPool([np.zeros(NUMEL, dtype=np.float32)])  # only asked how long its buffers are
+        self.payload_bytes_max = self.array.nbytes
         self.cost_s = 0.0
 
     def _note(self, name: str, *arguments: Any) -> list[Action]:
@@ -111,8 +111,8 @@ class Script(Protocol):
     def on_stop(self, now: float) -> list[Action]:
         return self._note("stop") or [ToLearner(events.Drained(reason="leave"))]
 
-    def payload_array(self, payload: Payload) -> Vector:
-        return self.array
+    def payload_bytes(self, payload: Payload) -> memoryview:
+        return self.array.data.cast("B")
 
 
 class Stage:

@@ -24,6 +24,7 @@ from zpala.rl.algorithms.ppo import PPO
 from zpala.rl.learning.policy_gradient import LOG_PROBABILITIES, VALUES
 from zpala.rl.learning.replay_buffer import Replay
 from zpala.rl.rollout import Rollout
+from zpala.rl.steps import VERSION, StepFormat
 from zpala.simulators.attributes import Argument
 from zpala.simulators.instances import Instance
 from zpala.simulators.pool import Options
@@ -106,17 +107,33 @@ def numbered(zpala_instance: Instance) -> Numbered:
     return ENVS[zpala_instance.index]
 
 
-def rollouts(collector: Collector, count: int, in_rounds: bool = False) -> Iterator[Rollout]:
-    """With ``in_rounds``, the rollouts have random lengths, and peers end some of them early."""
-    rng = random.Random(0)
+def rollouts(collector: Collector, count: int, is_shared: bool = False) -> Iterator[Rollout]:
+    """With ``is_shared``, the steps travel as parts of random sizes, and are packed into a rollout of another shape."""
+    if is_shared:
+        yield from packed_parts(collector.without_lock_step(), count)
+        return
     for _ in range(count):
-        is_due = None
-        if in_rounds:
-            collector.shorten(rng.randint(2, NUM_STEPS))
-            is_due = lambda steps: steps > 0 and rng.random() < 0.35  # noqa: E731
-        collector.collect(0.0, lambda env_steps, time_left: None, is_due)
+        collector.collect(0.0, lambda env_steps, time_left: None)
         yield collector.rollout
         collector.carry()
+
+
+def packed_parts(collector: FirstReady, count: int) -> Iterator[Rollout]:
+    rng = random.Random(0)
+    spec, extra = collector.rollout.spec, collector.algorithm.per_step()
+    step_format = StepFormat(spec, extra)
+    rollout = Rollout(spec, 8, 3, extra=extra)
+    collector.queue.share(cells=24, shortest=3, expected=6)
+    for number in range(count):
+        collector.version = number
+        wanted = rng.randint(1, 24)
+        while collector.queue.ready_steps < wanted:
+            collector.send_actions(0.0)
+            collector.receive_steps()
+        steps = step_format.decode(step_format.encode(collector.queue.take_steps(step_format, oldest_version=number - 2)))
+        cut = rng.randint(0, len(steps))  # as at the end of a batch
+        step_format.pack([steps[cut:], steps[:cut]], rollout)
+        yield rollout
 
 
 def steps_of(rollout: Rollout) -> Iterator[tuple[tuple[int, int], int, int]]:
@@ -135,20 +152,20 @@ def check_step(rollout: Rollout, t: int, n: int, env: Numbered, step: int) -> No
 
 
 @pytest.mark.parametrize("workers", [0, 4])
-def test_rollouts_that_get_shorter_or_end_early_lose_no_step(workers: int) -> None:
+def test_the_parts_of_a_shared_batch_lose_no_step(monkeypatch: pytest.MonkeyPatch, workers: int) -> None:
+    monkeypatch.setattr(step_queue, "SEGMENT_STEPS", NUM_STEPS)
     collector = collector_for("ppo", environment__workers=workers)
     seen: list[list[int]] = [[] for _ in STEP_S]
-    ended_early = 0
     with running(collector) as envs:
-        for rollout in rollouts(collector, 12, in_rounds=True):
-            ended_early += not rollout.valid.all()
+        for rollout in rollouts(collector, 30, is_shared=True):
             for (t, n), number, step in steps_of(rollout):
                 seen[number].append(step)
                 check_step(rollout, t, n, envs[number], step)
-    assert ended_early > 1
+                is_followed = t + 1 == rollout.num_steps or rollout.valid[t + 1, n]
+                assert is_followed or rollout.terminated[t, n] or rollout.truncated[t, n]
     for env, steps in zip(envs, seen, strict=True):
         assert sorted(steps) == list(range(len(steps)))
-        assert len(env.actions) - len(steps) <= 3, "an incomplete segment, and the step that is under way"
+        assert len(env.actions) - len(steps) <= NUM_STEPS, "an incomplete segment, and the step that is under way"
 
 
 @pytest.mark.parametrize("segment_steps", [4, NUM_STEPS])
@@ -187,8 +204,8 @@ def test_a_step_that_lasts_for_several_updates_holds_up_nothing_and_is_kept() ->
         assert any(all(env.level == 3 for env in envs) for _ in rollouts(collector, 500))
 
 
-@pytest.mark.parametrize(("workers", "in_rounds"), [(4, False), (4, True), (0, True)])
-def test_an_lstm_remembers_exactly_the_episode_of_each_step(workers: int, in_rounds: bool) -> None:
+@pytest.mark.parametrize(("workers", "is_shared"), [(4, False), (4, True)])
+def test_an_lstm_remembers_exactly_the_episode_of_each_step(workers: int, is_shared: bool) -> None:
     collector = collector_for("ppo", network__lstm_size=8, environment__workers=workers)
     agent = collector.algorithm
     assert isinstance(agent, PPO)
@@ -205,7 +222,7 @@ def test_an_lstm_remembers_exactly_the_episode_of_each_step(workers: int, in_rou
 
     splits = 0
     with running(collector):
-        for rollout in rollouts(collector, 6, in_rounds):
+        for rollout in rollouts(collector, 6, is_shared):
             splits += rollout.split.sum()
             learned_values = agent._forward(agent._fixed(rollout)).values.detach().view(rollout.num_steps, -1)
             batch = agent._batch(rollout)
@@ -219,7 +236,7 @@ def test_an_lstm_remembers_exactly_the_episode_of_each_step(workers: int, in_rou
                     assert batch.final_values[t, n] == expected_next
                 elif t == rollout.num_steps - 1 and not terminates(step):
                     assert batch.bootstrap_values[n] == expected_next
-    assert splits > 0 or in_rounds
+    assert splits > 0
 
 
 def test_n_step_targets_follow_an_environment_through_columns_and_rollouts() -> None:
@@ -249,38 +266,22 @@ def test_n_step_targets_follow_an_environment_through_columns_and_rollouts() -> 
     assert shortened <= {min(sampled)}, "only in the oldest rollout, of which the buffer has dropped a part"
 
 
-def test_a_rollout_that_ends_early_has_only_complete_segments() -> None:
-    rollout = Rollout(environment_spec(f"{__name__}:Numbered"), 4, 2)
-    queue = step_queue.StepQueue(rollout, {}, torch.device("cpu"))
+def test_a_short_piece_waits_for_the_next_batch_until_it_gets_old() -> None:
+    spec = environment_spec(f"{__name__}:Numbered")
+    queue = step_queue.StepQueue(Rollout(spec, 4, 2), {}, torch.device("cpu"))
+    queue.share(cells=16, shortest=3, expected=3)
     queue.current.valid.fill_(True)
     queue.current.terminated.fill_(False)
-    for step, column in enumerate([0, 0, 1, 0, 0, 0, 1], start=1):
+    queue.versions[:] = 5
+    for step, column in enumerate([0, 0, 1, 0, 0, 1], start=1):
         queue.current.rewards[0, column] = step
-        queue.current.observations[1, column] = step
         queue.add(range(column, column + 1))
-    queue.fill_rollout()
-    assert rollout.rewards.where(rollout.valid, 0).tolist() == [[1, 3], [2, 7], [4, 0], [5, 0]]
-    assert rollout.truncated.nonzero().tolist() == [[1, 1]]
-    assert rollout.final_observations[1, 1, 0] == 7
-    assert rollout.observations[4, 0, 0] == 5
-
-
-def test_a_shorter_rollout_has_no_truncations_from_the_longer_one_before_it() -> None:
-    longer = Rollout(environment_spec(f"{__name__}:Numbered"), 4, 2)
-    queue = step_queue.StepQueue(longer, {}, torch.device("cpu"))
-    queue.current.valid.fill_(True)
-    queue.current.terminated.fill_(False)
-    for column in [0, 0, 1, 1, 0, 0, 0, 0]:
-        queue.add(range(column, column + 1))
-    queue.fill_rollout()
-    assert longer.split[1, 1], "the first environment's surplus steps follow in this column"
-    shorter = longer.head(2)
-    queue.resize(shorter, ends_early=False)
-    for column in [0, 1, 0, 1]:
-        queue.add(range(column, column + 1))
-    queue.fill_rollout()
-    assert shorter.valid.all()
-    assert not shorter.truncated.any()
+    step_format = StepFormat(spec, {})
+    long_piece = queue.take_steps(step_format, oldest_version=4)
+    assert (long_piece["rewards"].tolist(), long_piece["truncated"].tolist()) == ([1, 2, 4, 5], [0, 0, 0, 1])
+    assert len(queue.take_steps(step_format, oldest_version=4)) == 0
+    short_piece = queue.take_steps(step_format, oldest_version=5)
+    assert (short_piece["rewards"].tolist(), short_piece[VERSION].tolist()) == ([3, 6], [5, 5])
 
 
 class OwnActing(PPO):

@@ -54,7 +54,7 @@ class VirtualCluster:
         protocol_class: The class under test.
         start_times: Start time of each process in seconds. By default, all start within the first 0.2 s.
         longest_pause_s: The longest pause of a process. Exchanges may stay one-sided that much longer.
-        rounds: Whether the nodes learn in rounds.
+        rounds: Whether the nodes collect each batch together.
     """
 
     def __init__(

@@ -15,10 +15,12 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
+
 from tests.sim.clock import Clock
 from zpala.gossip import codec
 from zpala.gossip.events import Payload, SendDown
-from zpala.gossip.messages import Data, DownMessage, StateData, UpMessage
+from zpala.gossip.messages import Data, DownMessage, PartData, StateData, UpMessage
 from zpala.gossip.snapshots import Vector
 
 if TYPE_CHECKING:
@@ -217,7 +219,7 @@ class Network:
             if not lost:
                 self._travel(connection, "down", 0, self._deliver_down, connection, message, None)
             return
-        array = node.protocol.payload_array(payload)
+        array = np.frombuffer(node.protocol.payload_bytes(payload), np.float32)
         connection.last["down"] = max(connection.last.get("down", 0.0), self._clock.now + self._rng.uniform(*self._send_s))
         self._clock.at(connection.last["down"], self._transmit, None, node, connection, message, payload, array, array.copy(), lost)
 
@@ -287,7 +289,7 @@ class Network:
             self._clock.give(source, self._receive, source, rank, message, content)
 
     def _receive(self, node: SimulatedNode, rank: int, message: DownMessage, content: Vector | None) -> None:
-        if content is not None and not isinstance(message, Data | StateData):
+        if content is not None and not isinstance(message, Data | PartData | StateData):
             self._violations.append(f"a payload with {message}")
         payload = None if content is None else content.data.cast("B")
         node.do(node.protocol.on_down(rank, message, payload, self._clock.now))

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from tests.sim.learner import Learner
-from tests.sim.round_learner import RoundLearner
+from tests.sim.round_learner import STEP_BYTES, STEPS_PER_NODE, RoundLearner
 from zpala.gossip.arguments import Cluster, Goal, History, Identity, ModelMemory
 from zpala.gossip.events import Action, Dial, Drained, Fatal, Hangup, Log, Payload, Published, SendDown, SendUp, ToLearner
 from zpala.gossip.exchange import Exchange
@@ -52,10 +52,11 @@ class SimulatedNode:
         self.parts = {name: np.full(cluster.numel, np.nan, np.float32) for name in ("parameters", "slot")}
         learner_class = RoundLearner if cluster.rounds else Learner
         self.learner = learner_class(self, start, cluster.periods[rank], cluster.drift)
+        part_bytes_max = STEP_BYTES * STEPS_PER_NODE * cluster.size if cluster.rounds else 0
         run_id = bytes([0, 0, 0, 0, rank % 256, incarnation % 256]) + cluster.rng.randbytes(6)[:2]
         self.protocol = cluster.protocol_class(
             identity=Identity(rank, incarnation, run_id),
-            cluster=Cluster(cluster.hosts, cluster.topology, cluster.settings, cluster.agreements[rank]),
+            cluster=Cluster(cluster.hosts, cluster.topology, cluster.settings, cluster.agreements[rank], part_bytes_max=part_bytes_max),
             goal=Goal(cluster.budget, cluster.targets if cluster.target_return is None else [cluster.target_return, *cluster.targets]),
             history=History(),
             memory=ModelMemory(cluster.schema, self.buffers, self.parts),

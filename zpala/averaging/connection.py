@@ -9,7 +9,7 @@ Terms:
 * A *snapshot* is a copy of the parameters. *Publishing* hands one to the proxy.
 * A *delta* is the result of an exchange with a peer: the change to add to the parameters.
 * To *adopt* is to replace the model and the optimiser's state by those of another node.
-* In a *round*, nodes learn at the same time, and average between their optimiser steps.
+* A *part* has the steps that one node has collected for a batch that all nodes share.
 """
 
 from __future__ import annotations
@@ -33,11 +33,10 @@ import torch
 from zpala.errors import Error, Interrupted, NetworkError
 from zpala.gossip import events
 from zpala.gossip.arguments import BUFFERS_MIN, Cluster, Goal, History, Identity, ModelMemory
-from zpala.gossip.messages import NO_ROUND, UNDECIDED, Decision, MetricMean
+from zpala.gossip.messages import UNDECIDED, Decision, MetricMean, Round
 from zpala.gossip.protocol import Protocol
-from zpala.gossip.rounds import Rounds
 from zpala.gossip.schema import Schema
-from zpala.gossip.staleness import AUTO_UPDATES, StalenessLimit, affordable_staleness
+from zpala.gossip.staleness import StalenessLimit
 from zpala.network.binding import Claim
 from zpala.network.hosts_watcher import POLL_INTERVAL_S, HostsFile
 from zpala.network.proxy import Proxy
@@ -47,8 +46,6 @@ from zpala.system.threads import Supervisor, Worker
 PUBLISH_SHARE = 0.05  # largest fraction of the learner's time that copying snapshots may take
 ALONE_S = 0.1  # shortest time between two snapshots of a node without live peers
 WAIT_SLICE_S = 0.1  # longest wait between two checks for signals and failed threads
-# With more optimiser steps between two exchanges of a round, nodes need clearly more env_steps.
-SLOW_STALENESS = 16
 # A joining node waits this much longer than gossip.start_timeout_s, because a running node sends
 # its state only between two optimiser steps, and a step with compilation may take minutes.
 JOIN_MARGIN_S = 600.0
@@ -67,8 +64,6 @@ class Progress:
         return_count: The number of episodes that this node contributes to the cluster's last 100.
         metrics: The mean of each target's measure over these episodes, in the order of the targets.
         crashes: The number of these episodes that have crashed.
-        prefers_whole: Whether this node expects faster training if every node collects a whole
-            batch instead of a part.
     """
 
     updates: int = 0
@@ -77,7 +72,6 @@ class Progress:
     return_count: int = 0
     metrics: tuple[MetricMean, ...] = ()
     crashes: int = 0
-    prefers_whole: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,7 +142,7 @@ class Connection:
         self.staleness_limit = StalenessLimit(
             cluster.settings.max_staleness, cluster.settings.max_wait_s
         )
-        self.rounds = Rounds()
+        self.parts: deque[events.PartArrived] = deque()  # The caller removes them.
         self.version = history.version
         self.optimizer_steps = history.optimizer_steps
         self.adoptions = 0  # number of times that the state of another node was copied
@@ -217,7 +211,7 @@ class Connection:
         # Staleness is measured on this counter of the process's optimiser steps or updates.
         self._position = 0
         self._update_began = 0  # the position at the end of the last update
-        self._slow_exchanges_logged = False
+        self._shares_batch = cluster.part_bytes_max > 0
 
     def __enter__(self) -> Connection:
         """Starts the threads that talk to the peers and watch the hosts file."""
@@ -295,31 +289,11 @@ class Connection:
             self._parameters[part].add_(delta[part])
 
     def average(self, progress: Progress) -> None:
-        """Averages with the peers after an optimiser step within an update.
-
-        It adds the changes from finished exchanges to the parameters, and offers the result and
-        ``progress`` to the peers. While the nodes learn from one batch together, it also waits for
-        a peer after ``max_staleness`` steps without averaging. Otherwise it never waits, because
-        the peers may not be learning now. Raises the errors of ``boundary``.
-        """
+        """Averages with the peers after an optimiser step within an update, without waiting."""
         self._changed = True
-        if self.rounds.current.learning or not self._staleness_is_auto:
+        if not self._staleness_is_auto:
             self._count_step()
         self.poll(progress)
-        if not self.rounds.current.learning:
-            return
-        timeouts_before = self.staleness_limit.forced
-        while (
-            (until := self._check_staleness()) is not None
-            and self._adoption is None
-            and not self._is_over()
-        ):
-            self._wait(progress, until)
-            self._add_deltas()
-        # If the wait has timed out, the partners hang, and every further step would wait as long.
-        if self.staleness_limit.forced > timeouts_before:
-            self.rounds.end(self._clock())
-            self._announce_round()
 
     def poll(self, progress: Progress) -> None:
         """Averages with the peers without waiting. It may be called at any time.
@@ -350,74 +324,23 @@ class Connection:
         )
         self.proxy.call(self.protocol.on_progress, published, rollout_env_steps)
 
-    def collected(self, progress: Progress, shares: float) -> bool:
-        """Tells the peers how much of a shared batch this node has. Returns whether to learn now.
+    def attend(self, progress: Progress, wait_s: float = 0.0) -> None:
+        """Does the work of ``boundary`` while a shared batch is collected, but waits for no peer.
 
-        Call it between the steps of a rollout when the nodes divide one batch among them. It also
-        averages with the peers, without waiting.
-
-        Args:
-            shares: The size of the rollout so far. 1.0 is this node's planned part of the batch.
+        It waits at most ``wait_s`` seconds for any event. It may copy a peer's state.
         """
-        self.poll(progress)
-        before = self.rounds.current
-        self.rounds.collected(shares)
-        if self.rounds.current != before:
-            self._announce_round()
-        return self.rounds.is_due()
+        self.applied.clear()
+        self._receive(wait_s)
+        self._apply_deltas()
+        self._publish(progress, urgent=False)
 
-    def begin_round(self, progress: Progress, shares: float, limit_s: float) -> None:
-        """Waits until the nodes can start a round: a joint update, each on its part of one batch.
+    def report_round(self, progress: Round) -> None:
+        """Tells the neighbours how many steps this node has for the shared batch."""
+        self.proxy.call(self.protocol.on_round, progress)
 
-        It first waits for the others to complete the batch; see ``Rounds.patience_s``. Then it
-        announces its start, and waits at most ``limit_s`` seconds for that of its neighbours. It
-        averages while it waits, and raises the errors of ``boundary``.
-
-        Args:
-            shares: The size of the rollout. 1.0 is this node's planned part of the batch.
-        """
-        self.collected(progress, shares)
-        self._wait_until(self.rounds.is_due, progress, self.rounds.patience_s)
-        self.rounds.begin(self._clock())
-        self._announce_round()
-        self._wait_until(lambda: not self.rounds.late(), progress, lambda now: limit_s)
-
-    def end_round(self, working_s: float) -> None:
-        """Tells the peers that this node has finished learning from its part of their shared batch.
-
-        With ``max_staleness = "auto"``, it also chooses how many optimiser steps may pass without
-        averaging: more if exchanges are slow.
-
-        Args:
-            working_s: The time for collecting and learning, without the waits for peers.
-        """
-        self.rounds.end(self._clock())
-        self._announce_round()
-        steps = self._position - self._update_began
-        if not (self._staleness_is_auto and steps and self.view.exchanges):
-            return
-        exchange_s = self.view.exchange_min_s
-        limit = affordable_staleness(steps, working_s, exchange_s)
-        self.staleness_limit.max_staleness = limit
-        if limit > SLOW_STALENESS and not self._slow_exchanges_logged:
-            self._slow_exchanges_logged = True
-            text = (
-                "averaging takes at least %.1f ms, so this node averages only every %d optimiser "
-                "steps, and more nodes gain less"
-            )
-            _log.info(text, 1000 * exchange_s, limit)
-
-    def leave_rounds(self) -> None:
-        """Tells the peers that this node learns at its own pace, so that they don't wait for it.
-
-        Call it before a rollout that isn't part of a joint update (round).
-        """
-        if self.rounds.current == NO_ROUND:
-            return
-        self.rounds.leave()
-        self._announce_round()
-        if self._staleness_is_auto:
-            self.staleness_limit.max_staleness = AUTO_UPDATES
+    def send_part(self, number: int, data: bytes) -> None:
+        """Offers this node's steps of the round ``number`` to all other nodes."""
+        self.proxy.call(self.protocol.on_part_closed, number, data)
 
     def decide(self, args: str) -> None:
         """Sends the peers the attributes that callbacks have set for the environments of all nodes.
@@ -493,43 +416,6 @@ class Connection:
         """Returns whether this node has left the run, or the run has finished."""
         return self.drained is not None or bool(self.view.finish_reason)
 
-    def _announce_round(self) -> None:
-        """Tells the peers how far this node is with collecting or learning from their shared batch.
-
-        It also updates the set of neighbours that this node may wait for, which depends on that.
-        """
-        self._update_eligible()
-        self.proxy.call(self.protocol.on_round, self.rounds.current)
-
-    def _update_eligible(self) -> None:
-        """Chooses the neighbours that this node may wait for if it hasn't averaged for too long.
-
-        If the nodes share a batch, only those count that learn from it, and none while this node
-        collects.
-        """
-        if self.rounds.current == NO_ROUND:
-            self.staleness_limit.set_eligible(self.view.eligible)
-        elif self.rounds.current.learning:
-            self.staleness_limit.set_eligible(self.rounds.partners())
-        else:
-            self.staleness_limit.set_eligible(())
-
-    def _wait_until(
-        self, condition: Callable[[], bool], progress: Progress, limit_s: Callable[[float], float]
-    ) -> None:
-        """Keeps averaging with peers until ``condition`` holds, the run is over, or time runs out.
-
-        Args:
-            limit_s: Takes the current time, and returns the longest duration of the whole wait.
-        """
-        began = self._clock()
-        while not (condition() or self._is_over()):
-            until = began + limit_s(self._clock())
-            if self._clock() >= until:
-                return
-            self._wait(progress, until)
-            self._add_deltas()
-
     def _wait(self, progress: Progress, until: float) -> None:
         """Offers the parameters to the peers, then waits briefly for news from the network thread.
 
@@ -585,8 +471,9 @@ class Connection:
                 self.view = event
                 self.decision = max(event.decision, self.decision)
                 self._has_view = self._started
-                self.rounds.set_peers(dict(event.rounds), self._clock())
-                self._update_eligible()
+                self.staleness_limit.set_eligible(event.eligible)
+            case events.PartArrived():
+                self.parts.append(event)
             case events.RunRecord():
                 # A new run id means that the node has given up its run for an older one.
                 if self.record is not None and event.run_id != self.record.run_id:
@@ -625,7 +512,9 @@ class Connection:
             self.optimizer_steps = adoption.optimizer_steps
             self.adoptions += 1
             self._changed = True
-            _log.info("received parameters of version %d from a peer", adoption.version)
+            # A slow node that shares a batch may copy a state after every update.
+            level = logging.DEBUG if self._shares_batch and self._started else logging.INFO
+            _log.log(level, "received parameters of version %d from a peer", adoption.version)
             self.proxy.call(self.protocol.on_adopted)
         self._add_deltas()
         self._capture_if_wanted()

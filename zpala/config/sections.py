@@ -28,6 +28,7 @@ from pydantic import (
 
 from zpala.config.measures import RETURN, Measure, Target, parse_bound, parse_measure, parse_target
 from zpala.config.toml_files import toml_document, toml_source
+from zpala.gossip.hosts import NODE_ENVS_MAX
 from zpala.gossip.messages import METRICS_MAX
 from zpala.gossip.settings import GossipSettings
 from zpala.rl.learning.hyperparameters import AlgorithmSettings
@@ -342,6 +343,13 @@ class NodeConfig(Section):
     )
     cuda_graphs: bool = Field(
         True, description="Use CUDA graphs on a GPU, with shipped algorithms and networks."
+    )
+    num_envs: int | None = Field(
+        None,
+        ge=1,
+        le=NODE_ENVS_MAX,
+        description="Number of environments on this node, if it differs from environment.num_envs. "
+        "With ppo, the run's batch stays the same. By default, envs=N in hosts.txt applies.",
     )
     threads: Annotated[int, Field(ge=1)] | Literal["auto"] = Field(
         "auto",

@@ -48,6 +48,7 @@ class Cluster:
         versions: The versions of Python and packages on this node. A peer with other versions
             causes a warning.
         start_limit_s: The longest time that a node may need to start its simulators.
+        part_bytes_max: The size of the largest part of a shared batch, or 0 without one.
     """
 
     hosts: HostList
@@ -56,6 +57,7 @@ class Cluster:
     agreement: Mapping[str, str]
     versions: str = ""
     start_limit_s: float = 0.0
+    part_bytes_max: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -28,6 +28,7 @@ from zpala.gossip.messages import (
     Decision,
     DownMessage,
     MetricMean,
+    PartId,
     Round,
     UpMessage,
 )
@@ -85,19 +86,31 @@ class DeltaQueued:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class PartArrived:
+    """Gives the learner another node's part of a shared batch. Only its checksum has been checked.
+
+    Attributes:
+        columns: The number of environments or agents on the node that has made the steps.
+    """
+
+    part: PartId
+    columns: int
+    data: bytes
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class View:
     """The state of the cluster, as the protocol reports it to the learner.
 
-    A view is sent with every heartbeat, and when ``eligible``, ``rounds`` or ``finish_reason``
-    changes.
+    A view is sent with every heartbeat, and when ``eligible``, ``rounds``, ``complete_round`` or
+    ``finish_reason`` changes.
 
     Attributes:
         eligible: The ranks that the learner may wait for after too many updates without averaging.
-        rounds: The rank and progress of every healthy neighbour that makes its updates at the same
-            time as its neighbours.
+        rounds: The rank and progress of every reachable neighbour, if the nodes share a batch.
+        complete_round: The learner's round if no further part of it is expected, otherwise -1.
         live: The number of other live nodes in this run.
         joining: The number of live neighbours that don't learn yet.
-        preferring_whole: The number of live neighbours that vote for a whole batch on every node.
         first: Whether this node has the lowest rank of the live nodes that learn. That node
             evaluates the model.
         neighbours_live: The number of live nodes that are neighbours in the topology.
@@ -110,8 +123,7 @@ class View:
         rejected: The number of times that this node has rejected a peer's parameters.
         distance: The relative distance between the two nodes' parameters in the last exchange.
         exchange_p50_s: The median duration of the last 64 successful exchanges.
-        exchange_min_s: The shortest of these durations. It depends on the network, and not on the
-            machine's load.
+        bytes_sent: The bytes of parameters, optimiser states and steps that this node has sent.
         unknown: Whether a peer's hosts.txt doesn't list this node yet, so that this node waits.
         return_mean: The mean return of about the last 100 episodes of all live nodes.
         return_count: The number of episodes in that mean.
@@ -126,9 +138,9 @@ class View:
 
     eligible: tuple[int, ...] = ()
     rounds: tuple[tuple[int, Round], ...] = ()
+    complete_round: int = -1
     live: int = 0
     joining: int = 0
-    preferring_whole: int = 0
     first: bool = True
     neighbours_live: int = 0
     averaged: int = 0
@@ -140,7 +152,7 @@ class View:
     rejected: int = 0
     distance: float = 0.0
     exchange_p50_s: float = 0.0
-    exchange_min_s: float = 0.0
+    bytes_sent: int = 0
     unknown: bool = False
     return_mean: float = 0.0
     return_count: int = 0
@@ -218,7 +230,6 @@ class Published:
         return_count: The number of episodes in that mean.
         metrics: The means of the targets' metrics over the same episodes, in the targets' order.
         crashes: The number of these episodes that a crash of the simulator has ended.
-        prefers_whole: Whether this node votes that every node collects a whole batch, not a share.
         waiting: Whether the learner is blocked until it has averaged with a peer, and so has made
             no update since its last snapshot.
     """
@@ -231,7 +242,6 @@ class Published:
     return_count: int = 0
     metrics: tuple[MetricMean, ...] = ()
     crashes: int = 0
-    prefers_whole: bool = False
     waiting: bool = False
 
 
@@ -252,6 +262,7 @@ ToLearnerEvent = (
     | AdoptState
     | SnapshotLent
     | DeltaQueued
+    | PartArrived
     | View
     | RunRecord
     | CaptureState
@@ -265,15 +276,17 @@ ToLearnerEvent = (
 
 @dataclass(frozen=True, slots=True)
 class Payload:
-    """A reference to the parameter or optimiser vector that is sent with a message.
+    """A reference to the vector, or the part of a batch, that is sent with a message.
 
-    ``Protocol.payload_array`` returns the array. A "buffer" stays unchanged until the network
+    ``Protocol.payload_bytes`` returns its bytes. A "buffer" stays unchanged until the network
     thread calls ``Protocol.on_sent``, which it must do even if sending failed. A "state" array
-    stays unchanged only until the current list of actions has been carried out.
+    stays unchanged only until the current list of actions has been carried out. A "part" is in
+    ``data``.
     """
 
-    source: Literal["buffer", "state"]
-    index: int  # The position in the buffer pool, or among the state parts.
+    source: Literal["buffer", "state", "part"]
+    index: int = 0  # The position in the buffer pool, or among the state parts.
+    data: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)

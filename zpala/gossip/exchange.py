@@ -98,7 +98,6 @@ class Exchanges:
         last_distance: The relative distance between the two nodes' parameters in the last
             successful exchange.
         median_s: The median duration of recent successful exchanges.
-        shortest_s: The shortest of these durations.
     """
 
     def __init__(self, node: NodeState, schema: Schema, pool: BufferPool, shadow: Shadow) -> None:
@@ -106,7 +105,6 @@ class Exchanges:
         self.ended: Callable[[Exchange, float], None] = lambda exchange, now: None
         self.last_distance = 0.0
         self.median_s = FIRST_DURATION_S
-        self.shortest_s = 0.0
         self._node = node
         self._counters = node.counters
         self._nbytes = schema.nbytes
@@ -260,6 +258,10 @@ class Exchanges:
         if snapshot is None:
             return
         exchange.peer_version = message.version
+        # Both nodes make the same updates, so one that is behind would only pull the other back.
+        if self._node.shares_batch and snapshot.version != message.version and not exchange.final:
+            self._refuse(exchange, "version", now)
+            return
         exchange.distance, problem = self._snapshots.compare(
             snapshot, payload, message.checksum, exchange.delta
         )
@@ -368,7 +370,6 @@ class Exchanges:
         self.last_distance = exchange.distance
         self._durations.append(now - exchange.started_at)
         self.median_s = sorted(self._durations)[len(self._durations) // 2]
-        self.shortest_s = min(self._durations)
         self._node.out.learner(
             DeltaQueued(
                 sequence=self._shadow.queue(exchange.delta),

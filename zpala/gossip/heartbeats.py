@@ -23,6 +23,7 @@ import math
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from zpala.gossip.events import RunRecord, View
 from zpala.gossip.exchange import Exchanges
@@ -38,6 +39,7 @@ from zpala.gossip.messages import (
     ProcessEntry,
     Round,
 )
+from zpala.gossip.parts import Parts
 from zpala.gossip.returns import ClusterEpisodes
 
 FRESH_S = 30.0  # A process counts as live for this time after its last sign of life.
@@ -373,6 +375,14 @@ class KnownProcesses:
         return (self._own_env_steps - own_before) / growth if growth else 1.0
 
 
+class _Urgent(NamedTuple):
+    """The fields of a ``View`` that can't wait for the next heartbeat."""
+
+    eligible: tuple[int, ...] = ()
+    rounds: tuple[tuple[int, Round], ...] = ()
+    complete_round: int = -1
+
+
 class Heartbeats:
     """Sends heartbeats to the connected peers, and the cluster's state to the learner.
 
@@ -380,16 +390,14 @@ class Heartbeats:
 
     Attributes:
         due_at: The time of the next heartbeat, in monotonic seconds.
-        eligible: The ranks that the learner was last told it may wait for.
-        rounds: The neighbours' progress in their joint update, as last sent to the learner.
     """
 
     def __init__(
-        self, node: NodeState, known: KnownProcesses, exchanges: Exchanges, now: float
+        self, node: NodeState, known: KnownProcesses, exchanges: Exchanges, parts: Parts, now: float
     ) -> None:
         self.due_at = now
-        self.eligible: tuple[int, ...] = ()
-        self.rounds: tuple[tuple[int, Round], ...] = ()
+        self._told = _Urgent()
+        self._parts = parts
         self._node = node
         self._known = known
         self._exchanges = exchanges
@@ -406,6 +414,7 @@ class Heartbeats:
         heartbeat_s = node.settings.heartbeat_s
         self.due_at = now + (min(NEAR_END_S, heartbeat_s) if near_end else heartbeat_s)
         node.announce = False
+        self._parts.tell()
         condition = node.condition()
         entries = known.entries(now)
         for member in node.members:
@@ -428,29 +437,41 @@ class Heartbeats:
         # The view comes last, so that a learner with a view also knows the run.
         self.send_view(now)
 
+    def send_view_if_changed(self, now: float) -> None:
+        """Sends the learner a ``View`` if it may be waiting for something that has changed."""
+        if self._urgent(now) != self._told:
+            self.send_view(now)
+
+    def _urgent(self, now: float) -> _Urgent:
+        node = self._node
+        if not (node.shares_batch and node.committed):
+            return _Urgent(node.eligible(now))
+        distant = {rank for rank, process in self._known.others(now) if process.phase in ACTIVE}
+        return _Urgent(
+            node.eligible(now),
+            tuple((member.rank, member.round) for member in node.reachable(now)),
+            self._parts.round.number if self._parts.is_complete(distant, now) else -1,
+        )
+
     def send_view(self, now: float) -> None:
         """Sends the learner a ``View``: the live nodes, and the cluster's steps and returns."""
         node = self._node
         known = self._known
         counters = node.counters
-        self.eligible = node.eligible(now)
-        self.rounds = node.peer_rounds(now)
+        self._told = self._urgent(now)
         neighbours = node.live()
         live = [member.rank for member in neighbours]
         live += [rank for rank, process in known.others(now) if process.phase in ACTIVE]
         joining = [
             member for member in node.members if member.live and member.condition.phase in STARTING
         ]
-        preferring_whole = [member for member in neighbours if member.condition.prefers_whole]
         averaged = [member for member in neighbours if node.averaged_with(member, now)]
         own_env_steps = node.published.env_steps if node.published else 0
         episodes = known.episodes(now)
         view = View(
-            eligible=self.eligible,
-            rounds=self.rounds,
+            **self._told._asdict(),
             live=len(live),
             joining=len(joining),
-            preferring_whole=len(preferring_whole),
             first=all(rank > node.rank for rank in live),
             neighbours_live=len(neighbours),
             averaged=len(averaged),
@@ -462,7 +483,7 @@ class Heartbeats:
             rejected=sum(count for name, count in counters.items() if name.startswith("rejected_")),
             distance=self._exchanges.last_distance,
             exchange_p50_s=self._exchanges.median_s,
-            exchange_min_s=self._exchanges.shortest_s,
+            bytes_sent=counters["bytes_sent"],
             unknown=now < node.unknown_until,
             return_mean=episodes.return_mean(),
             return_count=episodes.count,

@@ -1,4 +1,4 @@
-"""Parses hosts.txt, which has one ``[name] host:port [key]`` per line.
+"""Parses hosts.txt, which has one ``[name] host:port [envs=N] [key]`` per line.
 
 This module reads no files and resolves no names. A node's position in the file, from 0, is its rank
 in the topology and in messages, so all copies of the file must have the same order. During a run,
@@ -13,11 +13,12 @@ import hashlib
 import ipaddress
 import re
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from zpala.errors import ConfigError
 
 NODES_MAX = 2**16
+NODE_ENVS_MAX = 500  # The largest number of environments that a node can get of its own.
 DIGEST_BYTES = 16
 LOOPBACK = ("127.0.0.1", "::1")
 _COMMENT = re.compile(r"(?:^|\s)#.*")
@@ -38,6 +39,7 @@ class Host:
         port: The TCP port, 1 to 65535.
         key: The public key as 64 lower-case hex digits, or None.
         source_line: The line number in the file, from 1.
+        num_envs: The number of environments on this node, or None for that of the settings.
     """
 
     rank: int
@@ -46,6 +48,7 @@ class Host:
     port: int
     key: str | None
     source_line: int
+    num_envs: int | None = None
 
     @property
     def host_port(self) -> str:
@@ -57,7 +60,8 @@ class Host:
     @property
     def line(self) -> str:
         """The node's line of hosts.txt, without its key."""
-        return self.name if self.name == self.host_port else f"{self.name} {self.host_port}"
+        line = self.name if self.name == self.host_port else f"{self.name} {self.host_port}"
+        return line if self.num_envs is None else f"{line} envs={self.num_envs}"
 
     @property
     def label(self) -> str:
@@ -211,11 +215,13 @@ def _unique_values(host: Host) -> Iterator[tuple[str, str, str]]:
 
 
 def _parse_line(words: list[str], rank: int, source_line: int) -> Host:
-    """Parses the words of one line of hosts.txt, ``[name] host:port [key]``.
+    """Parses the words of one line of hosts.txt, ``[name] host:port [envs=N] [key]``.
 
     ``source_line`` is the line's number in the file. Raises ConfigError if the line is invalid.
     """
-    rest = list(words)
+    counts = [word for word in words[1:] if word.startswith("envs=")][:1]
+    num_envs = _parse_num_envs(counts[0]) if counts else None
+    rest = [word for word in words if word not in counts]
     name = rest.pop(0) if len(rest) > 1 and ":" not in rest[0] else None
     if name is not None and not _NAME.fullmatch(name):
         raise ConfigError(
@@ -226,16 +232,29 @@ def _parse_line(words: list[str], rank: int, source_line: int) -> Host:
     key = rest.pop(0) if rest else None
     if rest:
         raise ConfigError(
-            f"the line has {len(words)} words; write '[name] host:port [key]', and '#' before a "
-            "comment"
+            f"the line has {len(words)} words; write '[name] host:port [envs=N] [key]', and '#' "
+            "before a comment"
         )
     if key is not None and not _KEY.fullmatch(key):
         raise ConfigError(
             f"{_shortened(key)!r} is not a key; a key has 64 hex digits, and a name comes before "
             "the address"
         )
-    host = Host(rank, name or "", address, port, key.lower() if key else None, source_line)
-    return host if name else Host(rank, host.host_port, address, port, host.key, source_line)
+    host = Host(
+        rank, name or "", address, port, key.lower() if key else None, source_line, num_envs
+    )
+    return host if name else replace(host, name=host.host_port)
+
+
+def _parse_num_envs(word: str) -> int:
+    """Returns N from ``envs=N``; raises ConfigError if it is no possible number."""
+    digits = word.removeprefix("envs=")
+    if not (re.fullmatch(r"[0-9]{1,4}", digits) and 1 <= int(digits) <= NODE_ENVS_MAX):
+        raise ConfigError(
+            f"{_shortened(word)!r} is no number of environments between 1 and {NODE_ENVS_MAX}; "
+            "write it as envs=32"
+        )
+    return int(digits)
 
 
 def _parse_address(word: str) -> tuple[str, int]:

@@ -19,7 +19,7 @@ from enum import StrEnum
 
 from zpala.gossip.events import Fatal, Outbox, Payload, Published, SendDown, SendUp
 from zpala.gossip.hosts import HostList
-from zpala.gossip.messages import NO_ROUND, Condition, DownMessage, Leave, Round, UpMessage
+from zpala.gossip.messages import Condition, DownMessage, Leave, Round, UpMessage
 from zpala.gossip.settings import GossipSettings
 
 # The first updates may take long because of compilation. Before a learner has made this many, it
@@ -84,6 +84,8 @@ class ProcessState:
         avoid_until: The time before which this node doesn't ask it to average.
         no_news_wait_s: The current back-off after averaging that brought no newer parameters.
         strikes: The number of times in a row that it has sent invalid parameters.
+        has_rounds: Whether it has reported ``round``, its progress with a shared batch.
+        held: For its newest rounds, the bit 1 << rank of each part of the batch that it holds.
     """
 
     liveness: Liveness = Liveness.UNKNOWN
@@ -99,6 +101,9 @@ class ProcessState:
     avoid_until: float = 0.0
     no_news_wait_s: float = 0.0
     strikes: int = 0
+    has_rounds: bool = False
+    round: Round = field(default_factory=Round)
+    held: dict[int, int] = field(default_factory=dict)
 
 
 @dataclass(slots=True, eq=False)
@@ -304,7 +309,7 @@ class Membership:
         that no averaging is in progress.
         """
         return (
-            self._is_reachable(member, now)
+            self.is_reachable(member, now)
             and member.condition.phase in ACTIVE
             and now >= member.avoid_until
         )
@@ -313,8 +318,7 @@ class Membership:
         """Returns whether the learner may pause until it has averaged with this peer.
 
         The peer must be healthy, and past its first ``WARM_UPDATES`` updates, which may be slow.
-        The caller checks that both are in the same run. This rule doesn't apply to nodes that
-        synchronise their updates (see ``rounds``).
+        The caller checks that both are in the same run.
         """
         return member.condition.updates >= WARM_UPDATES and self.is_healthy(member, now)
 
@@ -324,14 +328,14 @@ class Membership:
         The peer's run is not compared with this node's.
         """
         return (
-            self._is_reachable(member, now)
+            self.is_reachable(member, now)
             and member.condition.phase == Phase.RUNNING
             and not member.condition.finish_reason
             and member.unanswered < UNANSWERED_MAX
             and not self.is_stalled(member, now)
         )
 
-    def _is_reachable(self, member: Member, now: float) -> bool:
+    def is_reachable(self, member: Member, now: float) -> bool:
         """Returns whether the peer is alive, connected, and not blocked for invalid parameters."""
         return (
             member.liveness is Liveness.ALIVE
@@ -362,7 +366,7 @@ class NodeState:
         published: The progress that the learner reported with its last copy of the parameters.
         finish_reason: The reason why the run ends; empty until then.
         learner_waits: Whether the learner is blocked until it has averaged with a peer.
-        round: The learner's progress in the update that it makes together with its neighbours.
+        shares_batch: Whether the nodes collect each batch together; see ``rounds``.
         unknown_until: The time before which this node starts no run, because a peer's hosts.txt
             doesn't list it.
         rejoining: Whether the node is JOINING again to replace its state, while its learner
@@ -389,7 +393,7 @@ class NodeState:
     published: Published | None = None
     finish_reason: str = ""
     learner_waits: bool = False
-    round: Round = NO_ROUND
+    shares_batch: bool = False
     unknown_until: float = float("-inf")
     rejoining: bool = False
     announce: bool = False
@@ -463,8 +467,6 @@ class NodeState:
             metrics=published.metrics,
             crashes=published.crashes,
             finish_reason=self.finish_reason,
-            round=self.round,
-            prefers_whole=published.prefers_whole,
         )
 
     @property
@@ -506,18 +508,12 @@ class NodeState:
         ]
         return tuple(ranks)
 
-    def peer_rounds(self, now: float) -> tuple[tuple[int, Round], ...]:
-        """Returns the rank of each healthy peer, and its progress in the joint update (round).
-
-        Peers that are in another run, or don't synchronise their updates, are left out. The result
-        is empty unless this node is RUNNING.
-        """
-        if self.phase is not Phase.RUNNING:
-            return ()
-        in_rounds = [
+    def reachable(self, now: float) -> list[Member]:
+        """Returns the reachable peers in this run that have reported their progress in a round."""
+        return [
             member
             for member in self.members
-            if member.condition.round != NO_ROUND and member.run_id == self.run_id
+            if member.has_rounds
+            and member.run_id == self.run_id
+            and self.members.is_reachable(member, now)
         ]
-        healthy = [member for member in in_rounds if self.members.is_healthy(member, now)]
-        return tuple([(member.rank, member.condition.round) for member in healthy])

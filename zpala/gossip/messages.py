@@ -2,7 +2,8 @@
 
 An "up" message travels from the sender's DEALER socket to the receiver's ROUTER socket. It is one
 frame of at most ``UP_MAX`` bytes, and never contains a tensor. A "down" message is an answer from
-the ROUTER to the DEALER that asked. Only DATA and STATE_DATA carry a tensor, in their last frame.
+the ROUTER to the DEALER that asked. Only DATA, STATE_DATA and PART_DATA carry tensors, in their
+last frame.
 
 ========== ==== ==============================================================================
 message    way  meaning
@@ -16,6 +17,9 @@ DATA       down carries the sender's parameters, frozen for exchange ``xid``
 DONE       down says that the sender has added its half of ``xid``, or why it never will
 STATE_REQ  up   asks for one part of the parameters and optimiser state, for a node that joins
 STATE_DATA down carries that part, or the first part of a newer state
+ROUND      up   reports the sender's progress with a shared batch, and the parts that it holds
+PART_REQ   up   asks for one node's part of a shared batch
+PART_DATA  down carries that part, or says that the sender no longer holds it
 LEAVE      down says that the sender leaves the run
 QUERY      up   asks for the state of a node; ``zpala status`` sends it without a session
 STOP       up   ends the receiver as SIGTERM does; ``zpala stop`` sends it without a session
@@ -44,6 +48,7 @@ METRICS_MAX = 15  # The largest number of metrics that targets can use.
 TEXT_MAX_BYTES = 256
 WORD_MAX = 32  # The longest ``Word``, in characters.
 ARGUMENTS_MAX_BYTES = 1024
+HELD_BYTES_MAX = 4096  # The longest set of ranks in a message. It has one bit for each.
 
 
 class EndReason(StrEnum):
@@ -81,6 +86,7 @@ COUNT_MAX = 2**64 - 1
 Count = Annotated[int, Field(ge=0, le=COUNT_MAX)]
 Rank = Annotated[int, Field(ge=0, lt=2**16)]  # A node's position in hosts.txt.
 Part = Annotated[int, Field(ge=0, lt=16)]  # The index of one vector of a node's state.
+Columns = Annotated[int, Field(ge=0, le=2**20)]  # A number of environments or agents.
 Finite = Annotated[float, Field(allow_inf_nan=False)]
 RunId = Annotated[bytes, Field(max_length=8)]
 # Messages call this field "nonce" on the wire.
@@ -172,21 +178,24 @@ UNDECIDED = Decision()
 
 
 class Round(NamedTuple):
-    """A node's progress in the current round, an update that neighbours make at the same time.
+    """A node's progress with the batch that all nodes collect together; see ``rounds``.
 
     Attributes:
-        number: The number of the newest round that the node has joined.
-        learning: Whether it still makes the optimiser steps of that round.
-        collected: The environment steps that it has collected for the next round, in eighths of its
-            share of the batch.
+        number: The node's round, which is the number of updates in its model.
+        collected: The number of steps that it has for that round so far.
+        columns: The number of its environments or agents.
     """
 
     number: Count = 0
-    learning: bool = False
     collected: Count = 0
+    columns: Columns = 0
 
 
-NO_ROUND = Round()  # The value for a node that doesn't learn in rounds.
+class PartId(NamedTuple):
+    """Identifies the steps that the node ``rank`` has collected in the round ``number``."""
+
+    number: Count
+    rank: Rank
 
 
 ProcessEntries = Annotated[tuple[ProcessEntry, ...], Field(max_length=ENTRIES_SENT_MAX)]
@@ -208,8 +217,6 @@ class Condition:
             Each has the sign that makes higher better.
         crashes: The number of these episodes that a crash of the simulator has ended.
         finish_reason: An empty string until the run ends, then one of ``FINISH_REASONS``.
-        round: The node's progress in the update that it makes together with its neighbours.
-        prefers_whole: Whether the node votes that every node collects a whole batch, not a share.
     """
 
     phase: Word
@@ -221,8 +228,6 @@ class Condition:
     metrics: Annotated[tuple[MetricMean, ...], Field(max_length=METRICS_MAX)] = ()
     crashes: Annotated[int, Field(ge=0, le=RETURNS)] = 0
     finish_reason: Annotated[Word, AfterValidator(_check_finish_reason)] = ""
-    round: Round = NO_ROUND
-    prefers_whole: bool = False
 
     @property
     def episodes(self) -> EpisodeMeans:
@@ -350,7 +355,7 @@ class Done:
         xid: The id of this averaging.
         reason: An empty string on success. A request is declined with "busy", "deltas", "buffers",
             "not_running" or "leaving". Averaging that has begun fails with "timeout", "late",
-            "connection", "size", "checksum", "nonfinite", "norm" or "diverged".
+            "connection", "size", "checksum", "nonfinite", "norm", "diverged" or "version".
     """
 
     session: Count
@@ -383,6 +388,48 @@ class StateData:
     version: Count
     optimizer_steps: Count
     processes: ProcessEntries
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RoundNews:
+    """Tells a neighbour how far the sender is with a shared batch, and which parts it holds.
+
+    Attributes:
+        newest: The newest round of which the sender holds a part.
+        held: The ranks whose parts it holds, for that round and for the one before. Each is a
+            little-endian integer with the bit 1 << rank.
+    """
+
+    session: Count
+    run_id: RunIdField
+    round: Round
+    newest: Count
+    held: Annotated[
+        tuple[Annotated[bytes, Field(max_length=HELD_BYTES_MAX)], ...], Field(max_length=2)
+    ]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PartRequest:
+    """Asks a neighbour for a part of a shared batch."""
+
+    session: Count
+    part: PartId
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PartData:
+    """The header of a part of a shared batch. Its steps follow in a separate frame, if it is held.
+
+    Attributes:
+        columns: The number of environments or agents on the node that has made the steps.
+        checksum: The xxh3_64 digest of the steps.
+    """
+
+    session: Count
+    part: PartId
+    columns: Columns = 0
+    checksum: Count = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -440,6 +487,6 @@ class Status:
     peers: Annotated[tuple[PeerStatus, ...], Field(max_length=ENTRIES_SENT_MAX)]
 
 
-UpMessage = Hello | Heartbeat | Offer | StateRequest | Query | Stop
-DownMessage = Welcome | Reject | Data | Done | StateData | Leave | Status
+UpMessage = Hello | Heartbeat | Offer | StateRequest | Query | Stop | RoundNews | PartRequest
+DownMessage = Welcome | Reject | Data | Done | StateData | Leave | Status | PartData
 Message = UpMessage | DownMessage

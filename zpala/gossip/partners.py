@@ -198,10 +198,10 @@ class Partners:
         draining = node.phase in ENDED
         if draining and self.drain.is_complete(node.live()):
             return  # Another exchange would only delay the end.
-        if node.round.learning and not node.learner_waits:
-            return  # In a round, the staleness limit alone decides how much averaging costs.
         same_run = [member for member in node.members if member.run_id == node.run_id]
         possible = [member for member in same_run if node.members.can_offer_to(member, now)]
+        if node.shares_batch and not draining:
+            possible = [member for member in possible if member.round.number == node.version]
         urgent = self._urgent_peers(possible, draining)
         candidates = urgent or possible
         if not candidates:
@@ -219,9 +219,8 @@ class Partners:
         """Returns the peers in ``possible`` to average with at once, regardless of CPU cost.
 
         After training (``draining``), these are the finished peers whose parameters may still
-        differ. During training there are none unless the learner is waiting for a peer. Then they
-        are the peers that share its current update (round). Without such an update, they are the
-        peers with new parameters, or else all.
+        differ. While the learner is waiting for a peer, they are the peers with new parameters, or
+        else all. With a shared batch, one exchange after every update is urgent, too.
         """
         if draining:
             far = self.drain.far({member.rank for member in possible})
@@ -231,9 +230,7 @@ class Partners:
                 if member.rank in far and member.condition.phase in ENDED
             ]
         if not self._node.learner_waits:
-            return []
-        if self._node.round.learning:
-            return [member for member in possible if member.condition.round == self._node.round]
+            return possible if self._node.shares_batch and self.pacing.news else []
         newer = [member for member in possible if member.condition.version > member.mixed_version]
         return newer or possible
 
@@ -267,7 +264,7 @@ class Partners:
             self.pacing.news = True
             if reason != CONNECTION:
                 self.pacing.not_before = now + node.rng.uniform(1.0, 3.0) * self._exchanges.median_s
-            if reason in ("deltas", "not_running", "leaving"):
+            if reason in ("deltas", "not_running", "leaving", "version"):
                 member.avoid_until = now + NOT_NOW_S
             # This node must not wait for a peer that doesn't answer.
             if reason in (TIMEOUT, "late", "not_running"):

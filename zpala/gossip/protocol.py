@@ -50,6 +50,7 @@ from zpala.gossip.membership import (
     Phase,
 )
 from zpala.gossip.partners import Partners
+from zpala.gossip.parts import Parts
 from zpala.gossip.sessions import Sessions
 from zpala.gossip.shutdown import Shutdown
 from zpala.gossip.snapshots import BufferPool, Shadow, Vector
@@ -102,7 +103,9 @@ class Protocol:
             rng=rng,
             since=now,
             version=history.version,
+            shares_batch=cluster.part_bytes_max > 0,
         )
+        self.payload_bytes_max = max(memory.schema.nbytes, cluster.part_bytes_max)
         self._name = cluster.hosts[identity.rank].name
         self._stoppable = stoppable
         self._env_steps_made = 0  # This count includes the steps of a long rollout so far.
@@ -141,7 +144,8 @@ class Protocol:
         self._shutdown = Shutdown(
             self._node, self._known, self._exchanges, self._shadow, self._partners.drain, goal
         )
-        self._heartbeats = Heartbeats(self._node, self._known, self._exchanges, now)
+        self._parts = Parts(self._node, cluster.part_bytes_max)
+        self._heartbeats = Heartbeats(self._node, self._known, self._exchanges, self._parts, now)
         self._counters = self._node.counters
         self._now = now
 
@@ -163,11 +167,13 @@ class Protocol:
         """The id of the run; empty while this node waits for the start."""
         return self._node.run_id
 
-    def payload_array(self, payload: Payload) -> Vector:
-        """Returns the parameter or optimiser vector to send, given the reference ``payload``."""
+    def payload_bytes(self, payload: Payload) -> memoryview:
+        """Returns the bytes to send, given the reference ``payload``."""
+        if payload.source == "part":
+            return memoryview(payload.data)
         if payload.source == "buffer":
-            return self._pool[payload.index]
-        return self._donor.array(payload.index)
+            return self._pool[payload.index].data.cast("B")
+        return self._donor.array(payload.index).data.cast("B")
 
     # ---- time ------------------------------------------------------------------------------------
 
@@ -209,7 +215,12 @@ class Protocol:
             self._partners.due_at,
             self._shutdown.deadline(),
             self._startup.deadline(self._now),
+            self._parts.deadline() if self._spreads_parts else math.inf,
         )
+
+    @property
+    def _spreads_parts(self) -> bool:
+        return self._node.shares_batch and self._node.committed
 
     def _begin_event(self, now: float) -> bool:
         """Returns whether to handle an event, which is True unless this node has failed.
@@ -248,6 +259,9 @@ class Protocol:
                 self._known.follow_run()
                 if node.phase is before:
                     break
+            if self._spreads_parts:
+                self._parts.advance(now)
+                self._catch_up(now)
             self._partners.due_at = math.inf
             if node.active:
                 self._donor.on_timer(now)
@@ -260,12 +274,22 @@ class Protocol:
                 self._send_heartbeats(now)
             elif node.changed:
                 node.changed = False
-                if (
-                    node.eligible(now) != self._heartbeats.eligible
-                    or node.peer_rounds(now) != self._heartbeats.rounds
-                ):
-                    self._heartbeats.send_view(now)
+                self._heartbeats.send_view_if_changed(now)
         return node.out.take()
+
+    def _catch_up(self, now: float) -> None:
+        """Begins to copy a neighbour's state if the learner has missed a shared update."""
+        node = self._node
+        is_learning = node.phase is Phase.RUNNING and not node.finish_reason
+        if not is_learning or self._donor.capturing or self._shutdown.stopping:
+            return
+        if (leader := self._parts.leader(now)) is not None:
+            self._counters["missed_updates"] += 1
+            if _should_log(self._counters["missed_updates"]):
+                text = f"this node has missed an update, and copies {node.name(leader)}'s state"
+                node.out.log("info", text)
+            self._startup.rejoin(leader, now)
+            self._startup.step(now)
 
     def _send_heartbeats(self, now: float) -> None:
         """Marks silent peers as suspect or dead, sends heartbeats, and warns if isolated.
@@ -417,6 +441,10 @@ class Protocol:
             case m.StateRequest():
                 if self._node.active:
                     self._donor.on_request(member, message, now)
+            case m.RoundNews() if self._node.shares_batch and message.run_id == self._node.run_id:
+                self._parts.on_news(member, message)
+            case m.PartRequest():
+                self._parts.on_request(member, message)
 
     def _on_heartbeat(self, member: Member, message: m.Heartbeat, now: float) -> None:
         """Records the progress and environment arguments that a peer's heartbeat reports.
@@ -502,6 +530,8 @@ class Protocol:
                 self._exchanges.on_done(member, message, now)
             case m.StateData():
                 self._joiner.on_data(member, message, payload, now)
+            case m.PartData():
+                self._parts.on_data(member, message, payload, now)
             case m.Leave() if member.liveness is not Liveness.LEFT:
                 self._on_leave(member, message.reason, now)
 
@@ -561,11 +591,8 @@ class Protocol:
         """Charges ``seconds`` of CPU time to the allowance for averaging; returns no actions.
 
         This node asks peers to average less often if that takes more than ``max_share`` of a core.
-        Nothing is charged while it makes optimiser steps in sync with its neighbours.
         """
-        # A round has its own bound on the cost; see ``affordable_staleness``.
-        if not self._node.round.learning:
-            self._partners.pacing.cost(seconds, now)
+        self._partners.pacing.cost(seconds, now)
         return []
 
     def on_denied(self, now: float) -> list[Action]:
@@ -649,9 +676,10 @@ class Protocol:
         node = self._node
         if self._begin_event(now):
             # A waiting learner also publishes when it has only added deltas. That must not cause an
-            # offer, or two waiting nodes would exchange without end.
+            # offer, or two waiting nodes would exchange without end. With a shared batch, one offer
+            # after every update is enough.
             only_deltas_added = (
-                published.waiting
+                (published.waiting or (node.shares_batch and node.published is not None))
                 and published.version <= node.version
                 and node.phase is Phase.RUNNING
             )
@@ -698,14 +726,16 @@ class Protocol:
         self._begin_event(now)
         return self._advance(now)
 
-    def on_round(self, current: m.Round, now: float) -> list[Action]:
-        """Tells the neighbours at once how far the learner is with their joint update (round).
+    def on_round(self, progress: m.Round, now: float) -> list[Action]:
+        """Tells the neighbours how many steps the learner has for the shared batch."""
+        if self._begin_event(now):
+            self._parts.on_progress(progress)
+        return self._advance(now)
 
-        ``current`` says how much it has collected, and whether it is making the optimiser steps.
-        """
-        self._node.round = current
-        self._node.announce = True
-        self._begin_event(now)
+    def on_part_closed(self, number: int, data: bytes, now: float) -> list[Action]:
+        """Offers the learner's part of the round ``number`` to the other nodes."""
+        if self._begin_event(now):
+            self._parts.on_closed(number, data)
         return self._advance(now)
 
     def on_decided(self, decision: m.Decision, now: float) -> list[Action]:

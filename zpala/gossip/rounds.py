@@ -1,136 +1,165 @@
-"""Rounds let nodes learn at the same time, so that they can average between optimiser steps.
+"""Rounds, in which all nodes collect one batch together, and each learns from all of it.
 
-This module runs in the learner thread. A node that spends most of its time simulating would
-otherwise learn alone, at its own moment. Instead, nodes tell their neighbours how many steps they
-have collected. The first node that sees a whole batch begins the next round. Its neighbours end
-their rollouts and join the round, which tells their neighbours in turn. So a slow node brings fewer
-steps instead of delaying the others, and a fast node brings more (compare DD-PPO, Wijmans et al.
-2020, arXiv 1911.00357).
+This module runs in the learner thread. Round n turns the models with n updates into those with
+n + 1. Nodes tell their neighbours how many steps they have. The first node that sees a whole batch
+closes its part, and every node that gets a part closes its own. So a slow node brings fewer steps
+instead of delaying the others (compare DD-PPO, Wijmans et al. 2020, arXiv 1911.00357).
 
-No node coordinates, and no node needs another one: a node that misses a round keeps its steps for
-the next.
+No node coordinates, and nodes needn't agree. Each learns from the parts that it has. Steps that
+come late, or don't fit into the batch, enter the next one.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from typing import Any, NamedTuple
 
-from zpala.gossip.messages import COUNT_MAX, NO_ROUND, Round
+from numpy.typing import NDArray
 
-# A node's share of the batch is counted in this many parts. The node tells its neighbours whenever
-# it has collected another part.
-SHARE_PARTS = 8
-# A node needs this many parts to join a round, because shorter rollouts have poor advantages.
-JOINING_PARTS = 2
-# A node waits for this share of its rollout's duration until its neighbours have joined its round.
-LATE_SHARE = 0.05
+from zpala.gossip.messages import PartId, Round
+
+PART_AGE_MAX = 1  # A part enters the batch of its own round or of the next one, and no later.
 
 
-def joining_limit_s(rollout_s: float, num_steps: int) -> float:
-    """Returns how many seconds a node waits for its neighbours to begin a joint update (round).
-
-    ``rollout_s`` is the duration of its rollout of ``num_steps`` steps. The wait is ``LATE_SHARE``
-    of that, but at least one environment step, which neighbours may need to end their rollouts.
-    """
-    return rollout_s * max(LATE_SHARE, 1.0 / num_steps)
+class _Size(NamedTuple):
+    steps: int
+    columns: int
 
 
 class Rounds:
-    """Decides when a node ends its rollout, and which neighbours it waits for while it learns.
+    """Decides when a node closes its part, and which steps enter its update.
 
-    A round is one whole update that the nodes make at the same time, each from its own rollout.
-    Times are monotonic seconds.
+    A *column* is one environment, or one agent of an environment. Steps are the rows of an array,
+    whose content doesn't matter here.
+
+    Args:
+        rank: This node's rank.
+        columns: The number of this node's columns.
+        batch: The number of steps in the batch of the run's settings.
+        shortest: The smallest number of steps that a column shall bring to a batch.
 
     Attributes:
-        current: The newest round of this node.
+        number: The current round.
     """
 
-    def __init__(self) -> None:
-        self.current = NO_ROUND
-        self._peers: Mapping[int, Round] = {}
-        self._began = 0.0
-        self._ended = 0.0
-        # The last time at which neighbours were known to learn in this node's round.
-        self._partners_seen = 0.0
+    def __init__(self, rank: int, columns: int, batch: int, shortest: int) -> None:
+        self.number = -1
+        self._rank = rank
+        self._columns = columns
+        self._batch = batch
+        self._shortest = shortest
+        self._neighbours: Mapping[int, Round] = {}
+        self._distant_nodes = 0
+        self._sizes: dict[PartId, _Size] = {}  # of all recent parts, also after they were learned
+        self._unlearned: dict[PartId, NDArray[Any]] = {}
+        self._oldest = 0  # Parts of earlier rounds enter no batch.
+        self._learned = -1  # the last round whose batch was taken
+        self._reported: int | None = None
 
-    def set_peers(self, peers: Mapping[int, Round], now: float) -> None:
-        """Stores how far each healthy neighbour is with the joint update (round), by rank."""
-        if self.partners():
-            self._partners_seen = now
-        self._peers = peers
+    def begin(self, number: int) -> None:
+        """Begins the round ``number``, unless it is the current one.
 
-    def collected(self, shares: float) -> None:
-        """Records how many steps this node has collected, as a multiple of its batch share."""
-        self.current = self.current._replace(collected=math.floor(shares * SHARE_PARTS))
-
-    def is_due(self) -> bool:
-        """Returns whether this node should end its rollout and update together with its neighbours.
-
-        It should if a neighbour has begun that update, or if the nodes together have collected a
-        whole batch. In both cases, it needs at least ``JOINING_PARTS`` eighths of its own share.
+        If this node has not learned in the round before, its model comes from a peer, which has
+        learned from all earlier parts.
         """
-        if self.current.collected < JOINING_PARTS:
-            return False
-        parts = [state.collected for state in (self.current, *self._peers.values())]
-        return bool(self._newer_rounds()) or sum(parts) >= SHARE_PARTS * len(parts)
-
-    def patience_s(self, now: float) -> float:
-        """Returns how many seconds this node may wait with a full rollout for slower neighbours.
-
-        That is how much later than this node they ended the last joint update, but at most the
-        duration of that update.
-        """
-        partners_ended = now if self.partners() else self._partners_seen
-        return max(0.0, min(partners_ended - self._ended, self._ended - self._began))
-
-    def begin(self, now: float) -> None:
-        """Records that this node starts the optimiser steps of a joint update (round).
-
-        It takes the round number of neighbours that have already started, or else the next number.
-        """
-        newest = max(state.number for state in (self.current, *self._peers.values()))
-        self.current = Round(
-            max(self._newer_rounds(), default=min(newest + 1, COUNT_MAX)), learning=True
-        )
-        self._began = now
-
-    def end(self, now: float) -> None:
-        """Records that this node has finished the joint update (round), or continues it alone."""
-        # The wait for partners that hang must not count as part of the round's duration.
-        if not self.current.learning:
-            self._began = self._ended
-        self.current = self.current._replace(learning=False)
-        self._ended = now
-
-    def leave(self) -> None:
-        """Stops synchronising this node's updates with its neighbours, so that they don't wait."""
-        self.current = NO_ROUND
-
-    def late(self) -> list[int]:
-        """Returns the ranks of the neighbours that have yet to begin this joint update (round).
-
-        Only neighbours count that took part in the previous round, and have collected enough steps.
-        """
-        behind = {
-            rank: state
-            for rank, state in self._peers.items()
-            if state.number == self.current.number - 1
+        if number == self.number:
+            return
+        self._oldest = number - PART_AGE_MAX if number == self._learned + 1 else number
+        self.number = number
+        self._reported = None
+        self._sizes = {
+            part: size for part, size in self._sizes.items() if part.number >= number - 1
         }
-        return [rank for rank, state in behind.items() if state.collected >= JOINING_PARTS]
+        for part in [part for part in self._unlearned if part.number < self._oldest]:
+            del self._unlearned[part]
 
-    def partners(self) -> list[int]:
-        """Returns the ranks of neighbours that are now in the same joint update as this node."""
-        return [
-            rank
-            for rank, state in self._peers.items()
-            if state.learning and state.number == self.current.number
-        ]
+    def set_peers(self, neighbours: Mapping[int, Round], distant_nodes: int) -> None:
+        """Stores the neighbours' progress by rank, and the number of the other live nodes."""
+        self._neighbours = neighbours
+        self._distant_nodes = distant_nodes
 
-    def _newer_rounds(self) -> list[int]:
-        """Returns the numbers of joint updates in progress on neighbours but not yet begun here."""
+    def add(self, part: PartId, columns: int, steps: NDArray[Any]) -> None:
+        """Takes a part of this node or of another, unless it is known already or too old."""
+        if part in self._sizes:
+            return
+        self._sizes[part] = _Size(len(steps), columns)
+        if part.number >= self._oldest:
+            self._unlearned[part] = steps
+
+    @property
+    def columns(self) -> int:
+        """The number of columns of all nodes."""
+        near = self._columns + sum(peer.columns for peer in self._neighbours.values())
+        if distant := self._last_sizes(is_near=False):
+            return near + sum(size.columns for size in distant)
+        return near + self._distant_nodes * self._columns
+
+    @property
+    def size(self) -> int:
+        """The number of steps in a batch. It grows if the columns would bring too few each."""
+        return max(self._batch, self._shortest * self.columns)
+
+    def news(self, collected: int) -> Round | None:
+        """Returns this node's progress if the neighbours need it now, and notes that they have it.
+
+        Together, the nodes keep less than half of the missing steps to themselves. So there are few
+        messages, and the count is exact when the batch is nearly complete.
+        """
+        if self._reported is not None:
+            nodes = 1 + len(self._neighbours) + self._distant_nodes
+            tolerated = max(0.0, self._missing(collected)) / (2 * nodes)
+            if collected - self._reported <= tolerated:
+                return None
+        self._reported = collected
+        return Round(self.number, collected, self._columns)
+
+    def is_due(self, collected: int) -> bool:
+        """Returns whether to close this node's part, which has ``collected`` steps so far."""
+        numbers = [peer.number for peer in self._neighbours.values()]
+        if max(numbers, default=0) > self.number + 1:
+            return False  # This node has missed an update, and is about to copy a peer's state.
+        has_begun = self.number + 1 in numbers or any(
+            part.number == self.number for part in self._sizes
+        )
+        return has_begun or self._missing(collected) <= 0
+
+    def take_batch(self) -> list[tuple[PartId, NDArray[Any]]]:
+        """Removes and returns the steps of this round's update: at most ``size``, oldest first."""
+        self._learned = self.number
+        batch = []
+        room = self.size
+        for part in sorted(self._unlearned):
+            if part.number <= self.number and room:
+                steps = self._unlearned.pop(part)
+                batch.append((part, steps[:room]))
+                if len(steps) > room:
+                    self._unlearned[part] = steps[room:]
+                room -= len(batch[-1][1])
+        return batch
+
+    def _missing(self, collected: int) -> float:
+        """Estimates the steps that the batch lacks. It is exact if all nodes are neighbours."""
+        peers = self._neighbours.values()
+        near = collected + sum(peer.collected for peer in peers if peer.number == self.number)
+        # The other nodes are assumed to bring the same fraction of the steps as in the last round.
+        near_before = sum(size.steps for size in self._last_sizes(is_near=True))
+        distant_before = sum(size.steps for size in self._last_sizes(is_near=False))
+        ratio = self._distant_nodes / (1 + len(peers))
+        if near_before:
+            ratio = distant_before / near_before
+        left_over = sum(
+            len(steps) for part, steps in self._unlearned.items() if part.number < self.number
+        )
+        return self.size - left_over - math.floor(near * (1 + ratio))
+
+    def _last_sizes(self, is_near: bool) -> list[_Size]:
+        """Returns the sizes of last round's parts: of this node and its neighbours, or others."""
+        if not self._distant_nodes:
+            return []
         return [
-            state.number
-            for state in self._peers.values()
-            if state.learning and state.number > self.current.number
+            size
+            for (number, rank), size in self._sizes.items()
+            if number == self.number - 1
+            and (rank == self._rank or rank in self._neighbours) == is_near
         ]

@@ -28,8 +28,14 @@ class GossipSettings(BaseModel):
     )
     max_staleness: Annotated[int, Field(ge=1)] | Literal["auto"] = Field(
         "auto",
-        description="Optimiser steps that a node may make without new parameters from a peer; "
-        "then it waits. auto: 16 updates, or in rounds as few steps as the network allows.",
+        description="Updates (dqn, sac: optimiser steps) that a node may make without new "
+        "parameters from a peer; then it waits. auto: 16 updates.",
+    )
+    max_batch_mb: float = Field(
+        16.0,
+        ge=0,
+        description="Largest batch in MB that PPO's nodes collect together and exchange. With a "
+        "larger one, each node learns from its own steps.",
     )
     wait_for: Annotated[int, Field(ge=1)] | Literal["all"] = Field(
         "all", description="Number of nodes to wait for before training starts."

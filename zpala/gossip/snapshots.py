@@ -247,12 +247,12 @@ def delta_into(
     return Squares(norm, distance)
 
 
-def checksum(buffer: Vector) -> int:
+def checksum(buffer: Vector | bytes) -> int:
     """Returns the xxh3_64 digest of the bytes, an integer in [0, 2^64).
 
     It detects damage, but not deliberate changes. Source: github.com/Cyan4973/xxHash.
     """
-    return xxhash.xxh3_64_intdigest(buffer.data)
+    return xxhash.xxh3_64_intdigest(buffer if isinstance(buffer, bytes) else buffer.data)
 
 
 def square_norm(buffer: Vector, digest: xxhash.xxh3_64 | None = None) -> float:

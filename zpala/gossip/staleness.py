@@ -1,9 +1,8 @@
 """The staleness limit: how many updates a learner may make without a neighbour's parameters.
 
-This module runs in the learner thread. An update here is whatever raises the model's version. In a
-round, or with a number for ``gossip.max_staleness``, that is one optimiser step. Otherwise it is
-all optimiser steps of one rollout. A neighbour is *eligible* if this node may wait for it. In a
-round, the eligible neighbours are those that learn in the same round.
+This module runs in the learner thread. An update here is whatever raises the model's version. That
+is all optimiser steps of one rollout, or one step of DQN or SAC if ``gossip.max_staleness`` is a
+number. A neighbour is *eligible* if this node may wait for it.
 
 Update u+1 may start if u - u_fresh < max_staleness, if there is no eligible neighbour, or if the
 wait has lasted ``max_wait_s``. u_fresh becomes u when the learner applies a delta whose peer
@@ -30,6 +29,9 @@ no set of healthy nodes can block one another forever, in any topology. A waits 
 update of its fastest eligible neighbour plus two exchanges. Nothing in an exchange waits for a
 learner, and every state of an exchange has a deadline, so the exchanges do happen.
 
+With a shared batch, only nodes with equal versions average. A neighbour that is behind reaches A's
+version without any new steps, because it has the parts of that update, or copies A's state.
+
 Failed neighbours stop being eligible after a local timeout (``Membership.may_wait_for``), and
 ``max_wait_s`` limits every single wait. A restarted peer may come back with smaller versions, so
 the version of a rank that is no longer eligible is forgotten. That version may then count as new
@@ -38,30 +40,10 @@ once more. Each return of a peer thus allows at most ``max_staleness`` extra upd
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable
 from typing import Literal
 
-AUTO_UPDATES = 16  # The staleness limit that "auto" means outside of rounds.
-# The lowest limit in a round: averaging after every optimiser step gains nothing.
-ROUND_STEPS_MIN = 2
-# The share of a round's time that exchanges may take if all are as short as the shortest one. A
-# usual wait takes two or three times as long.
-EXCHANGE_SHARE = 0.05
-
-
-def affordable_staleness(steps: int, working_s: float, exchange_s: float) -> int:
-    """Returns how many optimiser steps to make between two averagings, so that these stay cheap.
-
-    It is the smallest number with which averaging takes at most ``EXCHANGE_SHARE`` of
-    ``working_s``, but at least ``ROUND_STEPS_MIN``.
-
-    Args:
-        steps: The number of optimiser steps per rollout.
-        working_s: The duration of one rollout and its optimiser steps, without waits.
-        exchange_s: The shortest measured duration of averaging with a peer.
-    """
-    return max(ROUND_STEPS_MIN, math.ceil(steps * exchange_s / (EXCHANGE_SHARE * working_s)))
+AUTO_UPDATES = 16  # The staleness limit that "auto" means.
 
 
 class StalenessLimit:
@@ -69,7 +51,7 @@ class StalenessLimit:
 
     Attributes:
         max_staleness: The number of updates (>= 1) that the learner may make without a neighbour's
-            new parameters. With "auto", the caller may change it at any time.
+            new parameters.
         max_wait_s: The longest duration of one wait, in seconds (> 0).
         waited_s: The total duration of all waits, up to the last call of ``ask``.
         waits: The number of waits so far.

@@ -235,10 +235,12 @@ class Donor:
         recent copy. It may have to wait until the learner has made one.
         """
         held = self._held
+        # With a shared batch, a peer that gets an older state would be behind at once.
+        fresh_s = 0.0 if self._node.shares_batch else FRESH_S
         if held is not None and request.state_id == self._state_id:
             self._send(member, request.part, now)
         elif held is not None and (
-            held.version == self._node.version or now - self._held_since < FRESH_S
+            held.version == self._node.version or now - self._held_since < fresh_s
         ):
             self._send(member, 0, now)
         else:

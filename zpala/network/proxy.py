@@ -169,12 +169,11 @@ class Proxy:
             stack.callback(self._router.close, linger=sockets.LEAVE_LINGER_MS)
             stack.callback(self._router.disable_monitor)
             poller.register(self._router, zmq.POLLIN)
-            payload_bytes = self._protocol.buffers[0].nbytes
             self._links = Links(
                 context,
                 poller,
                 self._hosts,
-                payload_bytes,
+                self._protocol.payload_bytes_max,
                 self._dead_link_s,
                 self._claim.key,
                 self.rejections,
@@ -326,7 +325,7 @@ class Proxy:
         """
         parts: list[Any] = [link, codec.encode(message)]
         if payload is not None:
-            parts.append(self._protocol.payload_array(payload).data.cast("B"))
+            parts.append(self._protocol.payload_bytes(payload))
         sent = sockets.try_to_send(self._router, parts)
         now = time.monotonic()
         # libzmq has its own copy of the payload, so the protocol may reuse the buffer.

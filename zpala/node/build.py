@@ -21,6 +21,7 @@ from zpala.gossip.schema import Schema
 from zpala.gossip.topology import Topology
 from zpala.node.collectors import Collector, FirstReady, LockStep
 from zpala.node.metrics import Report
+from zpala.node.shared_batch import Sharing
 from zpala.rl.compatibility import refuse_combinations
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.cuda_graphs import CudaRecorder, Graphs
@@ -274,13 +275,19 @@ def _source_fields(config: Config) -> dict[str, str]:
 
 
 def agreement(
-    config: Config, spec: EnvironmentSpec, parts: Parts, hosts: HostList, topology: Topology
+    config: Config,
+    spec: EnvironmentSpec,
+    parts: Parts,
+    hosts: HostList,
+    topology: Topology,
+    sharing: Sharing | None = None,
 ) -> Mapping[str, str]:
     """Returns the settings that must be equal on all nodes, as strings by name.
 
     Averaging different models is meaningless. The discount and the clipping of rewards are included
     because they set the scale of values, and an average of two scales would fit neither node.
-    Learning rate, entropy bonus, device, num_envs and num_steps may differ.
+    Learning rate, entropy bonus and device may differ, and so may num_envs and num_steps unless the
+    nodes share their batch.
     """
     algorithm = config.algorithm
     built_in = {
@@ -298,6 +305,12 @@ def agreement(
         f"{name}={_without_folder(getattr(algorithm, name))!r}" for name in added_names
     ]
     targets = [f"{target.measure} {target.value}" for target in config.run.targets]
+    batch = "each node's own"
+    if sharing is not None:
+        batch = (
+            f"{sharing.columns // spec.agents} x {sharing.num_steps} steps (num_envs x num_steps; "
+            "node.num_envs sets a node's own number of environments)"
+        )
     fields = {
         **spec.agreement(),
         "spaces": "; ".join(spec.spaces.values()),
@@ -311,6 +324,7 @@ def agreement(
         "crash_penalty": repr(config.environment.crash_penalty),
         "optimizer": algorithm.optimizer,
         "scale_with_nodes": repr(getattr(algorithm, "scale_with_nodes", False)),
+        "batch": batch,
         "gossip": "on" if config.gossip.enabled else "off",
         "topology": Path(topology.name).name,
         "hosts": hosts.agreed(len(hosts)),

@@ -28,6 +28,7 @@ def check_environment(
     rank: int,
     resume: Resume,
     *,
+    num_envs: int | None = None,
     nodes_here: int = 1,
     keep: bool = False,
     peers_have_stepped: Callable[[], bool] = lambda: False,
@@ -38,16 +39,21 @@ def check_environment(
 
     Args:
         rank: The node's rank, which gives the simulator an index that no other node uses.
+        num_envs: The number of environments on its line of hosts.txt.
         keep: Whether this process will train, and can go on with the trial's simulator.
 
     Raises:
         ConfigError: The environment can't be created, or has other spaces with ``run.eval_args``.
     """
-    settings = config.environment
     earlier = earlier_record(config, resume)
+    own_envs = config.node.num_envs or num_envs
+    if own_envs is not None:
+        config = config.with_num_envs(own_envs)
+    settings = config.environment
     deciding = ("environment.workers", "environment.num_envs", "run.deterministic")
     is_decided = (
         earlier is not None
+        and own_envs is None
         and settings.workers == "auto"
         and all(earlier.settings[name] == config.values()[name] for name in deciding)
     )

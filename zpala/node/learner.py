@@ -8,7 +8,6 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-import torch
 from numpy.typing import NDArray
 from safetensors import SafetensorError
 from safetensors.numpy import save_file
@@ -17,18 +16,16 @@ from zpala.averaging.connection import Connection, Progress
 from zpala.config.sections import Config
 from zpala.errors import ConfigError, Error, ExitCode
 from zpala.gossip.messages import EndReason
-from zpala.gossip.rounds import joining_limit_s
-from zpala.gossip.step_factor import StepFactor
-from zpala.node.batch_share import BatchShare, scales_with_nodes
 from zpala.node.collectors import Collector
 from zpala.node.metrics import Report, Row
-from zpala.rl.learning.algorithm import Algorithm, Statistics, learn_from
+from zpala.node.scaling import StepScaling, scales_with_nodes
+from zpala.node.shared_batch import SharedBatch, Sharing
+from zpala.rl.learning.algorithm import Statistics, learn_from
 from zpala.rl.learning.hyperparameters import value_at
-from zpala.rl.learning.optimizers import optimizer_settings
+from zpala.rl.rollout import Rollout
 from zpala.system.threads import POLL_INTERVAL_S
 from zpala.system.waiting import FIRST_NOTICE_S, reminders, tell
 
-SAMPLE = 16_384  # number of parameters whose movement is measured, evenly spread over the vector
 # Once a rollout and its update have lasted this long, peers and the user don't wait for their end.
 LONG_UPDATE_S = 1.0
 
@@ -46,6 +43,7 @@ def train(
     log: Callable[[Row], None],
     faults: Path,
     environment_share: float = 1.0,
+    sharing: Sharing | None = None,
     updated: Callable[[Progress], EndReason | None] = lambda progress: None,
     working: Callable[[], None] = lambda: None,
 ) -> tuple[EndReason, Progress]:
@@ -58,6 +56,7 @@ def train(
         log: Is called with a row of metrics whenever one is due.
         faults: The folder in which a batch is saved if its loss is not finite.
         environment_share: This node's number of environments, as a fraction of ``num_envs``.
+        sharing: The batch that the nodes collect together, or None if each learns from its own.
         updated: Is called after every update, before the next rollout, and may restart the
             environments. Returns a reason to end training now, or None to continue.
         working: Is called as a sign of life during a long rollout or update.
@@ -71,7 +70,7 @@ def train(
         Error: The loss or its gradient is not finite, the peers have rejected this node, or another
             thread of the node has failed.
     """
-    learner = Learner(config, collector, connection, report, faults, environment_share)
+    learner = Learner(config, collector, connection, report, faults, environment_share, sharing)
     budget = config.run.total_env_steps
 
     def log_if_due() -> None:
@@ -116,10 +115,12 @@ def _repeat_updates(
         # Collect a rollout, and learn from it.
         learner.follow_schedules(cluster_env_steps / budget)
         try:
-            simulating_s = learner.collect_rollout()
+            rollout = learner.collect_rollout()
         except _RunIsOverError:
             return EndReason(connection.view.finish_reason), learner.progress
-        statistics = learner.learn(simulating_s)
+        if rollout is None:
+            continue
+        statistics = learner.learn(rollout)
 
         # Report the update.
         report.updated(statistics, learner.lr, staleness, learner.step_factor)
@@ -130,12 +131,11 @@ def _repeat_updates(
 class Learner:
     """Performs the stages of an update: averaging with peers, collecting a rollout, and learning.
 
-    An update takes one of two forms. In a *round*, the nodes divide one batch among them and learn
-    at the same time; see ``BatchShare``. Otherwise each node learns at its own pace, and
-    ``StepScaling`` adapts its learning rate to the number of nodes.
+    The nodes either collect each batch together, and all learn from it (``SharedBatch``). Or each
+    learns from its own steps, and ``StepScaling`` adapts its learning rate to the number of nodes.
 
     Attributes:
-        env_steps: The number of environment steps that this process has learned from.
+        env_steps: The number of this process's environment steps that have entered a batch.
         rollout_env_steps: The estimated number of further steps, in the current rollout.
         report_work: Is called several times a second during a long rollout or update.
         updates: The number of updates that this process has made.
@@ -152,6 +152,7 @@ class Learner:
         report: Report,
         faults: Path,
         environment_share: float,
+        sharing: Sharing | None,
     ) -> None:
         self.env_steps = 0
         self.rollout_env_steps = 0
@@ -166,7 +167,8 @@ class Learner:
         self._faults = faults
         self._algorithm = collector.algorithm
         self._scaling = StepScaling(config, self._algorithm, environment_share)
-        self._share = BatchShare(config, self._algorithm)
+        self._sharing = sharing
+        self._shared: SharedBatch | None = None
         self._learns_meanwhile = self._algorithm.LEARNS_MEANWHILE and not config.run.deterministic
         self._adoptions = 0  # the value of ``connection.adoptions`` that the algorithm knows
         self._run_progress = 0.0
@@ -174,6 +176,7 @@ class Learner:
         self._attend_at = math.inf  # the time of the next call of ``_attend``
         self._collected_at = math.inf  # the end of the last rollout, until its update is done
         self._algorithm.average = self._average_within_update
+        self._algorithm.optimizer.after_step = self._attend_if_due
 
     @property
     def lr(self) -> float:
@@ -206,65 +209,48 @@ class Learner:
         self._run_progress = run_progress
         self._scheduled_lr = value_at(self._config.algorithm.lr, run_progress)
 
-    def collect_rollout(self) -> float:
-        """Collects the next rollout, and returns the seconds that this took.
+    def collect_rollout(self) -> Rollout | None:
+        """Returns the next rollout, or None if a peer's model has replaced this node's meanwhile.
 
-        It also sets the learning rate's multiplier, ``step_factor``. If the nodes divide a batch
-        among them, it then waits for the peers, so that all learn at the same time.
+        It also sets the learning rate's multiplier, ``step_factor``.
         """
-        collector = self._collector
         connection = self._connection
-        share = self._share
-        share.plan(connection.view)
-        collector.shorten(share.room)
-        began = time.monotonic()
-        self._attend_at = began + LONG_UPDATE_S
+        nodes = 1 + connection.view.live + connection.view.joining
+        self._attend_at = time.monotonic() + LONG_UPDATE_S
+        if (
+            self._sharing is not None
+            and self._shared is None
+            and max(nodes, self._sharing.hosts) > 1
+        ):
+            self._collector = collector = self._collector.without_lock_step()
+            self._shared = SharedBatch(self._sharing, collector, connection, self._report)
+        if self._shared is not None:
+            return self._collect_shared(self._shared)
+        if scales_with_nodes(self._config):
+            self._algorithm.nodes = nodes
+        self.step_factor = self._scaling.begin(connection)
+        self._collector.collect(self._run_progress, self._learn_meanwhile)
+        self.rollout_env_steps = self._collector.rollout.valid_steps()
+        return self._collector.rollout
 
-        if not share.in_round:
-            connection.leave_rounds()
-            self.step_factor = self._scaling.begin(connection)
-            collector.collect(self._run_progress, self._learn_meanwhile)
-            self._collected_at = time.monotonic()
-            return self._collected_at - began
-
-        # Collect until the nodes have a batch together, then wait for them to begin the round.
-        collector.collect(self._run_progress, self._learn_meanwhile, self._poll_round)
+    def learn(self, rollout: Rollout) -> Statistics:
+        """Makes one update from ``rollout``."""
         self._collected_at = time.monotonic()
-        simulating_s = self._collected_at - began
-        shares = collector.steps / share.num_steps
-        limit_s = joining_limit_s(simulating_s, share.num_steps)
-        with self._report.timed("gossip"):
-            connection.begin_round(self.progress, shares, limit_s)
-        self.step_factor = share.step_factor(collector.rollout)
-        return simulating_s
-
-    def learn(self, simulating_s: float) -> Statistics:
-        """Makes one update from the rollout, which took ``simulating_s`` seconds to collect."""
-        collector = self._collector
-        connection = self._connection
-        rollout = collector.rollout
-        self.rollout_env_steps = rollout.valid_steps()
-
-        began = self._working_time()
         with self._report.timed("learn"):
             statistics = learn_from(self._algorithm, rollout, self.lr, self._run_progress)
-        learning_s = self._working_time() - began
-        exchange_s = connection.view.exchange_min_s
-        self._share.measured(collector.steps, simulating_s, learning_s, exchange_s)
-        self._check_finite(statistics.finite)
-
-        if self._share.in_round:
-            connection.end_round(simulating_s + learning_s)
-        else:
+        self._check_finite(statistics.finite, rollout)
+        if self._shared is None:
             self._scaling.end()
-        self._check_actions()
+        else:
+            self._shared.learned(time.monotonic() - self._collected_at)
+        self._check_actions(rollout)
 
         self.env_steps += self.rollout_env_steps
         self.rollout_env_steps = 0
         self._collected_at = math.inf
         self.updates += 1
-        collector.carry()
-        connection.updated(self._algorithm.optimizer.steps)
+        self._collector.carry()
+        self._connection.updated(self._algorithm.optimizer.steps)
         return statistics
 
     def tell_of_long_update(self) -> None:
@@ -275,13 +261,23 @@ class Learner:
 
     # ---- called by the collector and the algorithm -----------------------------------------------
 
-    def _poll_round(self, steps: float) -> bool:
-        """Returns whether to end the rollout, because the nodes' shared batch is ready.
+    def _collect_shared(self, shared: SharedBatch) -> Rollout | None:
+        def meanwhile(own_env_steps: int) -> None:
+            self.rollout_env_steps = own_env_steps
+            if self._connection.view.finish_reason:
+                raise _RunIsOverError
+            self._attend_if_due()
 
-        It first averages with the peers, and tells them that this node has collected ``steps``
-        steps per environment.
-        """
-        return self._connection.collected(self.progress, steps / self._share.num_steps)
+        self.step_factor = 1.0
+        rollout = shared.collect(self.progress, self._run_progress, meanwhile)
+        self.rollout_env_steps = shared.own_env_steps
+        if rollout is None:  # The peers have these steps, and no update of this node follows.
+            self.env_steps += self.rollout_env_steps
+            self.rollout_env_steps = 0
+        # The peers' steps of the last round were not known when this one began.
+        cluster_env_steps = self._connection.view.other_env_steps + self.env_steps
+        self.follow_schedules(min(1.0, cluster_env_steps / self._config.run.total_env_steps))
+        return rollout
 
     def _learn_meanwhile(self, rollout_env_steps: int, time_left: Callable[[], float]) -> None:
         """Attends to peers and the user while the environments step, and learns if it can.
@@ -302,20 +298,21 @@ class Learner:
             finite = self._algorithm.learn_meanwhile(
                 rollout_env_steps, self.lr, self._run_progress, time_left
             )
-        self._check_finite(finite)
+        self._check_finite(finite, rollout)
 
     def _average_within_update(self) -> None:
         """Averages the parameters with peers, between two optimiser steps of one update."""
-        if time.monotonic() >= self._attend_at:
-            self._attend()
-        if self._share.in_round:
-            self._connection.average(self.progress)
+        if self._shared is not None:
             return
         self._scaling.end()
         self._connection.average(self.progress)
         self._scaling.begin(self._connection)
 
     # ---- helpers ---------------------------------------------------------------------------------
+
+    def _attend_if_due(self) -> None:
+        if time.monotonic() >= self._attend_at:
+            self._attend()
 
     def _attend(self) -> None:
         """Serves the peers and reports the progress, in the middle of a long rollout or update."""
@@ -335,103 +332,22 @@ class Learner:
             return_count=return_count,
             metrics=self._report.newest_metrics(episodes),
             crashes=self._report.crashes(episodes),
-            prefers_whole=self._share.prefers_whole,
         )
 
-    def _working_time(self) -> float:
-        """Returns the seconds on a clock that stands still while the learner waits for peers."""
-        return time.monotonic() - self._connection.staleness_limit.waited_s
-
-    def _check_finite(self, finite: bool) -> None:
+    def _check_finite(self, finite: bool, rollout: Rollout) -> None:
         """Saves the last batch and raises Error, unless loss and gradient were ``finite``."""
         if not finite:
-            batch = self._algorithm.last_batch(self._collector.rollout)
+            batch = self._algorithm.last_batch(rollout)
             raise Error(_save_batch(batch, self._faults, self.updates), ExitCode.NUMERICAL)
 
-    def _check_actions(self) -> None:
+    def _check_actions(self, rollout: Rollout) -> None:
         """Raises ConfigError if the rollout has an action that its action mask forbids."""
-        if self._collector.rollout.has_illegal_actions():
+        if rollout.has_illegal_actions():
             raise ConfigError(
                 f"algorithm.name: {self._config.algorithm.label} has chosen an action that the "
                 "environment's action mask forbids. Choose only actions whose output of the "
                 "network exceeds -1e30, also when exploring."
             )
-
-
-class StepScaling:
-    """Scales the learning rate and gradient clipping with the number of nodes that average.
-
-    It measures how far learning moves a sample of the parameters. ``StepFactor`` compares that with
-    the distance to the peers, and computes the learning rate's multiplier.
-
-    Args:
-        environment_share: This node's number of environments, as a fraction of ``num_envs``. While
-            nodes are missing, the batch is smaller than the run's, and the learning rate falls with
-            the square root of its size.
-    """
-
-    def __init__(
-        self, config: Config, algorithm: Algorithm, environment_share: float = 1.0
-    ) -> None:
-        self._environment_share = environment_share
-        momentum = optimizer_settings(config.algorithm).momentum
-        self._factor = StepFactor(momentum) if scales_with_nodes(config) else None
-        self._algorithm = algorithm
-        trainable = algorithm.flat.parameters[algorithm.flat.trainable_from :]
-        stride = math.ceil(len(trainable) / SAMPLE)
-        if stride % 2 == 0:  # Rows of matrices have even lengths, so it would miss columns.
-            stride += 1
-        self._sample = trainable[::stride]
-        # The copy of the sample that ``begin`` has made, or None if nothing is being measured.
-        self._sample_at_begin: torch.Tensor | None = None
-        self._steps_at_begin = 0  # number of optimiser steps when the measurement began
-        self._live_nodes = 0  # number of live nodes when the measurement began
-        # The sum of the squared lengths of the sample's steps since the last exchange.
-        self._square_moved = torch.zeros((), device=trainable.device)
-
-    def adopted(self) -> None:
-        """Restarts the estimate of the learning rate factor after a peer's model was copied."""
-        if self._factor is not None:
-            self._factor.restart()
-            self._square_moved.zero_()
-
-    def begin(self, connection: Connection) -> float:
-        """Returns the learning rate's multiplier, updated from the latest averagings with peers.
-
-        It also copies a sample of the parameters, so that ``end`` can measure how far learning
-        moves them. Call it whenever ``connection`` may have averaged.
-        """
-        factor = self._factor
-        if factor is None:
-            return 1.0
-        if connection.applied and factor.nodes > 1.0:
-            # Distances are relative to the length of the parameters.
-            square_length = torch.dot(self._sample, self._sample).clamp(min=1e-30)
-            square_moved = float(self._square_moved / square_length)
-            self._square_moved.zero_()
-            for delta in connection.applied:
-                factor.exchanged(max(connection.view.live + 1, 2), delta.distance**2, square_moved)
-                square_moved = 0.0
-        self._live_nodes = connection.view.live + 1
-        has_peers = max(self._live_nodes, factor.nodes) > 1.0
-        self._sample_at_begin = self._sample.clone() if has_peers else None
-        self._steps_at_begin = self._algorithm.optimizer.steps
-        return factor.value * math.sqrt(min(1.0, self._live_nodes * self._environment_share))
-
-    def end(self) -> None:
-        """Records how far learning has moved the parameters since ``begin``.
-
-        The learning rate's multiplier is estimated from that. It also scales gradient clipping with
-        the number of nodes. Call it before the next averaging with peers.
-        """
-        factor = self._factor
-        if factor is None or self._algorithm.optimizer.steps == self._steps_at_begin:
-            return
-        factor.updated(self._live_nodes)
-        self._algorithm.scale_max_grad_norm(factor.nodes)
-        if self._sample_at_begin is not None:
-            step = self._sample_at_begin.sub_(self._sample)
-            self._square_moved += torch.dot(step, step)
 
 
 def _save_batch(batch: Mapping[str, NDArray[Any]], faults: Path, updates: int) -> str:

@@ -128,6 +128,7 @@ class Report:
         self._stopwatches: dict[str, _Stopwatch] = defaultdict(_Stopwatch)
         self._staleness: list[int] = []
         self._update_metrics: Row = {}
+        self.shared_batch: Row = {}  # the metrics of the last batch that the nodes have shared
         # The time, env_steps and updates of the earlier processes that this one resumes.
         self._before_s = 0.0
         self._before_env_steps = self._before_updates = 0
@@ -326,6 +327,7 @@ class Report:
             "charts/SPS": _rounded_speed(self._sps),
             "charts/episodic_return_count": return_count,
             **self._update_metrics,
+            **self.shared_batch,
             "system/cpu_share": round((cpu_s - self._last_cpu_s) / elapsed_s, 3),
             "system/rss_mb": round(used_bytes() / 1e6, 1),
         }
@@ -395,6 +397,7 @@ def gossip_row(connection: Connection, elapsed_s: float, env_steps: int) -> Row:
     row: Row = {
         "cluster_env_steps": view.other_env_steps + env_steps,
         "gossip/exchanges": view.exchanges,
+        "gossip/sent_mb": round(view.bytes_sent / 1e6, 3),
         "gossip/unconfirmed": view.unconfirmed,
         "gossip/rejected": view.rejected,
         "gossip/averaged": view.averaged,

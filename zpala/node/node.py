@@ -38,7 +38,6 @@ from zpala.network.binding import Claim, Machine, claim_rank
 from zpala.network.keys import secret_keys
 from zpala.network.status_client import ask
 from zpala.network.topology_files import load_topology
-from zpala.node.batch_share import own_environments
 from zpala.node.build import (
     Parts,
     agreement,
@@ -61,6 +60,8 @@ from zpala.node.prometheus import Monitor
 from zpala.node.replay_keeping import ReplayKeeping
 from zpala.node.resume import Command, choose_run, known_nodes, starts_anew
 from zpala.node.save_and_restore import Saver, content_of, find_checkpoint, restore
+from zpala.node.scaling import own_environments
+from zpala.node.shared_batch import plan_sharing
 from zpala.node.shutdown import Ending, exit_code_of, log_error
 from zpala.rl.learning.algorithm import start_run
 from zpala.rl.learning.hyperparameters import warn_of_rising_functions
@@ -181,7 +182,9 @@ def _log_setup(built: _Built, requested: Config, hosts: HostList, hosts_source: 
     _log.info(text, name, where, spec.id, built.device, built.threads, built.run)
     if spec.parallel:
         _log.info("%s: up to %d agents in each environment share the policy", name, spec.agents)
-    if num_envs < built.run_envs:
+    if requested.node.num_envs or built.host.num_envs:
+        _log.info("%s: this node steps %d environment(s)", name, num_envs)
+    elif num_envs < built.run_envs:
         text = (
             "%s: with %d nodes, each steps %d of the %d environments, which would otherwise take "
             "turns"
@@ -255,6 +258,8 @@ def _build(
     machine = Machine()
     claim = _claim(config, hosts, hosts_source, name, machine, known_nodes(config, hosts))
     stack.callback(claim.close)
+    host = hosts[claim.rank]
+    given_envs = config.node.num_envs or host.num_envs
     monitor = Monitor(
         config.node.metrics_port, claim.listener.getsockname()[0], config.environment.start_limit_s
     )
@@ -269,14 +274,21 @@ def _build(
     else:
         peers = partial(_peers_have_stepped, hosts, claim)
         trial = check_environment(
-            config, claim.rank, resume, nodes_here=nodes_here, keep=True, peers_have_stepped=peers
+            config,
+            claim.rank,
+            resume,
+            num_envs=host.num_envs,
+            nodes_here=nodes_here,
+            keep=True,
+            peers_have_stepped=peers,
         )
     stack.callback(trial.close)
     spec = trial.spec
     device = choose_device(config.node, sum(rank < claim.rank for rank in local_ranks))
     memory = MemoryLimit(config.node.max_memory_mb, available_bytes())
     # Other nodes on this machine may already have taken their share of the memory.
-    check_memory(config, spec, nodes_here, min(available_bytes(), nodes_here * free_bytes()))
+    own_config = config.with_num_envs(given_envs or config.environment.num_envs)
+    check_memory(own_config, spec, nodes_here, min(available_bytes(), nodes_here * free_bytes()))
     threads = config.node.threads
     if threads == "auto":
         # Several threads help only networks for images, and only if idle threads sleep; see
@@ -287,7 +299,6 @@ def _build(
     callbacks = Callbacks(config.run.callbacks)
     parts = build_parts(config, spec, claim.rank, device)
     record = make_record(config, spec)
-    host = hosts[claim.rank]
     run = choose_run(Command(config, record, hosts_text, host.name), resume)
     anew = starts_anew(run, host.name, resume)
     if resume is Resume.UNFINISHED and node_path(run, host.name).exists():
@@ -312,7 +323,7 @@ def _build(
     workers = trial.workers
     if not workers:
         stop_fork_server()  # Only the trial has needed it.
-    num_envs = own_environments(
+    num_envs = given_envs or own_environments(
         config.with_workers(workers), spec, len(hosts), share_of_cores(nodes_here)
     )
     return _Built(
@@ -418,6 +429,10 @@ class _Node:
         if self._compiler is not None:
             parts.algorithm.executor = self._compiler
             stack.callback(self._compiler.close)
+        run_config = self._config.with_num_envs(built.run_envs)
+        self._sharing = plan_sharing(
+            run_config, built.spec, parts.algorithm, built.claim.rank, len(hosts)
+        )
         self._collector = build_collector(self._config, built.spec, parts.algorithm, self._report)
         self._start_environments(0)
         if earlier is None:
@@ -456,7 +471,7 @@ class _Node:
         built = self._built
         config = self._config
         parts = built.parts
-        shared_settings = agreement(config, built.spec, parts, hosts, topology)
+        shared_settings = agreement(config, built.spec, parts, hosts, topology, self._sharing)
         versions = ", ".join(
             f"{package} {version}" for package, version in built.record.versions.items()
         )
@@ -471,6 +486,7 @@ class _Node:
                 shared_settings,
                 shortened(versions),
                 config.environment.start_limit_s,
+                0 if self._sharing is None else self._sharing.part_bytes_max,
             ),
             Goal(config.run.total_env_steps, targets),
             replace(history, starts_anew=built.starts_anew),
@@ -584,6 +600,7 @@ class _Node:
                     log=self._log_row,
                     faults=self._directory.faults_path,
                     environment_share=self._config.environment.num_envs / built.run_envs,
+                    sharing=self._sharing,
                     updated=self._after_update,
                     working=self._note_work,
                 )

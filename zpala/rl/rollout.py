@@ -7,7 +7,6 @@ Messages between their threads determine which thread may access which rows (see
 from __future__ import annotations
 
 from collections.abc import Mapping
-from copy import copy
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
@@ -152,25 +151,6 @@ class Rollout:
         self.split = np.zeros(cells, np.bool_)
         self.restarted()
 
-    def head(self, num_steps: int) -> Rollout:
-        """Returns a shorter rollout that shares the memory of the first ``num_steps`` steps.
-
-        ``num_steps`` is between 1 and this rollout's length.
-        """
-        if num_steps == self.num_steps:
-            return self
-        head = copy(self)
-        head.num_steps = num_steps
-        for name, tensor in self.tensors().items():
-            # The observations have one row more than the other tensors.
-            setattr(head, name, tensor[: len(tensor) - self.num_steps + num_steps])
-        arrays = {name: tensor.numpy() for name, tensor in head.tensors().items()}
-        head._arrays = arrays  # noqa: SLF001 - ``head`` is a Rollout, too
-        head.extra = {name: tensor[:num_steps] for name, tensor in self.extra.items()}
-        head.predecessors = self.predecessors[:num_steps]
-        head.split = self.split[:num_steps]
-        return head
-
     def tensors(self) -> dict[str, Tensor]:
         """Returns the observations, actions, rewards and flags by name, without ``extra``."""
         names = (
@@ -256,11 +236,6 @@ class Rollout:
         before_gap = valid[:-1] & ~valid[1:] & ~arrays["terminated"][:-1] & ~truncated[:-1]
         truncated[:-1] |= before_gap
         arrays["final_observations"][:-1][before_gap] = arrays["observations"][1:-1][before_gap]
-
-    def end_at(self, t: int) -> None:
-        """Marks step ``t`` and all later ones as invalid, and clears their rewards and flags."""
-        for tensor in (self.valid, self.terminated, self.truncated, self.rewards):
-            tensor[t:] = 0
 
     def restarted(self) -> None:
         """Marks the last step of every environment as terminated, after all have been restarted.

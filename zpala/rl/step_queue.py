@@ -32,13 +32,14 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from zpala.rl.rollout import NO_STEP, PerStep, Rollout
+from zpala.rl.steps import VERSION, StepFormat, Steps, end_pieces
 
 # A segment has this many steps, or T if that is less. That is several times the horizon of usual
 # advantages, 1 / (1 - gamma lambda) = 17.
 SEGMENT_STEPS = 64
-# A rollout that may end early has this many segments, so that few steps have to wait for the next
-# rollout.
-ROUND_SEGMENTS = 6
+# For a shared batch, an environment's expected steps are divided into this many segments, so that
+# few steps have to wait for the next batch.
+SHARED_SEGMENTS = 4
 
 
 class StepQueue:
@@ -55,23 +56,29 @@ class StepQueue:
     Attributes:
         current: A rollout of length 1 with every environment's step in progress. The algorithm
             chooses actions from it, and the environments write their results into it.
+        versions: The number of updates in the model that chose each of these actions, i64[N].
     """
 
     def __init__(
         self, rollout: Rollout, extra: Mapping[str, PerStep], device: torch.device
     ) -> None:
         columns = rollout.num_envs
-        self._rollout = rollout
-        self._cells = rollout.num_steps * columns
-        self._segment_steps = min(SEGMENT_STEPS, rollout.num_steps)
         self.current = Rollout(
             rollout.spec, 1, columns, pinned=device.type == "cuda", extra=extra, device=device
         )
+        self.versions = np.zeros(columns, np.int64)
+        self._rollout = rollout
+        self._extra = extra
+        self._device = device
+        self._cells = rollout.num_steps * columns
+        self._segment_steps = min(SEGMENT_STEPS, rollout.num_steps)
+        self._first_steps = self._segment_steps  # The length of a column's first segment.
+        self._size = 0
         # The finished steps lie side by side, in the order of their arrival.
         capacity = self._cells + self._segment_steps * columns
         self._finished = Rollout(rollout.spec, 1, capacity, extra=extra, device=device)
         self._origins = np.zeros(capacity, np.int64)  # The environment that made each step.
-        self._size = 0
+        self._versions = np.zeros(capacity, np.int64)
         # The number of each environment's queued steps that have no place in the next rollout yet
         # (waiting), and of those that have one (admitted).
         self._waiting = np.zeros(columns, np.int64)
@@ -80,34 +87,45 @@ class StepQueue:
         # The cell of each column's last step, counted from the first cell of the next rollout.
         self._last_cells = np.full(columns, NO_STEP)
 
-    def resize(self, rollout: Rollout, ends_early: bool) -> None:
-        """Makes the queue fill ``rollout`` from now on, and adapts to its length.
-
-        Args:
-            rollout: The new rollout, which is at most as long as the first one.
-            ends_early: Whether training may use the rollout before it is full. Steps are then
-                assigned to it in shorter runs, so that fewer are left over for the next one.
-        """
-        segment_steps = rollout.num_steps
-        if ends_early:
-            segment_steps = math.ceil(rollout.num_steps / ROUND_SEGMENTS)
-        segment_steps = min(SEGMENT_STEPS, segment_steps)
-        if rollout is self._rollout and segment_steps == self._segment_steps:
-            return
-        self._rollout = rollout
-        self._cells = rollout.num_steps * rollout.num_envs
-        self._segment_steps = segment_steps
-        self._waiting += self._admitted
-        self._admitted[:] = 0
-        self._admit(segment_steps)
-
-    def filled_steps(self) -> float:
-        """Returns the mean number of steps per environment that are ready for the next rollout."""
-        return float(self._admitted.mean())
+    @property
+    def ready_steps(self) -> int:
+        """The number of steps of all environments that are ready for the next rollout."""
+        return int(self._admitted.sum())
 
     def is_full(self) -> bool:
         """Returns whether enough queued steps are ready to fill the whole next rollout."""
-        return bool(self._admitted.sum() == self._cells)
+        return self.ready_steps == self._cells
+
+    def share(self, cells: int, shortest: int, expected: int) -> None:
+        """Adapts the segments to a batch that several nodes collect, for ``take_steps``.
+
+        Args:
+            cells: The most steps that may be ready at a time. It must not shrink.
+            shortest: The fewest steps with which an environment enters a batch.
+            expected: The steps that an environment of average speed brings, at least ``shortest``.
+        """
+        self._cells = max(cells, self._cells)
+        self._segment_steps = min(math.ceil(expected / SHARED_SEGMENTS), SEGMENT_STEPS)
+        # Equally fast environments end a segment exactly when the batch is complete.
+        self._first_steps = shortest + (expected - shortest) % self._segment_steps
+        waiting_max = max(self._first_steps, self._segment_steps)
+        self._reserve(self._cells + waiting_max * len(self._waiting))
+        self._admit()
+
+    def take_steps(self, step_format: StepFormat, oldest_version: int) -> Steps:
+        """Removes and returns the steps that are ready, as one piece for each environment.
+
+        An environment's steps don't wait for the rest of their segment if any was chosen by a model
+        of ``oldest_version`` or older.
+        """
+        is_old = self._versions[: self._size] <= oldest_version
+        self._admit(np.isin(np.arange(len(self._waiting)), self._origins[: self._size][is_old]))
+        positions, _, others = self._sorted_positions()
+        steps = step_format.records(self._finished, positions)
+        steps[VERSION] = self._versions[positions]
+        end_pieces(steps, np.cumsum(self._admitted[self._admitted > 0]) - 1)
+        self._keep(others)
+        return steps
 
     def add(self, columns: range, pauses: bool = False) -> None:
         """Queues the step that the environments with the indices ``columns`` have just finished.
@@ -124,40 +142,57 @@ class StepQueue:
             self._finished.extra[name][:, target] = tensor[:, source]
         self._pauses[source] = pauses
         self._origins[target] = columns
+        self._versions[target] = self.versions[source]
         self._size += len(columns)
         self._waiting[source] += 1
-        self._admit(self._segment_steps)
+        self._admit()
 
     def fill_rollout(self) -> None:
-        """Moves the steps that are ready from the queue into the rollout.
+        """Moves the steps that are ready from the queue into the rollout. The queue must be full.
 
-        Entries of the rollout that get no step are marked as invalid. Steps stay queued if they
-        don't fit, or if their environment has not yet finished enough consecutive steps.
+        Steps stay queued if they don't fit, or if their environment has not yet finished enough
+        consecutive steps.
+        """
+        positions, step_numbers, others = self._sorted_positions()
+        cells = self._cells_for(self._origins[positions], step_numbers)
+        self._copy_to_rollout(positions, cells)
+        self._link(positions, cells, step_numbers)
+        self._keep(others)
+
+    def _sorted_positions(self) -> tuple[NDArray[np.int64], ...]:
+        """Returns the queue indices of the admitted steps, their numbers, and the other indices.
+
+        The admitted steps are sorted by environment. Those of each are numbered from 0.
         """
         origins = self._origins[: self._size]
         by_origin = np.argsort(origins, kind="stable")
         sorted_origins = origins[by_origin]
-        # The steps of each column are numbered from 0, in the order of their arrival.
         step_numbers = np.arange(self._size) - np.searchsorted(sorted_origins, sorted_origins)
         admitted = step_numbers < self._admitted[sorted_origins]
-        positions = by_origin[admitted]
-        step_numbers = step_numbers[admitted]
-        cells = self._cells_for(origins[positions], step_numbers)
-        self._copy_to_rollout(positions, cells)
-        self._link(positions, cells, step_numbers)
-        self._keep(np.sort(by_origin[~admitted]))
-        self._admitted[:] = 0
-        self._admit(self._segment_steps)
+        return by_origin[admitted], step_numbers[admitted], np.sort(by_origin[~admitted])
 
-    def _admit(self, steps_min: int) -> None:
+    def _admit(self, at_once: NDArray[np.bool_] | bool = False) -> None:
         """Reserves places in the next rollout for queued steps, until that rollout is full.
 
-        Only environments with at least ``steps_min`` waiting steps get places. No data is copied.
+        Only environments with a whole segment get places, and those that are marked ``at_once``. No
+        data is copied.
         """
-        for column in np.flatnonzero((self._waiting >= steps_min) | self._pauses):
+        steps_min = np.where(self._admitted > 0, self._segment_steps, self._first_steps)
+        for column in np.flatnonzero((self._waiting >= steps_min) | self._pauses | at_once):
             count = min(self._waiting[column], self._cells - self._admitted.sum())
             self._waiting[column] -= count
             self._admitted[column] += count
+
+    def _reserve(self, capacity: int) -> None:
+        """Makes room for at least ``capacity`` finished steps."""
+        if capacity <= len(self._origins):
+            return
+        smaller = self._finished
+        self._finished = Rollout(smaller.spec, 1, capacity, extra=self._extra, device=self._device)
+        for tensor, values in zip(_tensors(self._finished), _tensors(smaller), strict=True):
+            tensor[:, : smaller.num_envs] = values
+        self._origins = np.resize(self._origins, capacity)
+        self._versions = np.resize(self._versions, capacity)
 
     def _cells_for(
         self, origins: NDArray[np.int64], step_numbers: NDArray[np.int64]
@@ -224,7 +259,6 @@ class StepQueue:
         continues = arrays["valid"] & ~arrays["terminated"] & ~arrays["truncated"]
         cells_above = np.arange(self._cells - rollout.num_envs).reshape(-1, rollout.num_envs)
         rollout.split[:-1] = continues[:-1] & (rollout.predecessors[1:] != cells_above)
-        rollout.split[-1] = False  # A longer rollout may have left marks in this row.
         arrays["truncated"] |= rollout.split
         split = rollout.split.reshape(-1)[cells]
         next_observations = self._finished.observations[1, torch.from_numpy(positions[split])]
@@ -234,8 +268,11 @@ class StepQueue:
         """Removes all steps from the queue except those at the indices ``positions``."""
         self._size = len(positions)
         self._origins[: self._size] = self._origins[positions]
+        self._versions[: self._size] = self._versions[positions]
         for finished in _tensors(self._finished):
             finished[:, : self._size] = finished[:, torch.from_numpy(positions)]
+        self._admitted[:] = 0
+        self._admit()
 
 
 def _tensors(rollout: Rollout) -> list[Tensor]:

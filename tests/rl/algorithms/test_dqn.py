@@ -16,7 +16,7 @@ from zpala.errors import ConfigError
 from zpala.rl.action_spaces import Discrete
 from zpala.rl.algorithms.dqn import DQN, DQNSettings
 from zpala.rl.learning.algorithm import learn_from
-from zpala.rl.learning.off_policy import SpareTime
+from zpala.rl.learning.off_policy import JOINING_STEPS, SpareTime
 from zpala.rl.learning.replay_buffer import bytes_needed
 from zpala.rl.rollout import Rollout
 from zpala.rl.spec import EnvironmentSpec
@@ -265,6 +265,20 @@ def test_a_bad_batch_ends_the_update() -> None:
     assert 0 < agent.optimizer.steps - steps < 24  # what came before it was made, and nothing after it
     assert agent.flat.parameters.isfinite().all()
     assert not torch.equal(parameters, agent.flat.parameters)
+
+
+def test_a_node_that_joins_fills_its_replay_buffer_before_it_changes_the_trained_model() -> None:
+    agent = q_agent(DQN, DQNSettings(learning_starts=24, train_frequency=24.0, capacity=2000))
+    agent.nodes = 4
+    agent.optimizer.steps = 500  # as copied from a peer
+    rollout = None
+    stored = 0
+    while agent.optimizer.steps == 500:
+        rollout = going_on(agent, rollout, stored)
+        rollout.valid.fill_(True)
+        agent.update(rollout, 1e-3, 0.0)
+        stored += rollout.valid_steps()
+    assert JOINING_STEPS <= stored < JOINING_STEPS + 24
 
 
 def test_another_state_is_adopted_the_replay_stays() -> None:

@@ -127,11 +127,11 @@ def test_every_valid_step_is_used_once_per_epoch(size: int, minibatches: int, pa
         return learn(minibatch, fixed)
 
     agent._gradient = watch  # type: ignore[method-assign]
-    averaged: list[int] = []
-    agent.average = lambda: averaged.append(agent.optimizer.steps)
+    attended: list[int] = []
+    agent.optimizer.after_step = lambda: attended.append(agent.optimizer.steps)
     statistics = agent.update(rollout, 1e-3, 0.0)
     assert statistics.named["minibatches"] == agent.optimizer.steps == len(seen) == 2 * minibatches
-    assert averaged == list(range(1, 2 * minibatches + 1)), "after every step"
+    assert attended == list(range(1, 2 * minibatches + 1)), "after every step"
     assert sizes_padded == {padded}, "every size needs a CUDA graph"
     sizes = [len(part) for part in seen]
     assert max(sizes) - min(sizes) <= 1
@@ -141,39 +141,6 @@ def test_every_valid_step_is_used_once_per_epoch(size: int, minibatches: int, pa
         assert sorted(map(tuple, used.tolist())) == sorted(map(tuple, expected.tolist()))
     if minibatches > 1:
         assert not torch.equal(torch.cat(seen[:minibatches]), torch.cat(seen[minibatches:]))
-
-
-def test_a_share_of_the_batch_has_as_many_minibatches_and_the_advantages_of_its_rollout() -> None:
-    """With the learning rate 0, the mean gradient of the small minibatches must be that of one minibatch with the whole rollout."""
-    whole = agent_of(PPO, PPOSettings(epochs=1, minibatch_size=32, max_grad_norm=1e6))
-    divided = agent_of(PPO, PPOSettings(epochs=1, num_steps=32, minibatch_size=16, max_grad_norm=1e6))
-    divided.share = 0.25
-    gradients: list[torch.Tensor] = []
-    divided.average = lambda: gradients.append(divided.flat.gradients.clone())
-    for agent in (whole, divided):
-        rollout = noisy_rollout(agent, 8, 4)
-        rollout.valid.fill_(True)
-        agent.update(rollout, 0.0, 0.0)
-    assert len(gradients) == (4 * 32) // 16
-    torch.testing.assert_close(torch.stack(gradients).mean(0), whole.flat.gradients, rtol=1e-4, atol=1e-6)
-
-
-def test_shares_are_clipped_together_like_one_minibatch() -> None:
-    """Four orthogonal gradients have a mean whose norm is a quarter of the norm of their matrix."""
-
-    def gradients_with(max_grad_norm: float) -> torch.Tensor:
-        agent = agent_of(PPO, PPOSettings(epochs=1, num_steps=32, minibatch_size=16, max_grad_norm=max_grad_norm))
-        agent.share = 0.25
-        gradients: list[torch.Tensor] = []
-        agent.average = lambda: gradients.append(agent.flat.gradients.clone())
-        agent.update(noisy_rollout(agent, 8, 4), 0.0, 0.0)
-        return torch.stack(gradients)
-
-    unclipped, clipped = gradients_with(1e6), gradients_with(0.01)
-    for newest in range(3, 8):
-        whole_norm = torch.linalg.matrix_norm(unclipped[newest - 3 : newest + 1]) / 4
-        assert whole_norm > 0.01
-        torch.testing.assert_close(clipped[newest], unclipped[newest] * 0.01 / whole_norm)
 
 
 def test_nothing_valid_changes_nothing() -> None:

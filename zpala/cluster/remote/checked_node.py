@@ -47,8 +47,8 @@ def check(folder: Path, name: str) -> None:
     config = load_config(folder / messages.CONFIG, {}, {})
     check_wandb(config)
     _, hosts = read_hosts(folder / messages.HOSTS)
-    rank = next(host.rank for host in hosts if host.name == name)
-    trial = check_environment(config, rank, Resume.AUTO, keep=True)
+    host = next(host for host in hosts if host.name == name)
+    trial = check_environment(config, host.rank, Resume.AUTO, num_envs=host.num_envs, keep=True)
     check_parts(config, trial.spec)
     for callback in config.run.callbacks:
         find_callback(callback)

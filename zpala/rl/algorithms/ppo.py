@@ -6,12 +6,7 @@ One update:
 the log-probability of every action and the value of every observation.
 2. Compute returns and advantages by generalised advantage estimation (GAE).
 3. For ``epochs`` passes, shuffle the rollout and split it into minibatches.
-4. For each minibatch, make one optimiser step on ``ppo_loss``, with Adam by default. Then
-``average()`` averages the parameters with other nodes.
-
-Before each rollout, the node's ``BatchShare`` sets ``share``, the fraction of ``num_steps`` that
-this node collects. Below 1, the nodes learn at the same time, and ``average()`` may wait for a peer
-that lags behind. Otherwise it doesn't wait.
+4. For each minibatch, make one optimiser step on ``ppo_loss``, with Adam by default.
 
 ``executor.run`` calls a function with its inputs on the device, on a GPU as a CUDA graph.
 ``executor.learn`` does the same for a function that computes a gradient, and may compile it.
@@ -27,17 +22,12 @@ blog track), with these differences:
   are in no minibatch.
 * An update stops early when the KL divergence exceeds 1.5 times ``target_kl``, as in
   stable-baselines3.
-* Several nodes divide the rollout and each minibatch among them. A node's share of a minibatch is
-  too small for statistics, so the node then normalises the advantages over its rollout. Gradient
-  clipping and early stopping look at as many of its newest shares as make up one minibatch.
 """
 
 from __future__ import annotations
 
 import math
-from collections import deque
-from collections.abc import Iterator, Sequence
-from statistics import fmean
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import torch
@@ -47,7 +37,7 @@ from torch.nn import functional
 
 from zpala.rl.learning.algorithm import Fixed, Statistics
 from zpala.rl.learning.hyperparameters import Schedule, value_at
-from zpala.rl.learning.optimizers import apply_step
+from zpala.rl.learning.optimizers import apply_step, backward_and_clip
 from zpala.rl.learning.policy_gradient import (
     BEGINS,
     LOG_PROBABILITIES,
@@ -67,16 +57,15 @@ from zpala.rl.rollout import PerStep, Rollout
 # An update stops when the approximate KL divergence exceeds this multiple of ``target_kl``. The
 # factor is from ppo.py of stable-baselines3.
 KL_TOLERANCE = 1.5
-# Nodes that divide a rollout keep at least this many steps each. An LSTM needs more, because its
-# gradient reaches back only to the beginning of the rollout.
+# An environment brings at least this many steps to a shared batch. An LSTM needs more, because its
+# gradient reaches back only to the first of them.
 STEPS_MIN = 4
 LSTM_STEPS_MIN = 32
 
 # Names of the tensors [T, N, ...] from which minibatches are taken.
 ACTIONS = "actions"
 RETURNS = "returns"
-ADVANTAGES = "advantages"  # exists only if the advantages are normalised over the rollout
-LOSS_INPUTS = ACTIONS, LOG_PROBABILITIES, VALUES, RETURNS, ADVANTAGES
+LOSS_INPUTS = ACTIONS, LOG_PROBABILITIES, VALUES, RETURNS
 
 # Names of the statistics of one minibatch: the terms of ``PPOLoss``, then the gradient's norm.
 STATISTICS = ("policy_loss", "value_loss", "entropy", "approx_kl", "clip_fraction", "grad_norm")
@@ -161,8 +150,8 @@ class PPO(PolicyGradient):
     def update(self, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
         """Makes ``epochs`` passes over the rollout, with one optimiser step per minibatch.
 
-        After each step, the parameters are averaged with other nodes. The update stops early if the
-        KL divergence exceeds 1.5 times ``target_kl``, or if a loss or gradient is not finite.
+        The update stops early if the KL divergence exceeds 1.5 times ``target_kl``, or if a loss or
+        gradient is not finite.
 
         Returns:
             The means of the losses and other statistics over the minibatches that were used.
@@ -179,14 +168,7 @@ class PPO(PolicyGradient):
         explained = float(explained_on_device)
         fixed[RETURNS] = self.executor.hold(RETURNS, returns)
         fixed[ACTIONS] = self.executor.hold(ACTIONS, batch.actions)
-        if self.share < 1.0 and settings.normalize_advantage:
-            # This node has only a share of each minibatch, so it normalises over the rollout.
-            weights = mean_weights(self._to_device(batch.valid).flatten())
-            advantages = normalize_advantages((returns - fixed[VALUES]).flatten(), weights)
-            fixed[ADVANTAGES] = self.executor.hold(ADVANTAGES, advantages.view_as(returns))
 
-        # This holds the statistics of as many shares as make up one whole minibatch.
-        recent: deque[dict[str, float]] = deque(maxlen=round(1.0 / self.share))
         gradient = self._lstm_gradient if self.network.state_size else self._gradient
         sums = dict.fromkeys(STATISTICS, 0.0)
         num_minibatches = 0
@@ -195,20 +177,16 @@ class PPO(PolicyGradient):
             results = self.executor.learn(gradient, minibatch, fixed).tolist()
             _, grad_norm, *loss_terms = results
             statistics = dict(zip(STATISTICS, (*loss_terms, grad_norm), strict=True))
-            recent.append(statistics)
-
-            kl = fmean(share["approx_kl"] for share in recent)
+            kl = statistics["approx_kl"]
             if settings.target_kl is not None and kl > KL_TOLERANCE * settings.target_kl:
                 break
 
-            self._clip_gradient([share["grad_norm"] for share in recent])
             finite = apply_step(results, self.flat, self.optimizer, learning_rate)
             num_minibatches += 1
             for name, number in statistics.items():
                 sums[name] += number
             if not finite:
                 break
-            self.average()  # averages the parameters with other nodes
 
         means = {}
         if num_minibatches:
@@ -217,18 +195,6 @@ class PPO(PolicyGradient):
             finite,
             {**means, "explained_variance": explained, "minibatches": float(num_minibatches)},
         )
-
-    def _clip_gradient(self, recent_norms: Sequence[float]) -> None:
-        """Scales ``flat.gradients`` by the factor that would clip a whole minibatch's gradient.
-
-        ``recent_norms`` are the gradient norms of this node's newest shares of minibatches, the
-        present one included. Such gradients are mostly independent noise, so the mean of n of them
-        is sqrt(n) times shorter. Clipping each share by its own norm would weaken exactly those
-        with a rare large advantage, such as a robot's fall.
-        """
-        whole_norm = math.sqrt(self.share * fmean(norm * norm for norm in recent_norms))
-        if whole_norm > self.settings.max_grad_norm:
-            self.flat.gradients.mul_(self.settings.max_grad_norm / whole_norm)
 
     def _gae_returns(self, batch: Batch, fixed: Fixed) -> tuple[Tensor, Tensor]:
         """Returns GAE's value targets f32[T, N], and how much of their variance old values explain.
@@ -281,13 +247,7 @@ class PPO(PolicyGradient):
         shuffled = valid_steps[order]
         positions = torch.arange(size, device=self.device)
         all_valid = positions < size
-        if self.share < 1.0:
-            # Nodes that make equally many optimiser steps end their updates together, and so begin
-            # their rollouts together.
-            count = min(self._minibatches_per_epoch(rollout), len(valid_steps))
-        else:
-            count = math.ceil(len(valid_steps) / size)
-        for indices in shuffled.tensor_split(count):
+        for indices in shuffled.tensor_split(math.ceil(len(valid_steps) / size)):
             length = indices.numel()
             if length == size:
                 yield indices, all_valid
@@ -311,12 +271,8 @@ class PPO(PolicyGradient):
             yield columns, valid_steps[:, columns].flatten()
 
     def _minibatches_per_epoch(self, rollout: Rollout) -> int:
-        """Returns the rollout's size divided by ``minibatch_size``, rounded, and at least 1.
-
-        If nodes split a rollout among them, the size of the whole rollout counts.
-        """
-        num_steps = self.settings.num_steps if self.share < 1.0 else rollout.num_steps
-        return max(1, round(num_steps * rollout.num_envs / self.settings.minibatch_size))
+        """Returns the rollout's size divided by ``minibatch_size``, rounded, and at least 1."""
+        return max(1, round(rollout.valid.numel() / self.settings.minibatch_size))
 
     def _gradient(self, minibatch: Minibatch, fixed: Fixed) -> Tensor:
         """Writes a minibatch's gradient into ``flat.gradients``, for a network without LSTM.
@@ -330,7 +286,7 @@ class PPO(PolicyGradient):
         indices = minibatch.indices
         # ``index_select`` copies whole rows, whereas indexing would copy images byte by byte.
         output = self.network(fixed[OBSERVATIONS].flatten(0, 1).index_select(0, indices))
-        steps = {name: fixed[name].flatten(0, 1)[indices] for name in LOSS_INPUTS if name in fixed}
+        steps = {name: fixed[name].flatten(0, 1)[indices] for name in LOSS_INPUTS}
         return self._backward(output, steps, minibatch)
 
     def _lstm_gradient(self, minibatch: Minibatch, fixed: Fixed) -> Tensor:
@@ -348,18 +304,16 @@ class PPO(PolicyGradient):
             fixed[BEGINS][:, columns],
             fixed[STATES_BEFORE][:, columns],
         )
-        steps = {
-            name: fixed[name][:, columns].flatten(0, 1) for name in LOSS_INPUTS if name in fixed
-        }
+        steps = {name: fixed[name][:, columns].flatten(0, 1) for name in LOSS_INPUTS}
         return self._backward(output, steps, minibatch)
 
     def _backward(self, output: Output, steps: Fixed, minibatch: Minibatch) -> Tensor:
-        """Computes PPO's loss on a minibatch, and writes its gradient into ``flat.gradients``.
+        """Computes a minibatch's loss, and writes its clipped gradient into ``flat.gradients``.
 
         Args:
             output: The network's output for the minibatch.
-            steps: The minibatch's actions, old log-probabilities, old values, returns and any
-                precomputed advantages, each [B, ...], by name.
+            steps: The minibatch's actions, old log-probabilities, old values and returns, each
+                [B, ...], by name.
             minibatch: The mask of valid steps, and the clip range.
 
         Returns:
@@ -382,26 +336,15 @@ class PPO(PolicyGradient):
             entropy_coefficient=self._entropy_coefficient,
             value_coefficient=settings.value_coefficient,
             normalize_advantage=settings.normalize_advantage,
-            advantages=steps.get(ADVANTAGES),
         )
-        self.flat.set_gradients(loss.total)
-        norm = torch.linalg.vector_norm(self.flat.gradients)
-        return torch.stack([loss.total, norm, *loss[1:]]).detach()
+        return backward_and_clip(self.flat, loss.total, settings.max_grad_norm, loss[1:])
 
     def shortest_rollout(self) -> int | None:
-        """Returns the minimum rollout length when nodes split ``num_steps`` among them.
-
-        Returns:
-            About twice the horizon of the advantages, which is 1 / (1 - gamma lambda). None forbids
-                splitting. A subclass gets it if it has its own ``update``, or lacks
-                ``SUPPORTS_UNEVEN_STEPS``.
-        """
-        if not self.SUPPORTS_UNEVEN_STEPS or type(self).update is not PPO.update:
-            return None
+        """Returns twice the horizon of the advantages, which is 1 / (1 - gamma lambda)."""
         settings = self.settings
         horizon = 1.0 / max(1.0 - settings.gamma * settings.gae_lambda, 1.0 / settings.num_steps)
         steps_min = LSTM_STEPS_MIN if self.network.state_size else STEPS_MIN
-        return max(math.floor(2.0 * horizon), steps_min)
+        return min(max(math.floor(2.0 * horizon), steps_min), settings.num_steps)
 
 
 class PPOLoss(NamedTuple):
@@ -428,7 +371,6 @@ def ppo_loss(
     entropy_coefficient: float | Tensor,
     value_coefficient: float,
     normalize_advantage: bool = False,
-    advantages: Tensor | None = None,
 ) -> PPOLoss:
     """Computes PPO's loss as a mean over the valid steps of a minibatch.
 
@@ -451,14 +393,12 @@ def ppo_loss(
         entropy_coefficient: Weight of the entropy bonus.
         value_coefficient: Weight of the value loss.
         normalize_advantage: Whether to scale A to mean 0 and standard deviation 1.
-        advantages: If given, these f32[B] replace A, and are not normalised again.
     """
     log_probabilities, entropies = evaluated
     weights = mean_weights(valid)  # torch.dot(x, weights) is the mean of x over the valid steps
-    if advantages is None:
-        advantages = returns - old_values
-        if normalize_advantage:
-            advantages = normalize_advantages(advantages, weights)
+    advantages = returns - old_values
+    if normalize_advantage:
+        advantages = normalize_advantages(advantages, weights)
 
     log_ratio = log_probabilities - old_log_probabilities
     ratio = log_ratio.exp()

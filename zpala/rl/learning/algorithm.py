@@ -14,7 +14,8 @@ run, and then repeats this update:
 
 With worker processes and ``SUPPORTS_UNEVEN_STEPS``, no environment waits for another. Then
 ``begin`` and ``act`` get a rollout of one row, again for every batch of actions. ``update`` gets a
-rollout that is assembled from those steps (``step_queue.py``).
+rollout that is assembled from those steps (``step_queue.py``). With ``shortest_rollout``, that
+rollout also has the steps of the other nodes (``steps.py``).
 
 Only the learner's thread uses the algorithm. Environments step, and parameters are averaged,
 between its calls. The algorithm owns all state that outlives an update:
@@ -196,13 +197,10 @@ class Algorithm(ABC):
         reuse_activations: Whether learning reuses the activations from acting instead of a second
             forward pass. The gradients are the same. The node may set it before the first rollout.
         max_grad_norm: The L2 norm to which gradients are clipped, a f32 scalar on the device.
-        average: A function that averages the parameters with peers, and may wait for them.
-            ``update`` may call it after each of its optimiser steps.
+        average: A function that averages the parameters with peers, without waiting. ``update``
+            may call it after each of its optimiser steps. It does nothing with a shared batch.
         nodes: With ``scale_with_nodes``, the number of live nodes that divide the run, including
             this one.
-        share: The fraction of ``settings.num_steps`` that this node collects, in (0, 1]. It is
-            below 1 only if ``shortest_rollout`` lets nodes split a rollout. The rollout of
-            ``update`` then has about that many steps, followed by invalid ones.
 
     Example:
         ``examples/custom_algorithm.py`` has a complete algorithm. This is its outline:
@@ -260,7 +258,6 @@ class Algorithm(ABC):
         )
         self.average: Callable[[], None] = lambda: None
         self.nodes = 1
-        self.share = 1.0
         self.reuse_activations = False
         # On a GPU, ``_observation`` collects its copies here, so that learning needn't copy again.
         self._device_observations: Tensor | None = None
@@ -296,11 +293,10 @@ class Algorithm(ABC):
         return {}
 
     def shortest_rollout(self) -> int | None:
-        """Returns the minimum rollout length when nodes split ``num_steps`` among them, or None.
+        """Returns the fewest steps that an environment shall bring to a shared batch, or None.
 
-        None, the default, means that every node collects all ``num_steps``. With a number,
-        ``update`` must handle a rollout that has only the fraction ``share`` of them, and call
-        ``average`` after every optimiser step.
+        With a number, the nodes collect each batch together, and ``update`` gets the steps of all.
+        That needs ``SUPPORTS_UNEVEN_STEPS``. With None, the default, a node learns from its own.
         """
         return None
 

@@ -31,6 +31,8 @@ ENOUGH_STEPS_SHARE = 0.75
 # Nodes that divide a batch keep at least this many transitions each, because prioritised replay
 # normalises its weights within a batch.
 BATCH_MIN = 8
+# Many optimiser steps on fewer transitions would overfit the trained model that a node has copied.
+JOINING_STEPS = 1_000
 
 _log = logging.getLogger(__name__)
 
@@ -162,7 +164,8 @@ class OffPolicy(Algorithm):
     as many optimiser steps per env_step, each with 1/N of the batch. So the average of the nodes
     makes the same steps as a single node, N times sooner.
 
-    A node that resumes without a saved replay buffer fills a new one first.
+    A node that resumes without a saved replay buffer fills a new one first. A node that joins a run
+    collects ``JOINING_STEPS`` of its own, or ``learning_starts`` if that is more.
 
     Attributes:
         NUMBERS: Names of the statistics that ``_learn`` returns. A step may leave out the last
@@ -193,6 +196,7 @@ class OffPolicy(Algorithm):
 
         self._env_steps = 0  # env_steps stored since the start of the run
         self._has_started = False  # ``learning_starts`` was reached; it stays true when nodes die
+        self._joining_steps = 0  # env_steps that this node needs because it has joined late
         self._steps_due = 0.0  # optimiser steps that ``train_frequency`` asks for
         self._steps_made = 0  # optimiser steps since the last ``update``
         self._step_s = 0.0  # moving average of the duration of an optimiser step
@@ -277,7 +281,7 @@ class OffPolicy(Algorithm):
         replay.add(rollout)
         env_steps = rollout.valid_steps()
         self._env_steps += env_steps
-        if self.nodes * self._env_steps >= self.settings.learning_starts:
+        if self._env_steps >= max(self._joining_steps, self.settings.learning_starts / self.nodes):
             self._has_started = True
         finite = True
         if self._can_learn(replay):
@@ -393,4 +397,6 @@ class OffPolicy(Algorithm):
                 env_steps, self._steps_due, *means = saved["progress"].tolist()
                 self._means = dict(zip(self.NUMBERS, means, strict=False))
                 self._env_steps = int(env_steps)
+            elif self.nodes > 1 and self.optimizer.steps:
+                self._joining_steps = max(JOINING_STEPS, self.settings.learning_starts)
         return self.replay

@@ -43,6 +43,7 @@ class Optimizer(Protocol):
         max_grad_norm: The L2 norm to which ``step`` clips the gradients. None means that the caller
             clips them. For your own algorithm, zpala sets it from the settings.
         delay: Which parameters change only in every Nth step. By default, none do.
+        after_step: Is called after every step. The node uses it to serve its peers and signals.
 
     Example:
         ```python
@@ -55,6 +56,7 @@ class Optimizer(Protocol):
     steps: int
     max_grad_norm: float | Tensor | None
     delay: Delay
+    after_step: Callable[[], None]
 
     @property
     def state(self) -> Mapping[str, Tensor]:
@@ -141,6 +143,7 @@ class RMSprop:
         self.steps = 0
         self.max_grad_norm: float | Tensor | None = None
         self.delay = Delay()
+        self.after_step: Callable[[], None] = lambda: None
         self._learning = learning
         self._settings = settings
         self._square_average = torch.full(
@@ -165,6 +168,7 @@ class RMSprop:
                 root = square_average.sqrt().add_(epsilon)
             parameters[part].addcdiv_(gradient, root, value=-lr)
         self.steps += 1
+        self.after_step()
 
 
 class Adam:
@@ -186,6 +190,7 @@ class Adam:
         self.steps = 0
         self.max_grad_norm: float | Tensor | None = None
         self.delay = Delay()
+        self.after_step: Callable[[], None] = lambda: None
         self._learning = learning
         self._constants: Any = {
             "beta1": settings.beta1,
@@ -215,6 +220,7 @@ class Adam:
             # take longer than the step.
             torch._fused_adam_(*vectors, [], [self._kernel_steps], lr=lr, **self._constants)
         self.steps += 1
+        self.after_step()
 
 
 def optimizer_settings(settings: AlgorithmSettings) -> OptimizerSettings:

@@ -1,0 +1,82 @@
+"""Simulators whose observations tell who made each step, and a PPO that saves its first update. The nodes import this module."""
+
+from __future__ import annotations
+
+import os
+import time
+from typing import Any
+
+import gymnasium
+import numpy as np
+import torch
+from pettingzoo import ParallelEnv
+
+import zpala
+
+EPISODE_STEPS = 7
+SHUFFLING_SEED = 3
+STEP_S = 0.03
+OBSERVATIONS = gymnasium.spaces.Box(0.0, np.inf, (3,), np.float32)
+
+
+class Signed(gymnasium.Env[Any, Any]):
+    """Shows the index of its instance, its steps so far, and 0 for its only agent. The reward is the action."""
+
+    observation_space = OBSERVATIONS
+    action_space = gymnasium.spaces.Discrete(3)
+
+    def __init__(self, zpala_instance: zpala.Instance) -> None:
+        self._index = zpala_instance.index
+        self._steps = 0
+
+    def reset(self, *, seed: int | None = None, options: Any = None) -> tuple[Any, dict[str, Any]]:
+        return np.array([self._index, self._steps, 0], np.float32), {}
+
+    def step(self, action: Any) -> Any:
+        time.sleep(STEP_S)
+        self._steps += 1
+        return self.reset()[0], float(action), False, self._steps % EPISODE_STEPS == 0, {}
+
+
+class SignedPair(ParallelEnv):  # type: ignore[misc]
+    """Two agents on one ``Signed``, who show their numbers."""
+
+    def __init__(self, zpala_instance: zpala.Instance) -> None:
+        self.possible_agents = [0, 1]
+        self._env = Signed(zpala_instance)
+
+    def observation_space(self, agent: int) -> Any:
+        return OBSERVATIONS
+
+    def action_space(self, agent: int) -> Any:
+        return Signed.action_space
+
+    def reset(self, seed: int | None = None, options: Any = None) -> Any:
+        self.agents = list(self.possible_agents)
+        return self._observations(), {}
+
+    def step(self, actions: dict[int, Any]) -> Any:
+        truncated = self._env.step(0)[3]
+        self.agents = [] if truncated else self.agents
+        rewards = {agent: float(action) for agent, action in actions.items()}
+        return self._observations(), rewards, dict.fromkeys(actions, False), dict.fromkeys(actions, truncated), {}
+
+    def _observations(self) -> dict[int, Any]:
+        return {agent: self._env.reset()[0] + np.array([0, 0, agent], np.float32) for agent in self.possible_agents}
+
+
+class Saving(zpala.PPO):
+    """Shuffles alike on all nodes. It saves the batch of its first update, and the parameters before and after it."""
+
+    class Settings(zpala.PPOSettings):
+        folder: str = ""
+
+    def update(self, rollout: zpala.Rollout, learning_rate: float, progress: float) -> zpala.Statistics:
+        if self.optimizer.steps:
+            return super().update(rollout, learning_rate, progress)
+        saved: dict[str, Any] = {**rollout.copies(), "before": self.flat.parameters.numpy().copy()}
+        self._generator.manual_seed(SHUFFLING_SEED)
+        statistics = super().update(rollout, learning_rate, progress)
+        after = torch.clone(self.flat.parameters).numpy()
+        np.savez(f"{self.settings.folder}/{os.getpid()}.npz", **saved, after=after)  # type: ignore[attr-defined]
+        return statistics

@@ -1,0 +1,136 @@
+"""Adapts algorithms that learn from a node's own steps to the number of nodes.
+
+With 1/N of every batch and sqrt(N) times the learning rate, the average of N nodes makes the same
+steps as one node with the whole batch.
+
+* A2C and n-step Q-learning step fewer environments (``own_environments``).
+* DQN and SAC make more optimiser steps with smaller batches (``rl/learning/off_policy.py``).
+* ``StepScaling`` raises the learning rate of all of them.
+
+PPO needs none of this, because each of its nodes learns from the whole batch (``shared_batch.py``).
+"""
+
+from __future__ import annotations
+
+import math
+
+import torch
+
+from zpala.averaging.connection import Connection
+from zpala.config.sections import Config
+from zpala.gossip.step_factor import StepFactor
+from zpala.rl.learning.algorithm import Algorithm
+from zpala.rl.learning.optimizers import optimizer_settings
+from zpala.rl.registry import find_algorithm
+from zpala.rl.spec import EnvironmentSpec
+
+SAMPLE = 16_384  # number of parameters whose movement is measured, evenly spread over the vector
+
+
+def scales_with_nodes(config: Config) -> bool:
+    """Returns whether batch size and learning rate are adapted to the number of nodes.
+
+    That needs ``gossip.enabled`` and ``algorithm.scale_with_nodes``, which a custom algorithm may
+    lack.
+    """
+    return config.gossip.enabled and getattr(config.algorithm, "scale_with_nodes", False)
+
+
+def own_environments(config: Config, spec: EnvironmentSpec, nodes: int, cores: int) -> int:
+    """Returns the number of environments that this node steps in a run of ``nodes`` nodes.
+
+    That is usually ``num_envs``. The nodes divide ``num_envs`` among them if the algorithm makes
+    one optimiser step per rollout, and the environments run in worker processes or return images. A
+    node keeps at least as many environments as it can step in parallel.
+
+    Args:
+        config: The run's settings, with the number of workers decided.
+        cores: The number of this node's cores.
+    """
+    num_envs = config.environment.num_envs
+    workers = config.environment.worker_count
+    if not scales_with_nodes(config):
+        return num_envs
+    if not find_algorithm(config.algorithm.name).ONE_STEP:
+        return num_envs
+    # With fast environments and a small network, fewer environments hardly shorten an update.
+    if not (workers or spec.images):
+        return num_envs
+    parallel = min(workers or cores, num_envs)
+    return max(math.ceil(num_envs / nodes), parallel)
+
+
+class StepScaling:
+    """Scales the learning rate and gradient clipping with the number of nodes that average.
+
+    It measures how far learning moves a sample of the parameters. ``StepFactor`` compares that with
+    the distance to the peers, and computes the learning rate's multiplier.
+
+    Args:
+        environment_share: This node's number of environments, as a fraction of ``num_envs``. While
+            nodes are missing, the batch is smaller than the run's, and the learning rate falls with
+            the square root of its size.
+    """
+
+    def __init__(
+        self, config: Config, algorithm: Algorithm, environment_share: float = 1.0
+    ) -> None:
+        self._environment_share = environment_share
+        momentum = optimizer_settings(config.algorithm).momentum
+        self._factor = StepFactor(momentum) if scales_with_nodes(config) else None
+        self._algorithm = algorithm
+        trainable = algorithm.flat.parameters[algorithm.flat.trainable_from :]
+        stride = math.ceil(len(trainable) / SAMPLE)
+        if stride % 2 == 0:  # Rows of matrices have even lengths, so it would miss columns.
+            stride += 1
+        self._sample = trainable[::stride]
+        # The copy of the sample that ``begin`` has made, or None if nothing is being measured.
+        self._sample_at_begin: torch.Tensor | None = None
+        self._steps_at_begin = 0  # number of optimiser steps when the measurement began
+        self._live_nodes = 0  # number of live nodes when the measurement began
+        # The sum of the squared lengths of the sample's steps since the last exchange.
+        self._square_moved = torch.zeros((), device=trainable.device)
+
+    def adopted(self) -> None:
+        """Restarts the estimate of the learning rate factor after a peer's model was copied."""
+        if self._factor is not None:
+            self._factor.restart()
+            self._square_moved.zero_()
+
+    def begin(self, connection: Connection) -> float:
+        """Returns the learning rate's multiplier, updated from the latest averagings with peers.
+
+        It also copies a sample of the parameters, so that ``end`` can measure how far learning
+        moves them. Call it whenever ``connection`` may have averaged.
+        """
+        factor = self._factor
+        if factor is None:
+            return 1.0
+        if connection.applied and factor.nodes > 1.0:
+            # Distances are relative to the length of the parameters.
+            square_length = torch.dot(self._sample, self._sample).clamp(min=1e-30)
+            square_moved = float(self._square_moved / square_length)
+            self._square_moved.zero_()
+            for delta in connection.applied:
+                factor.exchanged(max(connection.view.live + 1, 2), delta.distance**2, square_moved)
+                square_moved = 0.0
+        self._live_nodes = connection.view.live + 1
+        has_peers = max(self._live_nodes, factor.nodes) > 1.0
+        self._sample_at_begin = self._sample.clone() if has_peers else None
+        self._steps_at_begin = self._algorithm.optimizer.steps
+        return factor.value * math.sqrt(min(1.0, self._live_nodes * self._environment_share))
+
+    def end(self) -> None:
+        """Records how far learning has moved the parameters since ``begin``.
+
+        The learning rate's multiplier is estimated from that. It also scales gradient clipping with
+        the number of nodes. Call it before the next averaging with peers.
+        """
+        factor = self._factor
+        if factor is None or self._algorithm.optimizer.steps == self._steps_at_begin:
+            return
+        factor.updated(self._live_nodes)
+        self._algorithm.scale_max_grad_norm(factor.nodes)
+        if self._sample_at_begin is not None:
+            step = self._sample_at_begin.sub_(self._sample)
+            self._square_moved += torch.dot(step, step)

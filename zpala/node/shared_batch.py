@@ -1,0 +1,291 @@
+"""Lets PPO's nodes collect each batch together, so that each makes the update of one machine.
+
+One round of a node:
+
+1. Its simulators step until ``Rounds`` finds that all nodes together have a batch.
+2. It closes its *part* of the batch, and offers it to the peers (``gossip/parts.py``).
+3. The simulators go on with the next part while the peers' parts arrive.
+4. It packs all parts into one rollout, from which the algorithm learns as it would alone.
+
+Each node shuffles the batch in its own way, and some may lack a part. So the models differ after an
+update, and averaging keeps them close.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import numpy as np
+
+from zpala.averaging.connection import Connection, Progress
+from zpala.config.sections import Config
+from zpala.gossip.hosts import NODE_ENVS_MAX
+from zpala.gossip.messages import PartId
+from zpala.gossip.rounds import Rounds
+from zpala.node.collectors import FirstReady
+from zpala.node.metrics import Report
+from zpala.node.scaling import scales_with_nodes
+from zpala.rl.learning.algorithm import Algorithm
+from zpala.rl.rollout import Rollout
+from zpala.rl.spec import EnvironmentSpec
+from zpala.rl.steps import VERSION, StepFormat
+from zpala.system.threads import POLL_INTERVAL_S
+
+# No node learns from a step whose action was chosen more than this many updates ago.
+POLICY_AGE_MAX = 4
+SETTLE_S = 1.0  # The neighbours' numbers of simulators are known this long after a round has begun.
+JUDGED_ROUNDS = 5  # The log compares the times of learning and simulating after this many rounds.
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Sharing:
+    """The batch that the nodes of a run collect together.
+
+    Attributes:
+        rank: This node's rank.
+        hosts: The number of lines in hosts.txt at the start.
+        num_steps: The rows of one machine's rollout.
+        columns: Its columns: one for every environment of the run's settings, or for every agent.
+        shortest: The fewest steps that a column shall bring to a batch.
+        format: The format in which steps travel.
+        part_bytes_max: The size of the largest part that a node can send.
+        wait_s: The longest wait for the parts of a round.
+    """
+
+    rank: int
+    hosts: int
+    num_steps: int
+    columns: int
+    shortest: int
+    format: StepFormat
+    part_bytes_max: int
+    wait_s: float
+
+    @property
+    def batch(self) -> int:
+        """The number of steps in a batch, unless there are too many simulators for that."""
+        return self.num_steps * self.columns
+
+
+def plan_sharing(
+    config: Config, spec: EnvironmentSpec, algorithm: Algorithm, rank: int, hosts: int
+) -> Sharing | None:
+    """Returns the batch that the nodes share, or None if each learns from its own steps.
+
+    The result depends only on the settings, in which ``environment.num_envs`` must be the run's.
+    It logs the decision if there are several ``hosts``.
+    """
+    shortest = algorithm.shortest_rollout()
+    if shortest is None or not scales_with_nodes(config) or config.run.deterministic:
+        return None
+    step_format = StepFormat(spec, algorithm.per_step())
+    num_steps = config.algorithm.num_steps
+    columns = spec.columns(config.environment.num_envs)
+    batch_mb = num_steps * columns * step_format.step_bytes / 1e6
+    obstacle = ""
+    if batch_mb > config.gossip.max_batch_mb:
+        obstacle = f"a batch has {batch_mb:.3g} MB. To exchange it, increase gossip.max_batch_mb"
+    if not algorithm.SUPPORTS_UNEVEN_STEPS:
+        obstacle = (
+            f"{config.algorithm.label} has its own act or begin. If these keep all data about a "
+            "step in rollout.extra, set SUPPORTS_UNEVEN_STEPS = True in the class"
+        )
+    if obstacle:
+        if hosts > 1:
+            text = "each node learns only from its own steps, so the run needs more env_steps: %s"
+            _log.warning(text, obstacle)
+        return None
+    # A node's part is at most a batch, or one rollout of its own environments; see ``SharedBatch``.
+    own_columns_max = max(columns, spec.columns(NODE_ENVS_MAX))
+    sharing = Sharing(
+        rank=rank,
+        hosts=hosts,
+        num_steps=num_steps,
+        columns=columns,
+        shortest=shortest,
+        format=step_format,
+        part_bytes_max=step_format.bytes_max(max(num_steps * columns, shortest * own_columns_max)),
+        wait_s=config.gossip.exchange_timeout_s,
+    )
+    if hosts > 1:
+        _log.info(
+            "the nodes collect each batch of %s env_steps together, and all learn from it. That is "
+            "enough for %d simulators; with more, the batch grows",
+            f"{sharing.batch:,}",
+            sharing.batch // spec.columns(shortest),
+        )
+    return sharing
+
+
+class SharedBatch:
+    """Collects this node's part of every batch, and packs the parts of all nodes into a rollout.
+
+    Attributes:
+        own_env_steps: The env_steps in this node's part of the last call of ``collect``.
+    """
+
+    def __init__(
+        self, sharing: Sharing, collector: FirstReady, connection: Connection, report: Report
+    ) -> None:
+        self.own_env_steps = 0
+        self._sharing = sharing
+        self._collector = collector
+        self._connection = connection
+        self._report = report
+        self._columns = collector.buffer.num_envs
+        self._rounds = Rounds(sharing.rank, self._columns, sharing.batch, sharing.shortest)
+        self._rollout: Rollout | None = None
+        self._closed = -1  # the last round whose part this node has closed
+        self._learned_steps = 0
+        self._rejected_parts = 0
+        self._told_size = sharing.batch
+        self._began = 0.0
+        self._judged_rounds = 0
+        self._learning_rounds = 0  # those of them in which learning took longer than collecting
+
+    def collect(
+        self, progress: Progress, run_progress: float, meanwhile: Callable[[int], None]
+    ) -> Rollout | None:
+        """Returns the next batch, or None if a peer's model has replaced this node's meanwhile.
+
+        Args:
+            progress: The node's progress, for the peers.
+            run_progress: The used fraction of ``run.total_env_steps``.
+            meanwhile: Is called several times a second, with the env_steps of this node's part.
+        """
+        collector = self._collector
+        connection = self._connection
+        rounds = self._rounds
+        queue = collector.queue
+        adoptions = connection.adoptions
+        self.own_env_steps = 0
+        self._began = time.monotonic()
+        collector.version = connection.version
+        rounds.begin(connection.version)
+        deadline = self._began + self._sharing.wait_s  # It counts if the part is closed already.
+        finished_cells = 0
+        while connection.adoptions == adoptions:
+            self._take_news()
+            if self._closed < rounds.number:
+                if (news := rounds.news(queue.ready_steps)) is not None:
+                    connection.report_round(news)
+                if queue.is_full() or rounds.is_due(queue.ready_steps):
+                    self._close_part()
+                    deadline = time.monotonic() + self._sharing.wait_s
+            is_closed = self._closed == rounds.number
+            if not queue.is_full():
+                collector.send_actions(run_progress)
+            if is_closed and (
+                connection.view.complete_round == rounds.number or time.monotonic() >= deadline
+            ):
+                return self._pack()
+            meanwhile(self.own_env_steps if is_closed else finished_cells)
+            if not queue.is_full():
+                finished_cells += collector.receive_steps()
+            with self._report.timed("gossip"):
+                connection.attend(progress, POLL_INTERVAL_S if queue.is_full() else 0.0)
+        return None
+
+    def learned(self, learning_s: float) -> None:
+        """Records the duration of an update, and tells the user once if it limits the speed."""
+        collecting_s = time.monotonic() - self._began - learning_s
+        self._judged_rounds += 1
+        if learning_s > collecting_s:
+            self._learning_rounds += 1
+        if self._judged_rounds == JUDGED_ROUNDS and 2 * self._learning_rounds > JUDGED_ROUNDS:
+            _log.warning("learning takes longer than simulating, so more nodes gain little speed")
+
+    def _take_news(self) -> None:
+        """Gives ``Rounds`` the peers' progress and parts, and adapts to the size of the batch."""
+        rounds = self._rounds
+        sharing = self._sharing
+        view = self._connection.view
+        rounds.set_peers(dict(view.rounds), view.live - view.neighbours_live)
+        while self._connection.parts:
+            arrived = self._connection.parts.popleft()
+            try:
+                rounds.add(arrived.part, arrived.columns, sharing.format.decode(arrived.data))
+            except ValueError as error:
+                self._rejected_parts += 1
+                if self._rejected_parts == 1:
+                    _log.warning("rejected the steps of rank %d: %s", arrived.part.rank, error)
+        own_cells = max(sharing.batch, sharing.shortest * self._columns)
+        self._collector.queue.share(own_cells, sharing.shortest, rounds.size // rounds.columns)
+        if time.monotonic() >= self._began + SETTLE_S:
+            self._tell_of_growth()
+
+    def _tell_of_growth(self) -> None:
+        if self._rounds.size > self._told_size:
+            self._told_size = self._rounds.size
+            sharing = self._sharing
+            agents = self._collector.buffer.spec.agents
+            _log.warning(
+                "the batch has grown from %s to %s env_steps, because each of %d simulators brings "
+                "at least %d steps. More than %d simulators gain less",
+                f"{sharing.batch:,}",
+                f"{self._told_size:,}",
+                self._rounds.columns // agents,
+                sharing.shortest,
+                sharing.batch // (agents * sharing.shortest),
+            )
+
+    def _close_part(self) -> None:
+        """Takes this node's steps from the queue, and offers them to the peers."""
+        number = self._closed = self._rounds.number
+        step_format = self._sharing.format
+        with self._report.timed("gossip"):
+            # These steps would be too old if they waited for another round, and then came late.
+            steps = self._collector.queue.take_steps(step_format, number + 1 - POLICY_AGE_MAX)
+            self._connection.send_part(number, step_format.encode(steps))
+        self._rounds.add(PartId(number, self._sharing.rank), self._columns, steps)
+        self.own_env_steps = int(np.count_nonzero(steps["valid"]))
+
+    def _pack(self) -> Rollout:
+        """Fills the rollout with the steps of this round's update, and records their ages."""
+        rounds = self._rounds
+        sharing = self._sharing
+        self._tell_of_growth()
+        batch = [(part, steps) for part, steps in rounds.take_batch() if len(steps)]
+        ages = [np.zeros(0, np.int64)]
+        for _, steps in batch:
+            age = rounds.number - steps[VERSION].astype(np.int64)
+            steps["valid"][age > POLICY_AGE_MAX] = False
+            ages.append(age[steps["valid"] != 0])
+        policy_ages = np.concatenate(ages)
+        self._learned_steps += len(policy_ages)
+        self._report.shared_batch = {
+            "batch/env_steps": len(policy_ages),
+            "batch/learned_env_steps": self._learned_steps,
+            "batch/parts": len({part.rank for part, _ in batch}),
+            "batch/rejected_parts": self._rejected_parts,
+            "batch/part_age_max": max(
+                (rounds.number - part.number for part, _ in batch), default=0
+            ),
+            "batch/policy_age_mean": round(float(policy_ages.sum()) / max(1, len(policy_ages)), 4),
+            "batch/policy_age_max": int(policy_ages.max(initial=0)),
+        }
+        # A peer's word about its simulators must not decide alone how much memory is taken.
+        steps_max = max(sharing.batch, sum(len(steps) for _, steps in batch))
+        rollout = self._rollout_with(math.ceil(steps_max / sharing.columns))
+        with self._report.timed("gossip"):
+            sharing.format.pack([steps for _, steps in batch], rollout)
+        return rollout
+
+    def _rollout_with(self, num_steps: int) -> Rollout:
+        if self._rollout is None or self._rollout.num_steps != num_steps:
+            algorithm = self._collector.algorithm
+            self._rollout = Rollout(
+                self._collector.buffer.spec,
+                num_steps,
+                self._sharing.columns,
+                pinned=algorithm.device.type == "cuda",
+                extra=algorithm.per_step(),
+                device=algorithm.device,
+            )
+        return self._rollout
