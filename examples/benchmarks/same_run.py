@@ -77,9 +77,9 @@ A2C = (str(HERE / "minatar.toml"), "--total-env-steps", "1000000")
 DQN = (str(HERE / "minatar-dqn.toml"), "--total-env-steps", "100000")
 SUMO = (str(HERE.parent / "traffic_lights.toml"), "--total-env-steps", "1000000", "--eval-every", "1000000")
 TASKS = {
-    "hopper": Task("Hopper-v4", PPO, 250_000, 5.0),
-    "walker2d": Task("Walker2d-v4", PPO, 250_000, 5.0),
-    "halfcheetah": Task("HalfCheetah-v4", PPO, 250_000, 5.0),
+    "hopper": Task("Hopper-v4", PPO, 250_000, 0.0),
+    "walker2d": Task("Walker2d-v4", PPO, 250_000, 0.0),
+    "halfcheetah": Task("HalfCheetah-v4", PPO, 250_000, 0.0),
     "reacher": Task("Reacher-v5", FEW_STEPS, 50_000, 150.0),
     "traffic-lights": Task(f"{HERE.parent}/traffic_lights.py:TrafficLights", SUMO, 50_000, 0.0),
     "breakout-a2c": Task("MinAtar/Breakout-v1", A2C, 100_000, 4.0),
@@ -102,6 +102,21 @@ class Arm:
     round_trip_ms: float = 0.0
 
 
+def write_hosts(folder: Path, extras: Sequence[str], round_trip_ms: float, stack: ExitStack) -> list[int]:
+    """Writes a hosts.txt whose lines end with ``extras``, and returns the nodes' ports. ``stack`` ends the links that delay messages."""
+    ports = free_ports(len(extras))
+    lines = []
+    for rank, (port, extra) in enumerate(zip(ports, extras, strict=True)):
+        public_port = port
+        if round_trip_ms:
+            link = stack.enter_context(BadLink(("127.0.0.1", port)))
+            link.delay_s = round_trip_ms / 2000
+            public_port = link.port
+        lines.append(f"n{rank} 127.0.0.1:{public_port} {extra}\n")
+    (folder / "hosts.txt").write_text("".join(lines))
+    return ports
+
+
 class LocalCluster:
     """The nodes of one run in ``folder``. ``stack`` ends them."""
 
@@ -109,14 +124,7 @@ class LocalCluster:
         self.nodes: dict[int, Process] = {}
         self._arm = arm
         self._seed = seed
-        self._ports = free_ports(arm.nodes)
-        public_ports = list(self._ports)
-        if arm.round_trip_ms:
-            for rank, port in enumerate(self._ports):
-                link = stack.enter_context(BadLink(("127.0.0.1", port)))
-                link.delay_s = arm.round_trip_ms / 2000
-                public_ports[rank] = link.port
-        (folder / "hosts.txt").write_text("".join(f"n{rank} 127.0.0.1:{port}\n" for rank, port in enumerate(public_ports)))
+        self._ports = write_hosts(folder, [""] * arm.nodes, arm.round_trip_ms, stack)
         self._processes = stack.enter_context(closing(Processes(folder)))
 
     def start(self, ranks: Sequence[int]) -> None:
@@ -175,8 +183,9 @@ def train(arm: Arm, seed: int) -> Result:
             elif progress >= KILLED_AT and arm.trouble == "killed":
                 cluster.kill(arm.nodes - 1)
         spent = [time_spent(folder / f"run/nodes/n{rank}") for rank in range(arm.nodes)]
+        batches = [batch_counts(folder / f"run/nodes/n{rank}") for rank in range(arm.nodes)]
     thinned = curve[: -1 : max(1, len(curve) // GRID_POINTS)] + curve[-1:]
-    return {"arm": asdict(arm), "seed": seed, "commit": source_commit(), "spent": spent, "curve": thinned}
+    return {"arm": asdict(arm), "seed": seed, "commit": source_commit(), "spent": spent, "batches": batches, "curve": thinned}
 
 
 def time_spent(node_directory: Path) -> dict[str, float]:
@@ -195,9 +204,24 @@ def time_spent(node_directory: Path) -> dict[str, float]:
         "waiting_s": seconds("gossip") + lock_s,
         "replay_ratio": float(np.median([row.get("losses/replay_ratio", 0.0) for row in rows])),
         "exchanges": last.get("gossip/exchanges", 0),
+        "sent_mb": last.get("gossip/sent_mb", 0.0),
         **{name: last[name] for name in ("time_s", "env_steps", "updates")},
     }
     return {name: round(value, 1) for name, value in spent.items()}
+
+
+def batch_counts(node_directory: Path) -> dict[str, int]:
+    """Returns the env_steps that a node has learned from, and the greatest ages in its batches. It is empty if they were not shared."""
+    rows: list[Any] = [row for row in read_rows(node_directory / "metrics.jsonl") if "batch/env_steps" in row]
+    if not rows:
+        return {}
+    return {
+        "updates": rows[-1]["updates"],
+        "cluster_env_steps": rows[-1]["cluster_env_steps"],
+        "learned_env_steps": rows[-1]["batch/learned_env_steps"],
+        "part_age_max": max(row["batch/part_age_max"] for row in rows),
+        "policy_age_max": max(row["batch/policy_age_max"] for row in rows),
+    }
 
 
 def mean_curve(results: Sequence[Result]) -> tuple[NDArray[Any], NDArray[Any]]:

@@ -7,11 +7,28 @@ from __future__ import annotations
 
 import os
 import time
+from pathlib import Path
 from typing import Any
 
 import gymnasium
 
 SLOWNESS_VARIABLE = "ZPALA_BENCH_SLOWNESS"  # slows down a single node; environment arguments must be equal on all nodes
+LEDGER_VARIABLE = "ZPALA_BENCH_LEDGER"  # names the file to which ``Sleeping`` appends the time of every step
+
+
+class Sleeping(gymnasium.Wrapper[Any, Any, Any, Any]):
+    """The environment ``id``, which sleeps in every step. Unlike ``slow``, it never makes up for a pause, so it suits timing."""
+
+    def __init__(self, id: str, step_s: float) -> None:
+        super().__init__(gymnasium.make(id))
+        self._step_s = step_s * float(os.environ.get(SLOWNESS_VARIABLE, "1"))
+
+    def step(self, action: Any) -> tuple[Any, Any, bool, bool, dict[str, Any]]:
+        """Sleeps, steps the environment, and notes the time."""
+        time.sleep(self._step_s)
+        with Path(os.environ.get(LEDGER_VARIABLE, os.devnull)).open("a", encoding="utf-8") as ledger:
+            ledger.write(f"{time.time()}\n")
+        return super().step(action)
 
 
 class _Slow(gymnasium.Wrapper[Any, Any, Any, Any]):

@@ -17,6 +17,7 @@ from zpala.config.precedence import load_config
 from zpala.errors import ExitCode
 from zpala.node.build import build_parts
 from zpala.rl.rollout import Rollout
+from zpala.runs.checkpoints import load_checkpoint
 from zpala.runs.metrics_log import read_rows
 from zpala.simulators.instances import BLOCK
 
@@ -95,6 +96,25 @@ def test_unequal_nodes_add_up_and_one_that_was_paused_copies_a_state(processes: 
     assert {row["batch/env_steps"] for row in together} == {64}
     assert max(row["batch/part_age_max"] for row in rows["n0"] + rows["n1"]) <= 1
     assert rows["n0"][-1]["gossip/consensus_distance"] < 0.01
+
+
+def test_a_node_that_joins_starts_with_the_reward_scale_of_the_run(processes: Processes) -> None:
+    hosts = processes.hosts(2)
+    task = ("--env", f"{TASK}:Signed", "--wrapper", "NormalizeReward", "--num-envs", 1, "--workers", 1, "--total-env-steps", 10**6)
+    settings = ("--algorithm", "ppo", "--set", "algorithm.num_steps=32", "--set", "run.log_interval_s=0.1", "--wait-for", 1)
+    command = ("node", "--peers", hosts, "--run-dir", "run", *task, *settings)
+    first = processes(*command, "--name", "n0")
+    first.wait_for(r"env_steps [2-9]\d\d ", 60.0)
+    second = processes(*command, "--name", "n1")
+    second.wait_for(r"env_steps [6-9]\d ", 60.0)
+    for node in (first, second):
+        node.send(signal.SIGTERM)
+    assert (first.end(), second.end()) == (ExitCode.STOPPED,) * 2
+
+    folder = processes.folder / "run/nodes/n1"
+    (state,) = load_checkpoint(folder).wrapper_states
+    *_, last = read_rows(folder / "metrics.jsonl")
+    assert state["NormalizeReward.return_rms"][0]["count"] > last["env_steps"] + 150
 
 
 def test_two_nodes_of_dqn_make_the_optimiser_steps_of_both_with_half_the_batch(tmp_path: Path) -> None:

@@ -59,6 +59,7 @@ from zpala.node.metrics import Report, Row, Totals, cluster_return_row, gossip_r
 from zpala.node.prometheus import Monitor
 from zpala.node.replay_keeping import ReplayKeeping
 from zpala.node.resume import Command, choose_run, known_nodes, starts_anew
+from zpala.node.reward_scale import RewardScale
 from zpala.node.save_and_restore import Saver, content_of, find_checkpoint, restore
 from zpala.node.scaling import own_environments
 from zpala.node.shared_batch import plan_sharing
@@ -444,6 +445,8 @@ class _Node:
             history = History(version=1)
             _log.info("starting with the weights of %s", weights.source)
 
+        self._reward_scale = RewardScale()
+        self._reward_scale.read(self._collector.pool.states())
         self._connection = self._build_connection(hosts, topology, hosts_file, history)
         self._callbacks.connect(self._connection, lambda args: self._collector.pool.set_args(args))
 
@@ -477,6 +480,7 @@ class _Node:
         )
         targets = [target.measure.merit(target.value) for target in config.run.targets]
         terminate = partial(_terminate, built.claim.listener.fileno())
+        vectors = {**parts.vectors, "reward scale": self._reward_scale.vector}
         return Connection(
             built.claim,
             Cluster(
@@ -490,7 +494,7 @@ class _Node:
             ),
             Goal(config.run.total_env_steps, targets),
             replace(history, starts_anew=built.starts_anew),
-            LiveModel(parts.schema, parts.vectors, parts.flat.averaged),
+            LiveModel(parts.schema, vectors, parts.flat.averaged),
             ProcessControl(self._supervisor, self._interrupted, terminate),
             hosts_file=hosts_file,
         )
@@ -582,6 +586,9 @@ class _Node:
                 with waiting_for("the other nodes"):
                     connection.join(self._gossip.start_timeout_s + JOIN_MARGIN_S)
                 built.monitor.working()
+                if built.earlier is None and connection.adoptions:
+                    pool = self._collector.pool
+                    pool.load_state(self._reward_scale.wrapper_state(pool.states()))
                 if built.weights is not None and were_replaced_by_peer(
                     built.parts.flat.named_parameters(), built.initial
                 ):
@@ -666,6 +673,7 @@ class _Node:
         """
         self._progress = progress
         self._note_work()
+        self._reward_scale.read(self._collector.pool.states())
         episodes = self._report.ended
         self._report.ended = []
         cluster_env_steps = self._connection.view.other_env_steps + progress.env_steps

@@ -93,6 +93,7 @@ class Request(NamedTuple):
         args: The attributes that the simulators get at their next reset.
         steps: The simulators to step.
         actions: The policy's actions for all columns of the host.
+        state: The state that their wrappers get before the steps.
         inspect: A function to call with the first simulator. Its result is ``Reply.answer``.
         copies_states: Whether the reply must have the wrappers' states, however long that takes.
         is_trial: Whether to measure ``Reply.busy_s``, and to seed the global random generators
@@ -103,6 +104,7 @@ class Request(NamedTuple):
     starts: Sequence[Start] = ()
     steps: Sequence[int] = ()
     actions: NDArray[Any] | None = None
+    state: WrapperState | None = None
     inspect: Callable[[Simulator], Any] | None = None
     copies_states: bool = False
     is_trial: bool = False
@@ -229,7 +231,7 @@ class Host:
             for number in request.steps:
                 columns = slice(number * width, (number + 1) * width)
                 try:
-                    self._step(number, actions[columns], row.part(columns), request.args, reply)
+                    self._step(number, actions[columns], row.part(columns), request, reply)
                 except (Exception, SystemExit) as error:
                     self._record_crash(number, error, reply)
                     self._copy_state(number, reply)
@@ -278,12 +280,14 @@ class Host:
             reply.acting[number] = simulator.acting
 
     def _step(
-        self, number: int, actions: NDArray[Any], row: StepRow, args: Arguments, reply: Reply
+        self, number: int, actions: NDArray[Any], row: StepRow, request: Request, reply: Reply
     ) -> None:
         simulator = self._simulators[number]
         self._begin_call(number, Call.STEP)
+        if request.state:
+            load_wrapper_state(simulator.env, request.state)
         if simulator.resets_itself:
-            self._attributes[number].update(args)
+            self._attributes[number].update(request.args)
         outcome = simulator.step(actions, row)
         # A host has either one vector environment, or simulators with one environment each.
         environments = slice(None) if simulator.resets_itself else number
@@ -298,7 +302,7 @@ class Host:
             raise outcome.failure
         if outcome.ended and not simulator.resets_itself:
             self._begin_call(number, Call.RESET)
-            self._attributes[number].update(args)
+            self._attributes[number].update(request.args)
             # Looking for newly started programs costs 50 microseconds, so most resets skip it.
             with self._programs.started_by(number) if self._programs.any_started else nullcontext():
                 first = simulator.reset()

@@ -97,6 +97,7 @@ class Group:
         request: The request that the actor is working on, or None.
         is_stepping: Whether ``send`` has begun a step that ``recv`` hasn't returned yet.
         step_s: The mean duration of a step.
+        state: The state that their wrappers get before the next step.
         watched: The call that was last seen, and the seconds that the pool has waited for it.
     """
 
@@ -109,6 +110,7 @@ class Group:
     is_stepping: bool = False
     sent_at: float = 0.0
     step_s: float = 0.0
+    state: WrapperState = field(default_factory=dict)
     watched: tuple[Calling | None, float] = (None, 0.0)
 
     @property
@@ -252,7 +254,8 @@ class Pool:
                 group.lives[number].send()
             group.is_stepping = True
             group.sent_at = self._threads.now()
-            self._request(group, steps=steps, actions=actions[group.columns])
+            self._request(group, steps=steps, actions=actions[group.columns], state=group.state)
+            group.state = {}
 
     def recv(self, wait_s: float = POLL_INTERVAL_S) -> Ready:
         """Waits at most ``wait_s`` seconds for any actor, and returns what has finished."""
@@ -334,6 +337,12 @@ class Pool:
     def states(self) -> list[WrapperState]:
         """Returns the newest copy of each simulator's wrapper state, or [] if none has any."""
         return list(self._states) if any(self._states) else []
+
+    def load_state(self, state: WrapperState) -> None:
+        """Gives the wrappers of every simulator the entries of ``state`` before its next step."""
+        self._states = [{**own, **state} for own in self._states]
+        for group in self.groups:
+            group.state = state
 
     def set_args(self, args: Arguments) -> None:
         """Sets attributes of every simulator at its next reset, or of a vector environment at once.
