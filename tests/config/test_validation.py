@@ -26,7 +26,7 @@ def test_a_schedule_that_is_none_is_rejected(schedule: str) -> None:
         ("optimizer.lr", "unknown field 'optimizer.lr'. Did you mean algorithm.lr?"),
         ("algorithm.epochs", "unknown field 'epochs' in [algorithm] of a2c. It is a setting of ppo."),
         ("algorithm.gama", "unknown field 'gama' in [algorithm] of a2c. Did you mean gamma?"),
-        ("algorithm.num_envs", "unknown field 'num_envs' in [algorithm] of a2c. Did you mean environment.num_envs?"),
+        ("algorithm.num_envs", "unknown field 'num_envs' in [algorithm] of a2c. Did you mean environment.num_envs or node.num_envs?"),
     ],
 )
 def test_a_setting_in_the_wrong_place_is_shown_its_place(key: str, words: str) -> None:

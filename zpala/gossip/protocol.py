@@ -263,9 +263,10 @@ class Protocol:
                 self._parts.advance(now)
                 self._catch_up(now)
             self._partners.due_at = math.inf
+            if node.committed:  # A node that is copying a peer's state must learn of the end, too.
+                self._shutdown.check_finish(now)
             if node.active:
                 self._donor.on_timer(now)
-                self._shutdown.check_finish(now)
                 if node.settings.enabled and not self._shutdown.stopping:
                     self._partners.offer(now)
                 self._shutdown.check_drained(now)
