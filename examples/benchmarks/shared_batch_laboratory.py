@@ -33,6 +33,7 @@ CLIP = 0.2
 LR = 3e-4
 SCHEDULE_STEPS = 1_000_000  # The learning rate would reach 0 here.
 EVALUATION_EPISODES = 16
+RESAMPLES = 5_000
 
 
 class Arm(NamedTuple):
@@ -308,16 +309,40 @@ def train(task: str, arm: Arm, seed: int, env_steps: int) -> dict[str, float]:
     return {"last_half": round(float(np.mean(simulation.returns)), 1), "evaluation": round(evaluate(task, seed, networks, models.sums), 1)}
 
 
+def ratio_interval(pairs: list[Array]) -> Array:
+    """Returns the 5th percentile, the value and the 95th percentile of a ratio of two arms, as [3, measures].
+
+    ``pairs`` has each task's results as [seeds, 2 arms, measures]. The ratio is the mean, over the tasks, of the ratio of the arms'
+    means. The percentiles come from a bootstrap over each task's seeds.
+    """
+
+    def ratio(samples: list[Array]) -> Array:
+        return np.mean([np.divide(*sample.mean(0)) for sample in samples], axis=0)
+
+    rng = np.random.default_rng(0)
+    low, high = np.percentile([ratio([rng.choice(pair, len(pair)) for pair in pairs]) for _ in range(RESAMPLES)], [5, 95], axis=0)
+    return np.array([low, ratio(pairs), high])
+
+
 def report(rows: list[dict[str, Any]]) -> None:
-    """Prints the mean and standard error of every task and arm."""
-    groups = defaultdict(list)
+    """Prints the mean and standard error of every task and arm, and the ratios of the arm "shared" to the others."""
+    results: dict[tuple[str, str], dict[int, list[float]]] = defaultdict(dict)
     for row in rows:
-        groups[row["task"], row["arm"]].append([row["last_half"], row["evaluation"]])
+        results[row["task"], row["arm"]][row["seed"]] = [row["last_half"], row["evaluation"]]
     print("| task | arm | seeds | last half | final evaluation |\n|---|---|---|---|---|")
-    for (task, arm), values in sorted(groups.items()):
+    pairs = defaultdict(list)
+    for (task, arm), by_seed in sorted(results.items()):
+        values = list(by_seed.values())
         errors = np.std(values, axis=0, ddof=1) / math.sqrt(len(values)) if len(values) > 1 else [math.nan] * 2
         cells = [f"{mean:,.0f} ± {error:,.0f}" for mean, error in zip(np.mean(values, axis=0), errors, strict=True)]
         print(f"| {task} | {arm} | {len(values)} | {' | '.join(cells)} |")
+        shared = results.get((task, "shared"), {})
+        if arm != "shared" and len(seeds := sorted(shared.keys() & by_seed.keys())) > 1:
+            pairs[arm].append(np.array([[shared[seed], by_seed[seed]] for seed in seeds]))
+    print("\n| shared divided by | tasks | last half (90 % interval) | final evaluation |\n|---|---|---|---|")
+    for arm, of_tasks in pairs.items():
+        cells = [f"{value:.2f} ({low:.2f} to {high:.2f})" for low, value, high in ratio_interval(of_tasks).T]
+        print(f"| {arm} | {len(of_tasks)} | {' | '.join(cells)} |")
 
 
 def main() -> None:
