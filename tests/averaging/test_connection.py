@@ -234,3 +234,16 @@ def test_copies_take_a_small_share_of_the_time_and_a_node_alone_publishes_rarely
     publisher.update(2 * least)
     assert publisher.update(0.5 * least) == []
     assert publisher.update(1.1 * least) == [publisher.port.version]
+
+
+def test_a_state_that_is_copied_during_a_shared_update_is_the_one_before_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection, "Proxy", PlayedProxy)
+    port = Publisher().port
+    copy = {"parameters": torch.empty(NUMEL)}
+    port.keep_state()
+    port.add(torch.ones(NUMEL))
+    port.capture(copy)
+    assert not copy["parameters"].any()
+    port.updated()
+    port.capture(copy)
+    assert copy["parameters"].all()

@@ -37,12 +37,12 @@ def directories(processes: Processes) -> list[Path]:
     return [processes.folder / "run/nodes" / name for name in ("n0", "n1")]
 
 
-# A rollout of 64 env_steps gives 6 optimiser steps.
-PPO = ("--algorithm", "ppo", "--num-steps", "16", "--set", "algorithm.epochs=3", "--set", "algorithm.minibatch_size=32")
+# Every batch is one minibatch, and so gives 3 optimiser steps.
+PPO = ("--algorithm", "ppo", "--num-steps", "16", "--set", "algorithm.epochs=3", "--set", "algorithm.minibatch_size=256")
 
 
 @pytest.mark.timeout(120)
-@pytest.mark.parametrize(("options", "steps"), [pytest.param((), 1, id="a2c"), pytest.param(PPO, 6, id="ppo", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(("options", "steps"), [pytest.param((), 1, id="a2c"), pytest.param(PPO, 3, id="ppo", marks=pytest.mark.slow)])
 def test_it_adopts_before_its_first_update_and_ends_with_the_others(processes: Processes, options: tuple[str, ...], steps: int) -> None:
     early, late = start_late(processes, *PACED, "--total-env-steps", str(BUDGET), *options)
     assert (late.end(limit_s=80.0), early.end()) == (0, 0), early.text + late.text

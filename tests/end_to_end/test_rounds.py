@@ -12,9 +12,11 @@ import torch
 import zpala
 from tests.end_to_end.processes import Processes
 from tests.end_to_end.shared_task import SHUFFLING_SEED
+from tests.faults.bad_link import BadLink
 from tests.simulators.pools import specification
 from zpala.config.precedence import load_config
 from zpala.errors import ExitCode
+from zpala.network.binding import free_ports
 from zpala.node.build import build_parts
 from zpala.rl.rollout import Rollout
 from zpala.runs.checkpoints import load_checkpoint
@@ -63,6 +65,30 @@ def test_three_nodes_make_the_update_that_one_makes_from_their_batch(tmp_path: P
         np.testing.assert_allclose(node["after"], alone.flat.parameters.numpy(), atol=1e-6)
     for rank in range(3):
         assert run.metrics(f"n{rank}")["updates"][-1] == UPDATES
+
+
+def test_simulators_that_are_faster_than_the_network_lose_no_steps(processes: Processes) -> None:
+    ports = free_ports(2)
+    settings = ("--algorithm", "ppo", "--num-steps", 32, "--set", "algorithm.gae_lambda=0.5", "--set", "algorithm.epochs=1")
+    with BadLink(("127.0.0.1", ports[0])) as first, BadLink(("127.0.0.1", ports[1])) as second:
+        first.delay_s = second.delay_s = 0.025
+        hosts = processes.folder / "hosts.txt"
+        hosts.write_text(f"n0 127.0.0.1:{first.port}\nn1 127.0.0.1:{second.port}\n")
+        nodes = [
+            processes.node(hosts, "--name", f"n{rank}", "--listen", f"127.0.0.1:{port}", "--total-env-steps", 8_000, *settings)
+            for rank, port in enumerate(ports)
+        ]
+        assert [node.end() for node in nodes] == [0, 0]
+    last_rows = [list(read_rows(path))[-1] for path in processes.folder.glob("run/nodes/*/metrics.jsonl")]
+    made = sum(row["env_steps"] for row in last_rows)
+    assert max(row["batch/learned_env_steps"] for row in last_rows) > 0.95 * made
+
+
+def test_one_node_with_its_own_number_of_simulators_learns_from_the_batch_of_the_settings(tmp_path: Path) -> None:
+    run_file = tmp_path / "run.toml"
+    run_file.write_text("[node]\nnum_envs = 4\n[algorithm]\nname = 'ppo'\nnum_steps = 256\nepochs = 1\n")
+    run = zpala.train(run_file, env="CartPole-v1", nodes=1, num_envs=1, total_env_steps=4 * 256, run_dir=tmp_path / "run")
+    assert run.metrics("n0")["batch/env_steps"][-1] == pytest.approx(256, abs=30)  # A reset is no env_step.
 
 
 def test_unequal_nodes_add_up_and_one_that_was_paused_copies_a_state(processes: Processes) -> None:

@@ -148,6 +148,17 @@ def test_a_copied_model_has_learned_from_the_earlier_parts_already() -> None:
     assert steps_of(rounds.take_batch()) == [11]
 
 
+def test_a_slow_part_of_a_ring_does_not_take_its_few_steps_for_a_batch() -> None:
+    rounds = Rounds(rank=0, columns=4, batch=2048, shortest=33)
+    rounds.set_peers({1: Round(0, 0, 4), 7: Round(0, 0, 4)}, distant_nodes=5)
+    rounds.begin(0)
+    for rank, steps in enumerate([8, 0, 408, 408, 408, 408, 408, 0]):
+        rounds.add(PartId(0, rank), 4, np.zeros(steps))
+    rounds.take_batch()
+    rounds.begin(1)
+    assert (rounds.is_due(33), rounds.is_due(2048 * 3 // 8 + 1)) == (False, True)
+
+
 def test_the_batch_grows_when_its_pieces_would_get_too_short() -> None:
     rounds = Rounds(rank=0, columns=4, batch=256, shortest=32)
     rounds.begin(0)

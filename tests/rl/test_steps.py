@@ -54,6 +54,7 @@ def test_a_step_needs_only_one_observation_unless_it_ends_a_piece() -> None:
     ("spoil", "words"),
     [
         (lambda steps: steps["rewards"].fill(np.nan), "rewards are not finite"),
+        (lambda steps: steps["rewards"].fill(-1e30), "a reward is beyond"),
         (lambda steps: steps["values"].fill(np.inf), "values are not finite"),
         (lambda steps: spoil_position(steps["observations"]), "observations position are not finite"),
         (lambda steps: spoil_position(steps[NEXT]), "next observations position are not finite"),

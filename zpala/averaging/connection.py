@@ -200,6 +200,7 @@ class Connection:
         self._started = False
         self._has_view = False  # a ``View`` has arrived: the cluster's env_steps are known
         self._state_wanted: int | None = None
+        self._kept_state: Mapping[str, torch.Tensor] = {}
         self._adoption: events.AdoptState | None = None
         self._finished = False  # the proxy knows that the run is over for this learner
         self._learner_waits = False  # whether the proxy was told that the learner waits for a peer
@@ -357,8 +358,15 @@ class Connection:
 
     def capture(self, state: Mapping[str, torch.Tensor]) -> None:
         """Copies the parameters and the optimiser's state into ``state``, for a node that joins."""
-        for name, vector in self._vectors.items():
+        for name, vector in (self._kept_state or self._vectors).items():
             state[name].copy_(vector)
+
+    def keep_state(self) -> None:
+        """Keeps the current state for the nodes that copy it before the next call of ``updated``.
+
+        They learn from the shared batch themselves, so they must not get half of that update.
+        """
+        self._kept_state = {name: vector.detach().clone() for name, vector in self._vectors.items()}
 
     def copy_parameters(self, out: torch.Tensor) -> None:
         """Copies the model's current parameters into ``out``, f32[numel], for sending to peers."""
@@ -378,6 +386,7 @@ class Connection:
         if self._updates_since_leave > 1:
             self.view_before_leave = None
         self.optimizer_steps = optimizer_steps
+        self._kept_state = {}
         self._changed = True
 
     def end_run(self, reason: str) -> None:

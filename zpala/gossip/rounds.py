@@ -100,6 +100,15 @@ class Rounds:
         """The number of steps in a batch. It grows if the columns would bring too few each."""
         return max(self._batch, self._shortest * self.columns)
 
+    @property
+    def allowance(self) -> int:
+        """The most steps that this node may make before the others can have heard of them.
+
+        It is the node's share of half a batch. Without it, fast simulators on a slow network would
+        make more steps than the next batch can take.
+        """
+        return math.ceil(self.size * self._columns / (2 * self.columns))
+
     def news(self, collected: int) -> Round | None:
         """Returns this node's progress if the neighbours need it now, and notes that they have it.
 
@@ -142,12 +151,13 @@ class Rounds:
         """Estimates the steps that the batch lacks. It is exact if all nodes are neighbours."""
         peers = self._neighbours.values()
         near = collected + sum(peer.collected for peer in peers if peer.number == self.number)
-        # The other nodes are assumed to bring the same fraction of the steps as in the last round.
-        near_before = sum(size.steps for size in self._last_sizes(is_near=True))
-        distant_before = sum(size.steps for size in self._last_sizes(is_near=False))
-        ratio = self._distant_nodes / (1 + len(peers))
-        if near_before:
-            ratio = distant_before / near_before
+        # The other nodes are assumed to bring the same fraction of the steps as in the last round,
+        # but to be no faster: slow neighbours tell too little about them. Faster nodes then decide.
+        near_columns = self._columns + sum(peer.columns for peer in peers)
+        ratio = self.columns / near_columns - 1.0
+        if near_before := sum(size.steps for size in self._last_sizes(is_near=True)):
+            distant_before = sum(size.steps for size in self._last_sizes(is_near=False))
+            ratio = min(ratio, distant_before / near_before)
         left_over = sum(
             len(steps) for part, steps in self._unlearned.items() if part.number < self.number
         )

@@ -19,6 +19,7 @@ from zpala.rl.rollout import Rollout
 from zpala.rl.step_queue import StepQueue
 from zpala.simulators.episodes import Episode
 from zpala.simulators.pool import Group, Pool
+from zpala.system.threads import POLL_INTERVAL_S
 
 # A collector calls this before every wait. The arguments are the env_steps of the rollout so far,
 # and a function that returns the seconds until the wait would end.
@@ -178,8 +179,8 @@ class FirstReady(Collector):
         if idle := [group for group in groups if group.is_ready and group not in self._finished]:
             self._step(idle, progress)
 
-    def receive_steps(self) -> int:
-        """Waits briefly for steps, and adds them to ``queue`` unless it is full.
+    def receive_steps(self, wait_s: float = POLL_INTERVAL_S) -> int:
+        """Waits at most ``wait_s`` seconds for steps, and adds them to ``queue`` unless it is full.
 
         Returns:
             The number of cells that were added.
@@ -187,7 +188,7 @@ class FirstReady(Collector):
         cells = 0
         with self._report.timed("env_step"):
             if not self._finished:
-                ready = self.pool.recv()
+                ready = self.pool.recv(wait_s)
                 self._record(ready.episodes)
                 self._finished += ready.groups
             while self._finished and not self.queue.is_full():

@@ -217,11 +217,7 @@ class Learner:
         connection = self._connection
         nodes = 1 + connection.view.live + connection.view.joining
         self._attend_at = time.monotonic() + LONG_UPDATE_S
-        if (
-            self._sharing is not None
-            and self._shared is None
-            and max(nodes, self._sharing.hosts) > 1
-        ):
+        if self._sharing is not None and self._shared is None and self._needs_sharing(nodes):
             self._collector = collector = self._collector.without_lock_step()
             self._shared = SharedBatch(self._sharing, collector, connection, self._report)
         if self._shared is not None:
@@ -236,6 +232,8 @@ class Learner:
     def learn(self, rollout: Rollout) -> Statistics:
         """Makes one update from ``rollout``."""
         self._collected_at = time.monotonic()
+        if self._shared is not None:
+            self._connection.keep_state()
         with self._report.timed("learn"):
             statistics = learn_from(self._algorithm, rollout, self.lr, self._run_progress)
         self._check_finite(statistics.finite, rollout)
@@ -309,6 +307,13 @@ class Learner:
         self._scaling.begin(self._connection)
 
     # ---- helpers ---------------------------------------------------------------------------------
+
+    def _needs_sharing(self, nodes: int) -> bool:
+        """Returns whether the run's batch has other columns than this node's rollout."""
+        sharing = self._sharing
+        return sharing is not None and (
+            max(nodes, sharing.hosts) > 1 or self._collector.rollout.num_envs != sharing.columns
+        )
 
     def _attend_if_due(self) -> None:
         if time.monotonic() >= self._attend_at:

@@ -25,6 +25,7 @@ from zpala.averaging.connection import Connection, Progress
 from zpala.config.sections import Config
 from zpala.gossip.hosts import NODE_ENVS_MAX
 from zpala.gossip.messages import PartId
+from zpala.gossip.parts import NEWS_INTERVAL_S
 from zpala.gossip.rounds import Rounds
 from zpala.node.collectors import FirstReady
 from zpala.node.metrics import Report
@@ -146,6 +147,9 @@ class SharedBatch:
         self._rejected_parts = 0
         self._told_size = sharing.batch
         self._began = 0.0
+        self._window_ends_at = 0.0  # A window lasts as long as news needs to reach the peers.
+        self._cells_before_window = 0
+        self._has_told_of_age = False
         self._judged_rounds = 0
         self._learning_rounds = 0  # those of them in which learning took longer than collecting
 
@@ -170,6 +174,7 @@ class SharedBatch:
         rounds.begin(connection.version)
         deadline = self._began + self._sharing.wait_s  # It counts if the part is closed already.
         finished_cells = 0
+        self._window_ends_at = 0.0
         while connection.adoptions == adoptions:
             self._take_news()
             if self._closed < rounds.number:
@@ -179,7 +184,7 @@ class SharedBatch:
                     self._close_part()
                     deadline = time.monotonic() + self._sharing.wait_s
             is_closed = self._closed == rounds.number
-            if not queue.is_full():
+            if may_step := self._check_allowance(finished_cells, is_closed):
                 collector.send_actions(run_progress)
             if is_closed and (
                 connection.view.complete_round == rounds.number or time.monotonic() >= deadline
@@ -187,9 +192,9 @@ class SharedBatch:
                 return self._pack()
             meanwhile(self.own_env_steps if is_closed else finished_cells)
             if not queue.is_full():
-                finished_cells += collector.receive_steps()
+                finished_cells += collector.receive_steps(POLL_INTERVAL_S if may_step else 0.0)
             with self._report.timed("gossip"):
-                connection.attend(progress, POLL_INTERVAL_S if queue.is_full() else 0.0)
+                connection.attend(progress, 0.0 if may_step else NEWS_INTERVAL_S)
         return None
 
     def learned(self, learning_s: float) -> None:
@@ -200,6 +205,20 @@ class SharedBatch:
             self._learning_rounds += 1
         if self._judged_rounds == JUDGED_ROUNDS and 2 * self._learning_rounds > JUDGED_ROUNDS:
             _log.warning("learning takes longer than simulating, so more nodes gain little speed")
+
+    def _check_allowance(self, finished_cells: int, is_closed: bool) -> bool:
+        """Begins a new window if it is time, and returns whether the simulators may make a step.
+
+        ``finished_cells`` counts this round's steps. Slow simulators never reach the allowance.
+        """
+        queue = self._collector.queue
+        view = self._connection.view
+        now = time.monotonic()
+        if now >= self._window_ends_at:
+            self._window_ends_at = now + view.exchange_p50_s + NEWS_INTERVAL_S
+            self._cells_before_window = finished_cells
+        unheard = len(queue) if is_closed else finished_cells - self._cells_before_window
+        return not queue.is_full() and (not view.live or unheard < self._rounds.allowance)
 
     def _take_news(self) -> None:
         """Gives ``Rounds`` the peers' progress and parts, and adapts to the size of the batch."""
@@ -245,6 +264,14 @@ class SharedBatch:
             self._connection.send_part(number, step_format.encode(steps))
         self._rounds.add(PartId(number, self._sharing.rank), self._columns, steps)
         self.own_env_steps = int(np.count_nonzero(steps["valid"]))
+        is_too_old = steps[VERSION].astype(np.int64) < number - POLICY_AGE_MAX
+        if is_too_old.any() and not self._has_told_of_age:
+            self._has_told_of_age = True
+            _log.warning(
+                "no node learns from some steps of this one, because the others have made more "
+                "than %d updates since their actions were chosen",
+                POLICY_AGE_MAX,
+            )
 
     def _pack(self) -> Rollout:
         """Fills the rollout with the steps of this round's update, and records their ages."""

@@ -87,6 +87,9 @@ class StepQueue:
         # The cell of each column's last step, counted from the first cell of the next rollout.
         self._last_cells = np.full(columns, NO_STEP)
 
+    def __len__(self) -> int:
+        return self._size
+
     @property
     def ready_steps(self) -> int:
         """The number of steps of all environments that are ready for the next rollout."""
@@ -100,11 +103,11 @@ class StepQueue:
         """Adapts the segments to a batch that several nodes collect, for ``take_steps``.
 
         Args:
-            cells: The most steps that may be ready at a time. It must not shrink.
+            cells: The most steps that may be ready at a time.
             shortest: The fewest steps with which an environment enters a batch.
             expected: The steps that an environment of average speed brings, at least ``shortest``.
         """
-        self._cells = max(cells, self._cells)
+        self._cells = max(cells, self.ready_steps)
         self._segment_steps = min(math.ceil(expected / SHARED_SEGMENTS), SEGMENT_STEPS)
         # Equally fast environments end a segment exactly when the batch is complete.
         self._first_steps = shortest + (expected - shortest) % self._segment_steps

@@ -25,6 +25,8 @@ VERSION = "policy version"  # The number of updates in the model that has chosen
 NEXT = "next observations"  # At the end of an episode, it is the final observation.
 _FLAGS = ("terminated", "truncated", "valid", "split")
 _COUNT_BYTES = 8
+# The squares of larger rewards overflow in a loss or its gradient, which would end every node.
+REWARD_MAX = 1e15
 
 
 class StepFormat:
@@ -80,7 +82,8 @@ class StepFormat:
         """Returns the steps that a peer has encoded.
 
         Raises:
-            ValueError: The size is wrong, a number is not finite, or an action is not possible.
+            ValueError: The size is wrong, a number is not finite, or a reward or an action is not
+                possible.
         """
         count = int.from_bytes(data[:_COUNT_BYTES], "little")
         ends_at = _COUNT_BYTES + count * self._sent.itemsize
@@ -134,6 +137,8 @@ class StepFormat:
         for name, array in numbers.items():
             if array.dtype.kind == "f" and not np.isfinite(array).all():
                 raise ValueError(f"the {name.strip()} are not finite")
+        if (np.abs(steps["rewards"]) > REWARD_MAX).any():
+            raise ValueError(f"a reward is beyond {REWARD_MAX:g}")
         space = self._spec.actions
         if isinstance(space, Box):
             return
