@@ -51,15 +51,15 @@ class Machines:
     def wait_for_updates(self, updates: int) -> float:
         """Returns the time at which the first node has made ``updates`` updates."""
         file = self._folder / "run/nodes/n0/metrics.jsonl"
-        deadline = time.time() + 600 + 2 * updates * BATCH / self.ideal_speed()
-        while time.time() < deadline:
+        deadline = time.monotonic() + 600 + 2 * updates * BATCH / self.ideal_speed()
+        while time.monotonic() < deadline:
             for node in self.nodes.values():
                 node.read_on()
                 if not node.running():
                     raise RuntimeError(f"a node has ended early:\n{node.text}")
             rows = file.read_text().split("\n")[:-1] if file.exists() else []
             if rows and json.loads(rows[-1])["updates"] >= updates:
-                return time.time()
+                return time.monotonic()
             time.sleep(0.5)
         raise RuntimeError(f"the first node has stopped learning:\n{self.nodes[0].text}")
 

@@ -27,7 +27,7 @@ class Sleeping(gymnasium.Wrapper[Any, Any, Any, Any]):
         """Sleeps, steps the environment, and notes the time."""
         time.sleep(self._step_s)
         with Path(os.environ.get(LEDGER_VARIABLE, os.devnull)).open("a", encoding="utf-8") as ledger:
-            ledger.write(f"{time.time()}\n")
+            ledger.write(f"{time.monotonic()}\n")
         return super().step(action)
 
 

@@ -10,14 +10,11 @@ import logging
 import os
 import signal
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
-
-import torch
-from torch import Tensor
 
 from zpala.averaging.connection import (
     JOIN_MARGIN_S,
@@ -30,67 +27,50 @@ from zpala.config.sections import Config
 from zpala.errors import EnvironmentFailed, Error, ExitCode, Interrupted
 from zpala.gossip.arguments import Cluster, Goal, History
 from zpala.gossip.codec import shortened
-from zpala.gossip.hosts import Host, HostList
+from zpala.gossip.hosts import HostList
 from zpala.gossip.messages import EndReason
 from zpala.gossip.settings import DRAIN_S, GossipSettings
 from zpala.gossip.topology import Topology
-from zpala.network.binding import Claim, Machine, claim_rank
-from zpala.network.keys import secret_keys
-from zpala.network.status_client import ask
 from zpala.network.topology_files import load_topology
 from zpala.node.build import (
-    Parts,
     agreement,
     build_collector,
-    build_parts,
-    check_deterministic,
-    check_memory,
-    choose_device,
 )
-from zpala.node.callbacks import Callbacks
 from zpala.node.compiler import build_compiler
 from zpala.node.console import FOLLOWED_VARIABLE, Console
-from zpala.node.environments import check_environment, evaluation_instances, inherited_trials
+from zpala.node.environments import evaluation_instances
 from zpala.node.evaluation import Evaluations
 from zpala.node.ignored_settings import warn_of_ignored_settings
 from zpala.node.init_from import Weights, were_replaced_by_peer
 from zpala.node.learner import train
-from zpala.node.metrics import Report, Row, Totals, cluster_return_row, gossip_row
-from zpala.node.prometheus import Monitor
+from zpala.node.metrics import Row, Totals, cluster_return_row, gossip_row
+from zpala.node.preparation import Built, log_setup, peers_have_stepped, prepare_node
 from zpala.node.replay_keeping import ReplayKeeping
-from zpala.node.resume import Command, choose_run, known_nodes, starts_anew
 from zpala.node.reward_scale import RewardScale
-from zpala.node.save_and_restore import Saver, content_of, find_checkpoint, restore
-from zpala.node.scaling import own_environments
+from zpala.node.save_and_restore import Saver, content_of, restore
 from zpala.node.shared_batch import plan_sharing
 from zpala.node.shutdown import Ending, exit_code_of, log_error
 from zpala.rl.learning.algorithm import start_run
 from zpala.rl.learning.hyperparameters import warn_of_rising_functions
 from zpala.rl.seeding import environment_seeds, seed_process
-from zpala.rl.spec import EnvironmentSpec
-from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, Content, checkpoint_paths
+from zpala.runs.checkpoints import CheckpointFolder, Content, checkpoint_paths
 from zpala.runs.directory import (
     STOP_REQUEST,
     NodeDirectory,
     Resume,
     create_node_directory,
-    node_path,
 )
 from zpala.runs.metrics_log import EVAL, MetricsLog
-from zpala.runs.record import Record, add_revision, make_record
+from zpala.runs.record import add_revision
 from zpala.runs.trust import note_as_trusted
 from zpala.runs.wandb_upload import WandbUpload
 from zpala.simulators.instances import BLOCK, numbered_instances
-from zpala.simulators.names import resolve
 from zpala.simulators.pool import Options, Pool
-from zpala.simulators.trial import Trial
 from zpala.simulators.wrapper_state import WrapperState
-from zpala.system.child_process import start_fork_server, stop_fork_server
+from zpala.system.child_process import start_fork_server
 from zpala.system.logging_guard import restore_loggers
-from zpala.system.memory import MemoryLimit, available_bytes, free_bytes
 from zpala.system.signals import SAME_SIGNAL_S, signal_name
 from zpala.system.threads import Supervisor
-from zpala.system.tuning import prepare_process, share_of_cores
 from zpala.system.waiting import waiting_for
 
 _log = logging.getLogger(__name__)
@@ -142,7 +122,9 @@ def run_node(
         ExitStack() as stack,
     ):
         ending.preparing = True
-        built = _build(config, hosts, hosts_text, hosts_source, name, resume, read_weights, stack)
+        built = prepare_node(
+            config, hosts, hosts_text, hosts_source, name, resume, read_weights, stack
+        )
         directory = create_node_directory(
             built.run,
             built.host.name,
@@ -162,7 +144,7 @@ def run_node(
             env_steps=start,
         )
         stack.callback(metrics.close)
-        _log_setup(built, config, hosts, hosts_source)
+        log_setup(built, config, hosts, hosts_source)
         warn_of_ignored_settings(config, built.spec, built.parts.algorithm.network, hosts)
         warn_of_rising_functions(built.config.algorithm)
         node = _Node(built, hosts, topology, hosts_file, directory, metrics, console, ending, stack)
@@ -171,190 +153,6 @@ def run_node(
         if watch is None:
             node.finish(reason)
     return ending.exit_code
-
-
-def _log_setup(built: _Built, requested: Config, hosts: HostList, hosts_source: Path) -> None:
-    """Logs how the node is going to train. ``requested`` has the settings that the user gave."""
-    name = built.host.name
-    spec = built.spec
-    num_envs = built.config.environment.num_envs
-    where = f"line {built.host.source_line} of {hosts_source}"
-    text = "%s: %s, %s, %s, %d thread(s), in %s"
-    _log.info(text, name, where, spec.id, built.device, built.threads, built.run)
-    if spec.parallel:
-        _log.info("%s: up to %d agents in each environment share the policy", name, spec.agents)
-    if requested.node.num_envs or built.host.num_envs:
-        _log.info("%s: this node steps %d environment(s)", name, num_envs)
-    elif num_envs < built.run_envs:
-        text = (
-            "%s: with %d nodes, each steps %d of the %d environments, which would otherwise take "
-            "turns"
-        )
-        _log.info(text, name, len(hosts), num_envs, built.run_envs)
-    observation_type = "images" if spec.images else "vectors"
-    text = "%s: observations: %s, %s; network: %s"
-    _log.info(text, name, observation_type, spec.observation(), built.parts.network)
-    if requested.environment.workers == "auto":
-        _log.info("%s: workers = %d, because %s", name, built.record.workers, built.trial.reason)
-    if built.claim.key is not None:
-        text = "connections are encrypted and authenticated with the secret key %s"
-        _log.info(text, built.claim.key.path)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _Built:
-    """The parts and settings of a node that is ready to start: network, device, port and more.
-
-    Attributes:
-        config: The settings, with the numbers of this node's workers and environments.
-        run_envs: The number of environments in the run's settings.
-        config_toml: The run's settings as TOML, without this node's changes.
-        run: The run directory.
-        resumes: Whether ``run`` may already have a directory of this node.
-        starts_anew: Whether the node is meant to start a new run; see ``History``.
-        earlier: The checkpoint from which the node resumes, if there is one.
-        weights: The weights of the run that ``run.init_from`` names, if this node takes them.
-        initial: The parameters that the new run takes from ``weights``.
-    """
-
-    config: Config
-    run_envs: int
-    config_toml: str
-    trial: Trial
-    record: Record
-    run: Path
-    resumes: bool
-    starts_anew: bool
-    spec: EnvironmentSpec
-    claim: Claim
-    host: Host
-    monitor: Monitor
-    device: torch.device
-    threads: int
-    memory: MemoryLimit
-    callbacks: Callbacks
-    parts: Parts
-    report: Report
-    earlier: Checkpoint | None
-    weights: Weights | None
-    initial: Mapping[str, Tensor]
-
-
-def _build(
-    config: Config,
-    hosts: HostList,
-    hosts_text: str,
-    hosts_source: Path,
-    name: str | None,
-    resume: Resume,
-    read_weights: Callable[[], Weights] | None,
-    stack: ExitStack,
-) -> _Built:
-    """Prepares a node: reserves its port, builds its network, and finds its run and checkpoint.
-
-    Invalid settings thus fail before the node creates its directory or connects to peers. The
-    arguments are those of ``run_node``. ``stack`` releases the port at the end.
-    """
-    check_deterministic(config, len(hosts))
-    machine = Machine()
-    claim = _claim(config, hosts, hosts_source, name, machine, known_nodes(config, hosts))
-    stack.callback(claim.close)
-    host = hosts[claim.rank]
-    given_envs = config.node.num_envs or host.num_envs
-    monitor = Monitor(
-        config.node.metrics_port, claim.listener.getsockname()[0], config.environment.start_limit_s
-    )
-    local_ranks = [other.rank for other, address in machine.own_addresses(hosts).items() if address]
-    nodes_here = max(1, len(local_ranks))
-    # This imports the environment's module even after a launcher's trial, because some modules
-    # expect the main thread.
-    with waiting_for(f"the import of {config.environment.label}"):
-        resolve(config.environment.id)
-    if inherited_trials:
-        trial = inherited_trials.pop()
-    else:
-        peers = partial(_peers_have_stepped, hosts, claim)
-        trial = check_environment(
-            config,
-            claim.rank,
-            resume,
-            num_envs=host.num_envs,
-            nodes_here=nodes_here,
-            keep=True,
-            peers_have_stepped=peers,
-        )
-    stack.callback(trial.close)
-    spec = trial.spec
-    device = choose_device(config.node, sum(rank < claim.rank for rank in local_ranks))
-    memory = MemoryLimit(config.node.max_memory_mb, available_bytes())
-    # Other nodes on this machine may already have taken their share of the memory.
-    own_config = config.with_num_envs(given_envs or config.environment.num_envs)
-    check_memory(own_config, spec, nodes_here, min(available_bytes(), nodes_here * free_bytes()))
-    threads = config.node.threads
-    if threads == "auto":
-        # Several threads help only networks for images, and only if idle threads sleep; see
-        # ``prepare_import``.
-        idle_threads_sleep = os.environ.get("OMP_WAIT_POLICY", "").upper() == "PASSIVE"
-        threads = share_of_cores(nodes_here) if spec.images and idle_threads_sleep else 1
-    prepare_process(threads, deterministic=config.run.deterministic)
-    callbacks = Callbacks(config.run.callbacks)
-    parts = build_parts(config, spec, claim.rank, device)
-    record = make_record(config, spec)
-    run = choose_run(Command(config, record, hosts_text, host.name), resume)
-    anew = starts_anew(run, host.name, resume)
-    if resume is Resume.UNFINISHED and node_path(run, host.name).exists():
-        _log.info(
-            "%s: continuing the run in %s, which has not finished. To start a new one, add "
-            "--resume never",
-            host.name,
-            run,
-        )
-        resume = Resume.AUTO
-    elif resume is Resume.UNFINISHED:
-        resume = Resume.NEVER
-    weights: Weights | None = None
-    initial: Mapping[str, Tensor] = {}
-    if read_weights is not None and (
-        resume is Resume.NEVER or not any(map(checkpoint_paths, run.glob("nodes/*/checkpoints")))
-    ):
-        weights = read_weights()
-        initial = weights.chosen(parts.algorithm.network, config.run.init_parts)
-        weights.compare(record, config.run.init_parts)
-    earlier = find_checkpoint(run, host.name, resume)
-    workers = trial.workers
-    if not workers:
-        stop_fork_server()  # Only the trial has needed it.
-    num_envs = given_envs or own_environments(
-        config.with_workers(workers), spec, len(hosts), share_of_cores(nodes_here)
-    )
-    return _Built(
-        config=config.with_workers(workers).with_num_envs(num_envs),
-        run_envs=config.environment.num_envs,
-        config_toml=config.to_toml(),
-        trial=trial,
-        record=record.model_copy(update={"workers": workers}),
-        run=run,
-        resumes=resume is not Resume.NEVER,
-        starts_anew=anew,
-        spec=spec,
-        claim=claim,
-        host=host,
-        monitor=monitor,
-        device=device,
-        threads=threads,
-        memory=memory,
-        callbacks=callbacks,
-        parts=parts,
-        report=Report(
-            spec.frame_skip,
-            config.run.log_interval_s,
-            time.monotonic(),
-            [target.measure for target in config.run.targets],
-        ),
-        earlier=earlier,
-        weights=weights,
-        initial=initial,
-    )
 
 
 class _Node:
@@ -366,7 +164,7 @@ class _Node:
 
     def __init__(
         self,
-        built: _Built,
+        built: Built,
         hosts: HostList,
         topology: Topology,
         hosts_file: Path | None,
@@ -544,7 +342,7 @@ class _Node:
             kept=built.trial.take_kept(),
             states=self._wrapper_states,
             deterministic=self._config.run.deterministic,
-            has_worked=lambda: has_trained or _peers_have_stepped(self._hosts, built.claim),
+            has_worked=lambda: has_trained or peers_have_stepped(self._hosts, built.claim),
             check=self._check,
         )
         instances = numbered_instances(BLOCK * rank, len(seeds), self._directory.instances_path)
@@ -807,16 +605,7 @@ class _Node:
             self._ending.exit_code = self._ending.exit_code or error.exit_code
 
 
-def _peers_have_stepped(hosts: HostList, claim: Claim) -> bool:
-    """Asks the other nodes whether they have made any env_steps."""
-    if len(hosts) == 1:
-        return False
-    answers = ask(hosts, [claim.key] if claim.key else [])
-    conditions = [answer.status.condition for answer in answers if answer.status is not None]
-    return any(condition.env_steps or condition.version for condition in conditions)
-
-
-def _gossip_settings(built: _Built) -> GossipSettings:
+def _gossip_settings(built: Built) -> GossipSettings:
     """Returns the ``[gossip]`` settings, with a longer wait at the start if only peers can resume.
 
     If this node started a new run while their simulators start, they could not join it.
@@ -835,34 +624,3 @@ def _terminate(listener: int) -> None:
     """
     os.dup(listener)
     os.kill(os.getpid(), signal.SIGTERM)
-
-
-def _claim(
-    config: Config,
-    hosts: HostList,
-    source: Path,
-    name: str | None,
-    machine: Machine,
-    resumed: list[str],
-) -> Claim:
-    """Reserves this node's rank in ``hosts`` by listening on its port.
-
-    Args:
-        source: The origin of ``hosts``, for error messages.
-        name: The node's name in ``hosts``, or None to find it by the machine's addresses.
-        resumed: The names of the nodes that ran here before. Their ranks are tried first.
-    """
-    node = config.node
-    keys = secret_keys(node.key) if hosts.keyed else ()
-    try:
-        return claim_rank(
-            hosts,
-            name=name,
-            listen=node.listen,
-            insecure=node.insecure,
-            keys=keys,
-            machine=machine,
-            resumed=resumed,
-        )
-    except Error as error:
-        raise type(error)(f"{source}: {error}", error.exit_code) from None
