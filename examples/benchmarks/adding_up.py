@@ -22,7 +22,7 @@ from typing import Any
 from examples.benchmarks.learning import source_commit
 from examples.benchmarks.same_run import batch_counts, time_spent, write_hosts
 from examples.benchmarks.slow_simulator import LEDGER_VARIABLE, SLOWNESS_VARIABLE
-from tests.end_to_end.processes import Process, Processes
+from tests.end_to_end.processes import ZPALA, Process, Processes
 
 BATCH = 2048
 SLOWNESS = 4
@@ -46,7 +46,9 @@ class Machines:
         for rank in ranks:
             place = ["--peers", "hosts.txt", "--name", f"n{rank}", "--listen", f"127.0.0.1:{self._ports[rank]}", "--wait-for", len(ranks)]
             variables = {SLOWNESS_VARIABLE: str(self._slowness(rank)), LEDGER_VARIABLE: str(self._folder / f"steps-{rank}")}
-            self.nodes[rank] = self._processes("node", *task, *place, "--run-dir", "run", "--set", "run.log_interval_s=1", **variables)
+            self.nodes[rank] = self._processes(
+                "node", *task, *place, "--run-dir", "run", "--set", "run.log_interval_s=1", cwd=None, command=ZPALA, **variables
+            )
 
     def wait_for_updates(self, updates: int) -> float:
         """Returns the time at which the first node has made ``updates`` updates."""
