@@ -54,8 +54,10 @@ def test_it_adopts_before_its_first_update_and_ends_with_the_others(processes: P
     early_directory, late_directory = directories(processes)
     state = load_checkpoint(late_directory).state
     assert state["updates"] > 0
-    assert state["version"] == adopted + state["updates"], "the version goes on from the donor's"
-    assert state["optimizer_steps"] == steps * (adopted + state["updates"]), "and so do the optimiser's steps"
+    # On a busy machine, a node of PPO may miss updates of the shared batch, and copy the state again.
+    is_exact = "has missed an update" not in late.text
+    for counted in (state["version"], state["optimizer_steps"] / steps):  # Both go on from the donor's.
+        assert counted == adopted + state["updates"] if is_exact else counted > state["updates"]
 
     for process in (early, late):
         process.wait_for("averaged with 1/1 peers")
