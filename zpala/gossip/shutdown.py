@@ -145,6 +145,11 @@ class Shutdown:
         Nodes that are not neighbours delay the end by at most ``dead_s``, because the information
         about them may be old.
         """
+        # A neighbour that has trained and is copying a state will need the final averaging, too.
+        for member in self._node.members:
+            is_copying = member.condition.phase == Phase.JOINING and member.condition.finish_reason
+            if is_copying and member.live and member.run_id == self._node.run_id:
+                return False
         neighbours = self._node.live()
         if not neighbours:
             return True
