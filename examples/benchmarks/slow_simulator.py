@@ -12,8 +12,8 @@ from typing import Any
 
 import gymnasium
 
-SLOWNESS_VARIABLE = "ZPALA_BENCH_SLOWNESS"  # slows down a single node; environment arguments must be equal on all nodes
-LEDGER_VARIABLE = "ZPALA_BENCH_LEDGER"  # names the file to which ``Sleeping`` appends the time of every step
+SLOWNESS_VARIABLE = "BENCH_SLOWNESS"  # slows down a single node; environment arguments must be equal on all nodes
+LEDGER_VARIABLE = "BENCH_LEDGER"  # names the file to which ``Sleeping`` appends the time of every step
 
 
 class Sleeping(gymnasium.Wrapper[Any, Any, Any, Any]):
