@@ -123,7 +123,7 @@ def node(
             "--peers",
             metavar="HOSTS.txt",
             envvar="ZPALA_PEERS",
-            help="File with one line for each node: '[name] host:port [envs=N] [key]'. "
+            help="File with one line for each node: '[name] host:port [key]'. "
             "Instead of a file, "
             "write slurm: in a Slurm job, or dns:NAME:PORT with --wait-for N.",
             parser=user_path,
