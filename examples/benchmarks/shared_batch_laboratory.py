@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-Array = Any  # of NumPy or JAX
+Array = Any  # an array of NumPy or JAX
 
 BATCH = 2048
 MINIBATCH = 64
@@ -78,7 +78,7 @@ class Models(NamedTuple):
     """The state of all N nodes. Every array has one row per node."""
 
     parameters: Array
-    sums: Array  # of 1, x and x^2 over the observations x
+    sums: Array  # the sums of 1, x and x^2 over the observations x
     first_moment: Array
     second_moment: Array
     steps: Array
@@ -125,7 +125,7 @@ class Simulation:
         self._rng = rng
         self._return = np.zeros(arm.envs)
         self._discounted = np.zeros(arm.envs)
-        self._reward_sums = np.outer([1e-4, 0.0, 1e-4], np.ones(arm.envs))  # of 1, R and R^2 over the discounted returns R
+        self._reward_sums = np.outer([1e-4, 0.0, 1e-4], np.ones(arm.envs))  # sums of 1, R and R^2 of the discounted returns R
 
     def collect(self, networks: Any, sums: Array) -> Array:
         """Returns each node's part [N, steps, columns]: observation, action, log-probability, value and return."""

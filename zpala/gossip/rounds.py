@@ -51,7 +51,7 @@ class Rounds:
         self._shortest = shortest
         self._neighbours: Mapping[int, Round] = {}
         self._distant_nodes = 0
-        self._sizes: dict[PartId, _Size] = {}  # of all recent parts, also after they were learned
+        self._sizes: dict[PartId, _Size] = {}  # the sizes of all recent parts, learned or not
         self._unlearned: dict[PartId, NDArray[Any]] = {}
         self._oldest = 0  # Parts of earlier rounds enter no batch.
         self._learned = -1  # the last round whose batch was taken
