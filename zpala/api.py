@@ -11,7 +11,7 @@ from typing import Any, Literal, TypedDict, Unpack
 
 from zpala.callback import Callback
 from zpala.cluster.launch import choose_nodes, launch
-from zpala.cluster.remote.start import Machines
+from zpala.cluster.plan import Machines
 from zpala.config.options_and_variables import OPTION_ALIASES, OPTION_FIELDS
 from zpala.config.precedence import load_config
 from zpala.config.python_values import as_settings, to_builtin_types
@@ -405,6 +405,8 @@ def train(
     nodes: int | None = None,
     peers: AnyPath | None = None,
     python: AnyPath | None = None,
+    setup: str | None = None,
+    export: str | Sequence[str] = (),
     data: AnyPath | Sequence[AnyPath] = (),
     detach: bool = False,
     settings: Mapping[str, object] | None = None,
@@ -428,6 +430,8 @@ def train(
             average their models. The default is 1, or with ``resume=True`` the run's number.
         peers: A hosts.txt, instead of ``nodes``. zpala starts one node for each line, over ssh.
         python: With ``peers``, the path of the Python that has zpala on the machines.
+        setup: With ``peers``, a shell command that prepares each machine, such as "module load x".
+        export: With ``peers``, the environment variables to pass on, each as NAME or NAME=VALUE.
         data: With ``peers``, the files or folders that the machines need besides your code.
         detach: With ``peers``, whether to return as soon as the nodes have started. Repeat the call
             later to fetch the results.
@@ -475,7 +479,9 @@ def train(
     machines = Machines(
         peers=None if peers is None else user_path(peers),
         python=None if python is None else os.fspath(python),
-        data=[user_path(path) for path in data_paths] or None,
+        setup=setup,
+        export=(export,) if isinstance(export, str) else tuple(export),
+        data=tuple(user_path(path) for path in data_paths),
         detach=detach,
     )
     chosen_nodes = choose_nodes(nodes, machines, config.run.directory if resume else None)

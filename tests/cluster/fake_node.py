@@ -66,7 +66,7 @@ def follow_plan(plan: int | str, directory: NodeDirectory, metrics: MetricsLog) 
         case int():
             if plan == 0:
                 metrics.log({**row, "charts/episodic_return": 99.5, "charts/cluster_return": 98.5, "phase": "running"})
-                directory.record_training(EndReason.TARGET, None)
+                directory.record(reason=EndReason.TARGET)
             else:
                 print("what went wrong", file=sys.stderr)
             return plan
@@ -112,10 +112,10 @@ def follow_plan(plan: int | str, directory: NodeDirectory, metrics: MetricsLog) 
             told = signal.sigtimedwait({signal.SIGINT, signal.SIGTERM}, 30.0 if other == "obey" else 1.0)
             if told:
                 return 128 + told.si_signo
-            directory.record_training(EndReason.BUDGET, None)
+            directory.record(reason=EndReason.BUDGET)
         case "stopped":  # by zpala stop
             metrics.log(row)
-            directory.record_training(EndReason.SIGNAL, None)
+            directory.record(reason=EndReason.SIGNAL)
             return 75
         case "exit":  # its environment calls exit
             print("no licence", end="", file=sys.stderr)

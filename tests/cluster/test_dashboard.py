@@ -9,7 +9,6 @@ import socket
 import threading
 import time
 from contextlib import ExitStack
-from dataclasses import replace
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any, cast
@@ -18,16 +17,14 @@ import pytest
 
 from tests.end_to_end.processes import Processes
 from zpala.cluster import dashboard
-from zpala.cluster.dashboard import WatchedRun, watched_state
-from zpala.cluster.status import NodeReport, node_state
+from zpala.cluster.dashboard import WatchedRun
+from zpala.cluster.reconciler import Sighting, Stage
+from zpala.cluster.status import NodeReport
 from zpala.gossip.hosts import parse_hosts
-from zpala.gossip.membership import Phase
 from zpala.gossip.messages import Condition, Status
 from zpala.network.binding import free_ports
-from zpala.network.status_client import Answer, NoAnswer
 from zpala.node import prometheus
 from zpala.results.curves import RunCurves, curve
-from zpala.runs.node_state import ProcessFacts, State
 
 
 def ask(port: int, path: str, method: str = "GET", **headers: str) -> tuple[int, str, Any]:
@@ -60,7 +57,7 @@ def test_a_run_is_shown_and_cannot_be_changed(processes: Processes) -> None:
     wait_for_states(port, {"n0": "running", "n1": "running", "n2": "running"})
     nodes[1].send(signal.SIGSTOP)
     nodes[2].send(signal.SIGKILL)
-    wait_for_states(port, {"n0": "running", "n1": "stopped", "n2": "killed"})
+    wait_for_states(port, {"n0": "running", "n1": "unreachable", "n2": "failed"})
 
     lines = json.loads(ask(port, "/lines.json")[1])["lines"]
     assert [rank["node"] for rank in lines] == ["n0", "n1", "n2", ""]
@@ -78,30 +75,6 @@ def test_a_run_is_shown_and_cannot_be_changed(processes: Processes) -> None:
 
 
 HOST = parse_hosts("n0 127.0.0.1:5670", "hosts.txt")[0]
-RUNNING = Answer(HOST, Status(node="n0", rank=0, run_id=b"", agreement={}, condition=Condition(phase="running"), peers=()))
-SILENT, CLOSED = Answer(HOST, problem=NoAnswer.SILENT), Answer(HOST, problem=NoAnswer.PORT_CLOSED)
-
-
-@pytest.mark.parametrize(
-    ("answer", "process", "facts", "expected"),
-    [
-        (RUNNING, None, {"hears": ["dead", "unknown"]}, State.SEPARATED),
-        (RUNNING, None, {"hears": ["dead", "suspect"]}, Phase.RUNNING),
-        (SILENT, ProcessFacts(exit_code=75), {}, State.INTERRUPTED),
-        (CLOSED, ProcessFacts(alive=True), {}, State.STARTING),
-        (CLOSED, ProcessFacts(alive=True), {"before": Phase.RUNNING}, State.ENDING),
-        (CLOSED, None, {"before": Phase.RUNNING, "seen": ["left"]}, State.ENDED),
-        (CLOSED, None, {"before": Phase.RUNNING, "seen": ["suspect"]}, State.KILLED),
-        (CLOSED, None, {"before": Phase.RUNNING}, State.GONE),
-        (CLOSED, None, {}, State.NOT_STARTED),
-        (SILENT, None, {}, State.STARTING),
-        (SILENT, None, {"trained_s": 1.0}, State.STOPPED),
-    ],
-)
-def test_the_state_of_a_watched_node(answer: Answer, process: ProcessFacts | None, facts: dict[str, Any], expected: State | Phase) -> None:
-    report = NodeReport(answer, process, *node_state(answer, process))
-    known: dict[str, Any] = {"before": State.NOT_STARTED, "trained_s": 0.0, "seen": [], "hears": [], **facts}
-    assert watched_state(report, **known)[0] is expected
 
 
 def test_a_return_is_that_of_zpala_status(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -114,8 +87,8 @@ def test_a_return_is_that_of_zpala_status(tmp_path: Path, monkeypatch: pytest.Mo
     run._read()
     returns = []
     for condition in (Condition(phase="running"), Condition(phase="running", return_mean=25.0, return_count=50)):
-        answer = replace(RUNNING, status=Status(node="n0", rank=0, run_id=b"", agreement={}, condition=condition, peers=()))
-        monkeypatch.setattr(dashboard, "look", lambda *_, answer=answer, control: [NodeReport(answer, None, Phase.RUNNING)])
+        status = Status(node="n0", rank=0, run_id=b"", agreement={}, condition=condition, peers=())
+        monkeypatch.setattr(run._nodes, "reports", lambda status=status: [NodeReport(HOST, Sighting(Stage.TRAINING, status=status))])
         run._ask()
         returns += [node["return"] for node in cast(Any, run.state["nodes"])]
     assert returns == [20.0, 25.0]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import os
+import re
 import shutil
 import signal
 import socket
@@ -16,9 +17,9 @@ from tests.cluster import fake_node
 from tests.node.test_resume import launch_command, start_run
 from tests.runs.test_record import untrained
 from zpala.cluster import launch as launching
+from zpala.cluster import reconciler
 from zpala.cluster.launch import choose_nodes, launch
-from zpala.cluster.remote.start import Machines
-from zpala.cluster.watch import RESTARTS_MAX
+from zpala.cluster.plan import Machines
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.errors import ConfigError, ExitCode, RunDirectoryError
@@ -50,7 +51,7 @@ def test_nodes_that_finish(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
         assert part in line
     assert "finished: target return 98 reached after" in text
     assert f"zpala eval {tmp_path / 'run'}" in text
-    assert (tmp_path / "run/hosts.txt").read_text().splitlines()[1].startswith("n0 127.0.0.1:")
+    assert (tmp_path / "run/hosts.txt").read_text().splitlines()[2].startswith("n0 127.0.0.1:")
     assert load_config(tmp_path / "run/config.toml", {}, {}).run.total_env_steps == 2000
 
 
@@ -109,13 +110,14 @@ def test_a_killed_node_is_started_again(tmp_path: Path) -> None:
     status, text = start(configure(tmp_path, n0="patient", n1="killed once"))
     assert (tmp_path / "run/n1.starts").read_text() == "xx"
     assert status == 0
-    assert "[n1] the node was killed" in text
+    assert "[n1] starting it again (1 of at most 3 times" in text
 
 
 @pytest.mark.slow
-def test_restarts_have_a_limit_and_a_node_with_an_error_gets_none(tmp_path: Path) -> None:
+def test_restarts_have_a_limit_and_a_node_with_an_error_gets_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reconciler, "PAUSES_S", (0.0, 0.1))
     status, text = start(configure(tmp_path, n0=7, n1="killed"))
-    assert len((tmp_path / "run/n1.starts").read_text()) == 1 + RESTARTS_MAX
+    assert len((tmp_path / "run/n1.starts").read_text()) == 3
     assert text.count("[n0] what went wrong") == 1
     assert "[n1] ended with exit status 137" in text
     assert status in (7, 137)
@@ -147,7 +149,7 @@ def test_ctrl_c_reaches_every_child_and_ends_all(tmp_path: Path) -> None:
     status, text = start(configure(tmp_path, n0="interrupt", n1="obey"))
     assert status == ExitCode.INTERRUPTED
     assert "stopped by Ctrl-C after" in text
-    assert text.count("interrupted") == 2, "once per node in the table"
+    assert len(re.findall(r"^n[01] .* stopped", text, re.MULTILINE)) == 2, "once per node in the table"
 
 
 def test_a_resumed_node_shows_what_it_had_reached(tmp_path: Path) -> None:
@@ -198,7 +200,7 @@ def test_without_nohup_a_closed_terminal_ends_all(tmp_path: Path) -> None:
     status, text = start(configure(tmp_path, n0="hangup", n1="obey"))
     assert status == ExitCode.HANGUP
     assert "stopped by SIGHUP after" in text
-    assert "exit 143" in text
+    assert "exit status 143" in text
 
 
 def test_a_reader_that_has_gone_ends_nothing(tmp_path: Path) -> None:

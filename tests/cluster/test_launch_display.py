@@ -5,17 +5,18 @@ from __future__ import annotations
 import io
 import logging
 import sys
-import time
 from pathlib import Path
 
 import pytest
 
 from zpala.cluster.launch_display import Display
+from zpala.cluster.reconciler import State
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.errors import ExitCode
 from zpala.node.resume import PEERS_HEADER
 from zpala.runs.log_file import LogLine
+from zpala.system import waiting
 
 
 class Terminal(io.StringIO):
@@ -48,7 +49,7 @@ def test_the_line_has_the_sums_and_the_worst() -> None:
         shown.take_row("n0", {"charts/cluster_return": 21.0, "charts/cluster_SPS": 10.0})
         shown.take_row("n1", {"charts/cluster_return": 20.0})
         line = shown.line()
-        shown.states["n1"].exit_code = 137
+        shown.nodes["n1"].state = State.FAILED
         without_n1 = shown.line()
     for part in ("env_steps 200 (20 %)", "SPS 30", "return 20.5", "peers 1/2", "0:01:20 left"):
         assert part in line
@@ -75,7 +76,7 @@ def test_verbose_shows_every_column_within_80_characters(monkeypatch: pytest.Mon
 def test_a_line_comes_when_every_living_node_has_sent_a_new_row() -> None:
     output = io.StringIO()
     with display(output) as shown:
-        shown.states["n2"].exit_code = 1
+        shown.nodes["n2"].state = State.FAILED
         for step, name in enumerate(["n0", "n1", "n1", "n0", "n0", "n0"]):
             shown.take_row(name, row(step, 1, 1))
     # n0 n1 | n1 n0 | n0 n0: the last one overtakes the silent n1
@@ -85,7 +86,7 @@ def test_a_line_comes_when_every_living_node_has_sent_a_new_row() -> None:
 def test_an_evaluation_after_training_is_no_new_interval() -> None:
     output = io.StringIO()
     with display(output) as shown:
-        shown.states["n1"].exit_code = shown.states["n2"].exit_code = 0
+        shown.nodes["n1"].state = shown.nodes["n2"].state = State.FINISHED
         last = row(100, 1, 1, time_s=2.5)
         shown.take_row("n0", last)
         shown.take_row("n0", {**last, "eval/return": 20.0, "eval/cluster_env_steps": 100})
@@ -113,22 +114,46 @@ def test_the_same_lines_of_several_nodes_are_printed_once_with_their_names() -> 
             shown.note(name, "twice")
             shown.note(name, "twice")
         shown.note("n2", "alone [not markup]")
-    lines = output.getvalue().splitlines()[2:]
+    lines = output.getvalue().splitlines()
     assert lines == ["[n0, n1] leaving", "[n0, n1] the run", "[n0, n1] twice", "[n0, n1] twice", "[n2] alone [not markup]"]
+
+
+def test_a_warning_of_the_start_is_printed_once_even_if_a_node_is_late() -> None:
+    output = io.StringIO()
+    with display(output) as shown:
+        for name in ("n0", "n1"):
+            shown.log(name, LogLine(logging.WARNING, "this setting has no effect"))
+            shown.log(name, LogLine(logging.ERROR, "no licence"))
+            shown.__exit__()
+    assert output.getvalue().splitlines() == ["[n0] this setting has no effect", "[n0] no licence", "[n1] no licence"]
+
+
+@pytest.mark.parametrize("value", ["\x1b[2J", None, [1], float("nan"), float("inf"), 10**400, 1e-320, -1, 0, True])
+def test_the_metrics_of_a_machine_cannot_crash_the_display_or_control_the_terminal(value: object) -> None:
+    names = [*row(0, 0, 0), "time_s", "cluster_env_steps", "phase", "eval/return", "eval/cluster_env_steps", "gossip/exchanges"]
+    names += [f"charts/{name}" for name in ("cluster_SPS", "cluster_return", "episodic_return", "cluster_crashed_share")]
+    output = io.StringIO()
+    with display(output, verbose=True) as shown:
+        for name in names:
+            for node in shown.nodes:
+                shown.take_row(node, {"eval/cluster_env_steps": 5, name: value})
+        shown.log("n0", LogLine(logging.ERROR, f"{value}\x9b2J\x1b]0;title\x07"))
+        shown.summarise(0)
+    assert all(line.isprintable() for line in output.getvalue().split("\n"))
 
 
 def test_without_a_terminal_there_are_no_escape_codes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("FORCE_COLOR", raising=False)
     output = io.StringIO()
-    with display(output, load_config(None, {"run.log_interval_s": 0.01}, {})) as shown:
-        shown.states["n0"].ready = True
-        time.sleep(0.02)
+    monkeypatch.setattr(waiting, "FIRST_NOTICE_S", 0.0)
+    with display(output) as shown:
+        shown.nodes["n0"].state = State.UNREACHABLE
         shown.refresh()
         shown.note("n0", "a note")
         shown.summarise(0)
     text = output.getvalue()
     assert "\x1b" not in text
-    assert "connecting: 1 of 3 nodes ready\n" in text
+    assert "nodes: 2 starting, 1 unreachable\n" in text
     assert "[n0] a note\n" in text
     assert "zpala eval runs/x\n" in text
 
@@ -138,16 +163,16 @@ def test_a_dumb_terminal_gets_lines_and_no_colour_is_obeyed(monkeypatch: pytest.
     monkeypatch.setenv("NO_COLOR", "1")
     output = Terminal()
     with display(output) as shown:
-        for name in shown.states:
+        for name in shown.nodes:
             shown.take_row(name, row(5, 1, 1))
-        shown.states["n1"].exit_code = 3
+        shown.nodes["n1"].exit_code = 3
         shown.summarise(3)
     assert "env_steps 15 " in output.getvalue()
     assert "\x1b[3" not in output.getvalue()
     assert "failed: n1 ended with exit status 3 after" in output.getvalue()
     assert "no checkpoint yet, start again: " in output.getvalue()
     assert "zpala launch runs/x --resume -n 3\n" in output.getvalue()
-    shown.states["n0"].exit_code = ExitCode.FINISHED
+    shown.nodes["n0"].state = State.FINISHED
     shown.summarise(3)
     assert output.getvalue().endswith("zpala eval runs/x\n"), "the others have finished the run"
 
@@ -170,13 +195,13 @@ def test_a_terminal_gets_one_live_view(monkeypatch: pytest.MonkeyPatch) -> None:
     with display(output) as shown:
         shown.refresh()
         for value in (10.0, 30.0, 50.0):
-            for state in shown.states.values():
+            for state in shown.nodes.values():
                 shown.take_row(state.name, row(100, 2, 2, **{"charts/cluster_return": value}))
         shown.refresh()
         shown.note("n0", "a note")
         shown.summarise(0)
     text = output.getvalue()
-    assert "connecting: 0 of 3 nodes ready (0:00:00)" in text
+    assert "0:00:00  nodes: 3 starting" in text
     assert "30 % of 1,000 env_steps" in text
     assert "▁▅█" in text
     assert "2/2 peers" in text
@@ -198,6 +223,7 @@ def test_a_low_terminal_counts_the_nodes_that_it_has_no_lines_for(monkeypatch: p
 def test_without_gossip_no_peers_are_counted() -> None:
     output = io.StringIO()
     with display(output, load_config(None, {"gossip.enabled": False}, {})) as shown:
+        shown.introduce()
         shown.take_row("n0", row(1, 0, 0))
         assert "peers" not in shown.line()
     assert "no gossip" in output.getvalue()

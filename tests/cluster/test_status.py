@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import io
+import json
+import platform
+import shutil
 import socket
 import sys
 import threading
@@ -16,17 +19,15 @@ from torch import nn
 
 import zpala
 from zpala.cluster import status as tool
-from zpala.cluster.status import NodeReport, as_text, compared, look, node_state
+from zpala.cluster.reconciler import Sighting, Stage, State
+from zpala.cluster.status import NodeReport, Nodes, as_text, compared
 from zpala.errors import RunDirectoryError
 from zpala.gossip import codec
 from zpala.gossip.hosts import parse_hosts
-from zpala.gossip.membership import Phase
 from zpala.gossip.messages import Condition, PeerStatus, Query, Status
 from zpala.network.binding import free_ports
 from zpala.network.keys import new_key
-from zpala.network.status_client import Answer, NoAnswer
 from zpala.runs.directory import create_node_directory
-from zpala.runs.node_state import ProcessFacts, State
 
 pytestmark = pytest.mark.timeout(60)
 
@@ -57,11 +58,15 @@ def training(*starts: Callable[[], zpala.Gossip]) -> Iterator[None]:
             thread.join(30)
 
 
+def look(peers: Path, key: Path | None) -> list[NodeReport]:
+    return Nodes(peers, key).reports()
+
+
 def found(hosts: Path, key: Path | None = None, until: Callable[[dict[str, str]], bool] = lambda problems: True) -> dict[str, str]:
     """The problem of every node, as soon as ``until`` holds."""
     deadline = time.monotonic() + 30
     while True:
-        problems = {report.answer.host.name: report.label if report.advice else "" for report in look(hosts, key)}
+        problems = {report.host.name: report.advice.partition(":")[0] for report in look(hosts, key)}
         if until(problems) or time.monotonic() > deadline:
             return problems
 
@@ -84,49 +89,63 @@ def test_nodes_that_differ_from_most_others() -> None:
     """Nodes with other settings reject each other and stop, so this can be seen only for a moment."""
     hosts = parse_hosts("".join(f"n{i} 127.0.0.1:{5670 + i}\n" for i in range(5)), "hosts.txt")
 
-    def status(rank: int, network: str = "mlp", run: int = 1) -> NodeReport:
+    def status(rank: int, network: str = "mlp", run: int = 1) -> Sighting:
         peers = (PeerStatus(rank=0, liveness="alive", averaged=rank != 4),)
         agreement = {"network": network}
         condition = Condition(phase="running", updates=10)
         sent = Status(node="", rank=rank, run_id=bytes([run] * 8), agreement=agreement, condition=condition, peers=peers)
-        return NodeReport(Answer(hosts[rank], sent), None, Phase.RUNNING)
+        return Sighting(Stage.TRAINING, phase="running", status=sent)
 
-    reports = compared([status(0), status(1), status(2, network="nature_cnn"), status(3, run=2), status(4)])
-    assert [report.label for report in reports] == ["running", "running", "other network", "other run", "does not average"]
-    assert reports[2].advice.startswith("its network is nature_cnn, that of most nodes mlp")
+    reports = compared(hosts.hosts, [status(0), status(1), status(2, network="nature_cnn"), status(3, run=2), status(4)])
+    assert [report.advice.partition(";")[0] for report in reports] == [
+        "",
+        "",
+        "its network is nature_cnn, that of most nodes mlp",
+        "it belongs to run 0202020202020202, most nodes to 0101010101010101",
+        "it does not average",
+    ]
+
+
+def write_facts(run: Path, node: str, **facts: object) -> None:
+    (run / "nodes" / node).mkdir(parents=True)
+    (run / "nodes" / node / "run.json").write_text(json.dumps({"host": platform.node(), **facts}))
 
 
 def test_a_run_directory_tells_how_its_nodes_ended(tmp_path: Path) -> None:
     hosts = "".join(f"n{i} 127.0.0.1:{port}\n" for i, port in enumerate(free_ports(3)))
-    for index, status in enumerate((0, 130, None)):
-        directory = create_node_directory(tmp_path, f"n{index}", config_toml="", hosts_text=hosts, command=[])
-        if status is not None:
-            directory.finish(status)
+    (tmp_path / "hosts.txt").write_text(hosts)
+    write_facts(tmp_path, "n0", exit_code=0)
+    write_facts(tmp_path, "n1", exit_code=130)
+    create_node_directory(tmp_path, "n2", config_toml="", hosts_text=hosts, command=[])
     reports = look(tmp_path, None)
-    assert [report.state for report in reports] == [State.FINISHED, State.INTERRUPTED, State.STARTING]  # this process holds the lock
+    assert [report.sighting.state for report in reports] == [State.FINISHED, State.STOPPED, State.STARTING]  # this process holds the lock
     assert not any(report.advice for report in reports)
     assert "finished" in as_text(reports)
     with pytest.raises(RunDirectoryError, match="no run directory"):
         look(tmp_path / "nodes", None)
+    with pytest.raises(RunDirectoryError, match="this is a copy of"):
+        look(shutil.copytree(tmp_path, tmp_path.with_name(f"{tmp_path.name}-copy")), None)
 
 
 @pytest.mark.parametrize(
-    ("problem", "process", "expected", "has_advice"),
+    ("facts", "expected", "advice"),
     [
-        (NoAnswer.PORT_CLOSED, None, NoAnswer.PORT_CLOSED, True),
-        (NoAnswer.PORT_CLOSED, ProcessFacts(exit_code=10), State.FINISHED, False),
-        (NoAnswer.PORT_CLOSED, ProcessFacts(exit_code=7), State.FAILED, True),
-        (NoAnswer.PORT_CLOSED, ProcessFacts(), State.KILLED, True),
-        (NoAnswer.PORT_CLOSED, ProcessFacts(host="another machine"), NoAnswer.UNREACHABLE, True),
-        (NoAnswer.SILENT, ProcessFacts(exit_code=75), NoAnswer.SILENT, True),  # it is being resumed
+        ({"exit_code": 10}, State.FINISHED, ""),
+        ({"exit_code": 75, "host": "another machine"}, State.STOPPED, ""),
+        ({"exit_code": 7}, State.FAILED, "ended with exit status 7"),
+        ({}, State.FAILED, "its process was killed"),
+        ({"host": "another machine"}, State.UNREACHABLE, "it was started on another machine"),
     ],
 )
-def test_files_tell_the_state_only_if_the_port_is_closed(
-    problem: NoAnswer, process: ProcessFacts | None, expected: State | NoAnswer, has_advice: bool
+def test_files_tell_the_state_of_a_node_whose_port_is_closed(
+    tmp_path: Path, facts: dict[str, object], expected: State, advice: str
 ) -> None:
-    state, advice = node_state(Answer(HOST, problem=problem, advice="start it"), process)
-    assert state is expected
-    assert bool(advice) == has_advice
+    (tmp_path / "hosts.txt").write_text(f"n0 127.0.0.1:{free_ports(1)[0]}")
+    write_facts(tmp_path, "n0", **facts)
+    (report,) = look(tmp_path, None)
+    assert report.sighting.state is expected
+    assert report.advice.startswith(advice)
+    assert bool(report.advice) == bool(advice)
 
 
 def test_without_a_terminal_every_state_is_printed_until_the_reader_ends(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -138,7 +157,7 @@ def test_without_a_terminal_every_state_is_printed_until_the_reader_ends(monkeyp
 
     reader = Reader()
     monkeypatch.setattr(sys, "stdout", reader)
-    monkeypatch.setattr(tool, "look", lambda peers, key, control: [NodeReport(Answer(HOST), None, State.FINISHED)])
+    monkeypatch.setattr(Nodes, "reports", lambda self: [NodeReport(HOST, Sighting(Stage.ENDED, 0))])
     monkeypatch.setattr(tool, "WATCH_S", 0.0)
     tool.watch(Path("hosts.txt"), None, as_text)
     assert reader.getvalue().count("n0") == 2

@@ -9,13 +9,13 @@ import pytest
 from torch import nn
 
 import zpala
-from tests.cluster.test_status import training
+from tests.cluster.test_status import training, write_facts
+from tests.faults.machines import wait_until
 from zpala.cluster import stop as tool
 from zpala.network import dns
 from zpala.network.binding import free_ports
 from zpala.network.discovery import read_hosts
-from zpala.network.status_client import wait_until_closed
-from zpala.runs.directory import create_node_directory
+from zpala.network.status_client import is_closed
 
 pytestmark = pytest.mark.timeout(60)
 
@@ -29,15 +29,14 @@ def test_every_node_that_does_not_stop_has_its_reason(tmp_path: Path, monkeypatc
         training(lambda: zpala.Gossip(nn.Linear(2, 2), peers=hosts, name="n0", wait_for=1)),
         socket.create_server(("127.0.0.1", ports[1])),  # as a node that hangs
     ):
-        for index in range(3):  # of the processes before zpala launch --resume
-            create_node_directory(tmp_path, f"n{index}", config_toml="", hosts_text=hosts.read_text(), command=[]).finish(75)
+        write_facts(tmp_path, "n0", exit_code=75, host="the machine from which these files were copied")
         assert tool.stop(tmp_path, None)[0].text.startswith("refused")
         results = tool.stop(hosts, None)
     assert [result.ended for result in results] == [False, False, True]
     refused, silent, closed = tool.as_text(results).splitlines()
     assert refused == "n0: refused: it is part of another program; end that on its machine"
-    assert silent.startswith("n1: no answer: ")
-    assert closed == f"n2: not running: no program listens on 127.0.0.1:{ports[2]}"
+    assert silent.startswith("n1: unreachable: no answer: ")
+    assert closed.startswith(f"n2: not running: port closed: no program listens on port {ports[2]}")
 
 
 def test_a_node_at_the_second_address_of_its_name_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -46,20 +45,21 @@ def test_a_node_at_the_second_address_of_its_name_is_found(tmp_path: Path, monke
     own_file.write_text(f"n0 127.0.0.1:{port}\n", encoding="utf-8")
     file = tmp_path / "hosts.txt"
     file.write_text(f"n0 gpu1:{port}\n", encoding="utf-8")
-    hosts = list(read_hosts(file)[1])
+    (host,) = read_hosts(file)[1]
     with training(lambda: zpala.Gossip(nn.Linear(2, 2), peers=own_file, name="n0")):
         monkeypatch.setattr(dns, "addresses_of", lambda host: ("127.0.0.2", "127.0.0.1"))
         assert tool.stop(file, None)[0].text.startswith("refused")
-        assert wait_until_closed(hosts, 0.0) == [False]
-    assert wait_until_closed(hosts, 5.0) == [True]
+        assert not is_closed(host)
+    wait_until(lambda: is_closed(host))
     assert tool.stop(file, None)[0].ended
 
 
 def test_the_nodes_of_a_run_directory_that_ended_before(tmp_path: Path) -> None:
     hosts = "".join(f"n{i} 127.0.0.1:{port}\n" for i, port in enumerate(free_ports(3)))
+    (tmp_path / "hosts.txt").write_text(hosts)
     for index, status in enumerate((0, 75, 7)):
-        create_node_directory(tmp_path, f"n{index}", config_toml="", hosts_text=hosts, command=[]).finish(status)
+        write_facts(tmp_path, f"n{index}", exit_code=status)
     results = tool.stop(tmp_path, None)
     assert all(result.ended for result in results)
     assert [result.text for result in results[:2]] == ["finished already", "stopped already"]
-    assert results[2].text.startswith("failed: environment")
+    assert results[2].text.startswith("failed: ended with exit status 7: environment")

@@ -23,7 +23,7 @@ def start_late(processes: Processes, *options: str, late_options: tuple[str, ...
     """Two nodes; the second is started once the first, which waits for nobody, has learned for some updates."""
     hosts = processes.hosts(2)
     early = processes.node(hosts, "--start-timeout", "0.5", *options)
-    early.wait_for(r"starting run .* without \['n1'\]")
+    early.wait_for(r"starting run .* without n1 \(127.0.0.1:")
     early.wait_for(r"env_steps [1-9]")
     for _ in range(5):  # rows, more than a second: before, a new node gets the state of the start
         early.wait_for("env_steps", after=len(early.lines))

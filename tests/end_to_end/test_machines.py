@@ -147,6 +147,8 @@ def survive_everything(tmp_path: Path, processes: Processes, cut_s: float) -> No
         assert "starting with the weights of" in (node_directory(third) / "log.txt").read_text()
         assert_keys_are_private(place, desk)
         assert_stranger_is_rejected(second, desk, processes)
+        shutil.copytree(desk.run, desk.folder / "copy")
+        assert "this is a copy of" in desk.result("stop", "copy", status=ExitCode.USAGE)
 
         launcher.send(signal.SIGKILL)
         assert launcher.end() == 128 + signal.SIGKILL
@@ -167,14 +169,15 @@ def survive_everything(tmp_path: Path, processes: Processes, cut_s: float) -> No
         wait_until(lambda: [starts(machine) for machine in place.machines] == [1, 2, 2], LIMIT_S)
         desk.wait_for_rows("m0", "m1", "m2")
 
-        for machine in place.machines:
+        logs = {node_directory(machine).name: machine.home / "linked-log.txt" for machine in place.machines}
+        for machine, link in zip(place.machines, logs.values(), strict=True):
+            link.hardlink_to(node_directory(machine) / "log.txt")
             (machine.home / "hurry").touch()
         assert launcher.end(LIMIT_S) == ExitCode.FINISHED, launcher.text
-        for machine in place.machines:
-            directory = node_directory(machine)
-            copy = desk.run / "nodes" / directory.name
-            for name in ("metrics.jsonl", "log.txt", "checkpoints/final/model.safetensors"):
-                assert (copy / name).read_bytes() == (directory / name).read_bytes()
+        for name, log in logs.items():
+            assert (desk.run / "nodes" / name / "log.txt").read_bytes() == log.read_bytes()
+            assert load_checkpoint(desk.run / "nodes" / name, complete=True).path.name == "final"
+        assert not [path for machine in place.machines for path in machine.home.glob("zpala-runs/**/*")], "the machines are tidy"
         assert len(list(desk.folder.glob("runs/*__*"))) == 1
         best_states = [json.loads(file.read_text()) for file in desk.run.glob("nodes/*/checkpoints/best/state.json")]
         assert any(f"best evaluation at {state['cluster_env_steps']:,} env_steps" in launcher.text for state in best_states)
@@ -228,6 +231,8 @@ def test_a_detached_run_of_a_script_is_stopped_and_gets_its_missing_machine(
         )
         assert script.end(LIMIT_S) == 0, script.text
         assert "[m1] ssh: connect to host" in script.text
+        assert f"starting without m1 ({second.address}:{PORT})" in script.text
+        assert script.lines[-1] == f"never reached m1 ({second.address}:{PORT})"
         wait_until(lambda: list(first.home.rglob("metrics.jsonl")), LIMIT_S)
         status = desk.result("status", desk.run, status=ExitCode.NETWORK)
         assert re.search(r"m0 +running", status), status
@@ -239,7 +244,7 @@ def test_a_detached_run_of_a_script_is_stopped_and_gets_its_missing_machine(
         launcher = desk.zpala("launch", desk.run, "--resume")
         desk.wait_for_rows("m0")
         place.boot(second)
-        launcher.wait_for(r"\[m1\] its machine answers now", LIMIT_S)
+        launcher.wait_for(r"\[m1\] the node is not running: starting it", LIMIT_S)
         desk.wait_for_rows("m1")
         wait_until(lambda: column(desk.run / "nodes/m1", "updates")[-1] > 0, LIMIT_S)  # A row may precede the first update.
         launcher.send(signal.SIGINT)
@@ -249,6 +254,34 @@ def test_a_detached_run_of_a_script_is_stopped_and_gets_its_missing_machine(
         assert load_checkpoint(desk.run / "nodes/m0").state["env_steps"] > stopped_at
         assert load_checkpoint(desk.run / "nodes/m1").path.name == "final"
         wait_until(lambda: not place.leftovers())
+
+
+def test_machines_with_their_own_users_pythons_and_modules(tmp_path: Path, processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("LICENCE", "27000@licences")
+    monkeypatch.setenv("TOKEN", "secret")
+    with site(tmp_path, 2) as place:
+        first, second = place.machines
+        with (first.home / ".passwd").open("a") as users:
+            users.write(f"kim:x:0:0::{first.home}:/bin/bash\n")
+        (place.desk.home / ".ssh/config").write_text(f"ForwardAgent yes\nHost Lab.invalid\n HostName {second.address}\n")
+        for machine in place.machines:
+            (machine.home / ".profile").write_text('module() { export LOADED="$2"; }\n')
+            (machine.home / "python").write_text(f'#!/bin/sh\nWHICH={machine.address} exec {sys.executable} "$@"\n')
+            (machine.home / "python").chmod(0o755)
+        lines = f"kim@{first.address}:{PORT} python=~/python envs=1\nLab.invalid:{PORT} python={second.home}/python\n"
+        (place.project / "hosts.txt").write_text(lines)
+        place.boot()
+        desk = Desk(place, processes)
+        names = ("USER", "WHICH", "LOADED", "LICENCE", "TOKEN", "SSH_AUTH_SOCK")
+        note = f"import os\nopen(os.path.expanduser('~/seen'), 'w').write(repr([os.environ.get(name) for name in {names}]))\n"
+        (desk.folder / "env.py").write_text(f"{note}import gymnasium\nmake = lambda: gymnasium.make('CartPole-v1')\n")
+        options = ("--env", "env.py:make", *SETTINGS, "--total-env-steps", 1000, "--setup", "module load sumo", "--export", "LICENCE")
+        agent = (*place.desk.at_home, "ssh-agent", *ZPALA)
+        launcher = processes("launch", "--peers", "../hosts.txt", *options, command=agent, cwd=desk.folder)
+        assert launcher.end(LIMIT_S) == ExitCode.FINISHED, launcher.text
+        for machine, user in ((first, "kim"), (second, "root")):
+            assert (machine.home / "seen").read_text() == repr([user, machine.address, "sumo", "27000@licences", None, None])
+        assert "peers 1/1" in launcher.text
 
 
 def test_the_problems_of_all_machines_are_reported_together(
@@ -293,7 +326,7 @@ def test_the_problems_of_all_machines_are_reported_together(
             ("m3", "it has zpala 0.0.1"),
             ("m4", "without a question"),
             ("m5", f"port {PORT} is in use"),
-            ("m6", "its disk has 1 MB free"),
+            ("m6", "has 1 MB free"),
             ("m7", f"can't connect to {lacking.address}:{PORT}"),
             ("m7", "--data ships files"),
             ("m8", "pip install PyYAML=="),

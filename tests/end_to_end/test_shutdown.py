@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import select
+import shutil
 import signal
 import time
 from pathlib import Path
@@ -14,8 +15,12 @@ import pytest
 from safetensors.numpy import load_file
 
 from tests.end_to_end.processes import PACED, SMALL, Process, Processes, alive, children, column, launched_nodes
-from zpala.errors import ExitCode
+from zpala.cluster.plan import load_plan
+from zpala.cluster.status import Nodes
+from zpala.cluster.stop import stop
+from zpala.errors import ExitCode, RunDirectoryError
 from zpala.gossip.settings import GossipSettings
+from zpala.network.discovery import read_hosts
 from zpala.runs.checkpoints import load_checkpoint
 
 HERE = Path(__file__).parent
@@ -231,6 +236,22 @@ def test_a_signal_to_launch_ends_all_in_order(processes: Processes, number: sign
         assert name in json.loads((directory / "run.json").read_text())["command"], "it resumes a killed node"
         assert load_checkpoint(directory).state["env_steps"] > 0
     assert "killed" not in process.text
+
+
+def test_only_the_owner_of_a_launch_can_see_and_stop_it(processes: Processes, tmp_path: Path) -> None:
+    process, pids = launch(processes)
+    without_keys = tmp_path / "ports.txt"
+    without_keys.write_text("".join(f"{host.line}\n" for host in read_hosts(processes.folder / "run/hosts.txt")[1]))
+    assert not any(sighting.status for sighting in Nodes(without_keys, None, 1.0).sightings())
+    assert "this is a copy of" in str(
+        pytest.raises(RunDirectoryError, stop, shutil.copytree(processes.folder / "run", tmp_path / "copy"), None).value
+    )
+    assert [sighting.state for sighting in Nodes(processes.folder / "run/hosts.txt", None).sightings()] == ["running"] * 2
+    keys = load_plan(processes.folder / "run").key_file(read_hosts(without_keys)[1][0]).parent
+    assert [result.text for result in stop(processes.folder / "run", None)] == ["stopped"] * 2
+    assert not any(map(alive, pids))
+    assert process.end() == ExitCode.STOPPED
+    assert not keys.exists()
 
 
 @pytest.mark.slow

@@ -46,6 +46,14 @@ def test_a_line_may_have_its_number_of_environments() -> None:
         assert str(outcome_of(f"10.0.0.1:1 {word}")).startswith(f"h:1: {word!r} is no number of environments")
 
 
+def test_a_line_may_say_how_a_launcher_reaches_its_machine() -> None:
+    (host,), (plain,) = parse_hosts("kim@lab@Node1:1 python=~/venv/bin/python", "h"), parse_hosts("node1:1", "h")
+    assert (host.login, host.python) == ("kim@lab@Node1", "~/venv/bin/python")
+    assert (host.identity, host.line) == (plain.identity, plain.line), "the nodes don't need it"
+    for line in ("-oProxyCommand=id@a:1", "@a:1", "a:1 python=", "a:1 pyton=x", "a:1 envs=1 envs=2"):
+        assert str(outcome_of(line)).startswith("h:1: ")
+
+
 def test_a_list_of_hosts_is_a_sequence() -> None:
     hosts = parse_hosts(FILE, "hosts.txt")
     assert len(hosts) == 4

@@ -103,6 +103,7 @@ def test_nodes_with_an_algorithm_of_ones_own_agree_on_file_name_and_class(tmp_pa
         ("algorithm", "lr", 0.1, set()),
         ("algorithm", "scale_with_nodes", False, {"scale_with_nodes"}),
         ("environment", "num_envs", 2, set()),
+        ("run", "callbacks", ["zpala:Callback"], {"callbacks"}),
     ],
 )
 def test_what_sets_the_objective_must_be_equal_and_what_only_sets_the_way_need_not(

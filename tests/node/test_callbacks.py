@@ -92,6 +92,18 @@ def test_they_see_episodes_and_metrics_log_and_stop(file: Path, caplog: pytest.L
     assert callbacks.stopped
 
 
+@pytest.mark.parametrize("has_callback", [True, False])
+def test_a_peer_sets_attributes_only_in_a_node_with_callbacks(file: Path, has_callback: bool) -> None:
+    applied: list[Arguments] = []
+    cluster = Cluster(decides=False)
+    cluster.decide('{"log_file": ["/etc/passwd", 1]}')
+    callbacks = Callbacks([f"{file}:Best"] if has_callback else [])
+    callbacks.connect(cluster, applied.append)  # type: ignore[arg-type]
+    callbacks.start()
+    callbacks.load_state({}, cluster.decision.args)
+    assert bool(applied) == bool(callbacks.arguments) == has_callback
+
+
 def test_each_gets_its_state_from_the_checkpoint(file: Path) -> None:
     calls = [f"{file}:Best(first={first})" for first in ("1.5", "-1e999")]
     before, after = Callbacks(calls), Callbacks([f"{file}:Best"] * 3)

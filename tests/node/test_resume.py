@@ -19,7 +19,7 @@ from zpala.network.binding import free_ports
 from zpala.node.resume import LAUNCH_HEADER, PEERS_HEADER, UNFETCHED, Command, choose_run, resumed_launch, starts_anew
 from zpala.runs.checkpoints import CheckpointFolder, Content
 from zpala.runs.directory import Resume, lock, node_path, write_run_files
-from zpala.runs.record import Record, SourceFile, add_revision
+from zpala.runs.record import DataFile, Record, SourceFile, add_revision
 
 HOSTS = "n0 10.0.0.1:5670\nn1 10.0.0.2:5670\n"
 MORE_HOSTS = HOSTS + "n2 10.0.0.3:5670\n"
@@ -100,6 +100,16 @@ def test_changed_code_starts_a_new_run_with_a_warning(caplog: pytest.LogCaptureF
     run = start_run(command())
     assert chosen(command(code="second")) != run
     assert "mine.py" in caplog.text
+
+
+def test_changed_data_starts_a_new_run_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    def with_data(checksum: str) -> Command:
+        data = {"price.txt": DataFile(path="/price.txt", size=1, checksum=checksum)}
+        return replace(command(), record=command().record.model_copy(update={"data": data}))
+
+    run = start_run(with_data("first"))
+    assert chosen(with_data("first")) == run != chosen(with_data("second"))
+    assert "price.txt" in caplog.text
 
 
 def test_a_run_that_may_be_running_is_not_taken_over() -> None:

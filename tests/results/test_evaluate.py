@@ -198,7 +198,7 @@ def test_a_node_without_which_the_run_was_resumed_is_not_in_the_average(run: Pat
     (run / "hosts.txt").write_text("n1 127.0.0.1:5670\n", encoding="utf-8")
     evaluation = evaluate_runs([run], episodes=1)
     assert [score.node for score in evaluation.scores] == ["n1"]
-    assert "n0: the run's hosts.txt no longer has this node" in evaluation.missing[0]
+    assert "no longer has this node. --node n0" in evaluation.missing[0]
     assert [score.node for score in evaluate_runs([run], episodes=1, node="n0").scores] == ["n0"]
 
 
@@ -214,6 +214,15 @@ def test_nodes_whose_files_are_elsewhere_are_named(run: Path, caplog: pytest.Log
     assert not load_agents([run / "nodes/n0"])[1]
     save(run.parent / "copied", "far", configure(), parameters_of(configure(), 2))
     assert not load_agents([run, run.parent / "copied"])[1]
+
+
+def test_the_old_hosts_file_of_a_removed_machine_does_not_keep_it_in_the_average(tmp_path: Path) -> None:
+    for node, steps, hosts in (("a", 100, "a a:1"), ("b", 99, "a a:1\nb b:1")):
+        save(tmp_path / node, node, configure(), parameters_of(configure(), 0), cluster_env_steps=steps)
+        (tmp_path / node / "hosts.txt").write_text(hosts)
+    checkpoints, (reason,) = load_agents([tmp_path / "a", tmp_path / "b"])
+    assert [checkpoint.node for checkpoint in checkpoints] == ["a"]
+    assert "no longer has this node" in reason
 
 
 def test_a_node_of_another_run_is_not_in_the_average(tmp_path: Path) -> None:

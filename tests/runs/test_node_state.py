@@ -19,13 +19,12 @@ def test_the_facts_have_the_start_and_the_end_of_a_node(tmp_path: Path) -> None:
     directory = create_node_directory(tmp_path, "n0", config_toml="", hosts_text="", command=[])
     running = read_process_facts(directory.path)
     assert running is not None
-    assert running == ProcessFacts(host=platform.node(), started=running.started, alive=True)
-    directory.record_training(EndReason.BUDGET, directory.checkpoints_path / "final")
+    assert running == ProcessFacts(host=platform.node(), directory=directory.path, started=running.started, alive=True)
+    directory.record(reason=EndReason.BUDGET)
     directory.finish(7)
     ended = read_process_facts(directory.path)
     assert ended is not None
-    assert (ended.exit_code, ended.reason, ended.checkpoint) == (7, EndReason.BUDGET, directory.checkpoints_path / "final")
-    assert (ended.finished or "") >= ended.started > ""
+    assert (ended.exit_code, ended.reason) == (7, EndReason.BUDGET)
 
 
 @pytest.mark.parametrize("content", [b"", b"[]", b'{"exit_code": "none"}', b"\xff"])

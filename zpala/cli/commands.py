@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import signal
 import sys
+from contextlib import closing
 from enum import Enum
 from pathlib import Path
 from typing import Annotated, NoReturn
@@ -172,7 +173,7 @@ def launch(
         typer.Option(
             "--peers",
             metavar="HOSTS.txt",
-            help="Start one node for each line '[name] host:port' of this file, over ssh, and "
+            help="Start one node for each line '[name] user@host:port' of this file, over ssh, and "
             "fetch the results.",
             parser=user_path,
         ),
@@ -184,6 +185,24 @@ def launch(
             metavar="PATH",
             help="With --peers: the Python that has zpala on the machines (default: the path of "
             "this one, else python3).",
+        ),
+    ] = None,
+    setup: Annotated[
+        str | None,
+        typer.Option(
+            "--setup",
+            metavar="COMMAND",
+            help="With --peers: a shell command that prepares each machine, such as 'module load "
+            "sumo'.",
+        ),
+    ] = None,
+    export: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--export",
+            metavar="NAME",
+            help="With --peers: pass on this environment variable, or set it with NAME=VALUE. "
+            "Repeatable.",
         ),
     ] = None,
     data: Annotated[
@@ -223,6 +242,7 @@ def launch(
     from zpala.cluster.preload import preload_nodes
     from zpala.system.child_process import kill_fork_server
     from zpala.system.signals import end_on_signals
+    from zpala.system.tables_and_progress import progress
 
     # Until there are nodes to stop, these signals end the command at once. Ctrl-C is not among
     # them, because it has to restore the terminal.
@@ -232,17 +252,17 @@ def launch(
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, ending)  # The handler needs its process id.
     preload_nodes()
     signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
-    from zpala.cluster.launch import choose_nodes
-    from zpala.cluster.launch import launch as launch_nodes
-    from zpala.cluster.remote.start import Machines
-    from zpala.node.resume import resumed_launch
-
+    with progress("loading PyTorch"):
+        from zpala.cluster.launch import choose_nodes
+        from zpala.cluster.launch import launch as launch_nodes
+        from zpala.cluster.plan import Machines
+        from zpala.node.resume import resumed_launch
     default_nodes = 4
     if resume:
         settings, default_nodes = resumed_launch(run_file, overrides, os.environ, trust=trust)
     else:
         settings = load_config(run_file, overrides, os.environ)
-    machines = Machines(peers, python, data or None, detach)
+    machines = Machines(peers, python, setup, tuple(export or ()), tuple(data or ()), detach)
     chosen_nodes = choose_nodes(nodes, machines, settings.run.directory if resume else None)
     outcome = launch_nodes(
         settings, nodes=chosen_nodes or default_nodes, resume=resume, verbose=verbose
@@ -503,8 +523,8 @@ def status(
     if watch:
         cluster_status.watch(peers, key, render)
         return
-    with progress("asking the nodes"):
-        reports = cluster_status.look(peers, key)
+    with progress("asking the nodes"), closing(cluster_status.Nodes(peers, key)) as nodes:
+        reports = nodes.reports()
     print_result(render(reports))
     has_problems = any(report.advice for report in reports)
     raise typer.Exit(ExitCode.NETWORK if has_problems else ExitCode.FINISHED)

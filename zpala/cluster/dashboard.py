@@ -11,8 +11,7 @@ import socket
 import threading
 import time
 import tomllib
-from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -20,13 +19,12 @@ from typing import Any
 
 import numpy as np
 
-from zpala.cluster.remote.control import Control
-from zpala.cluster.status import NodeReport, exit_state, look
+from zpala.cluster.reconciler import State
+from zpala.cluster.status import NodeReport, Nodes, remaining_peers
 from zpala.errors import ConfigError, NetworkError, RunDirectoryError
-from zpala.gossip.membership import Liveness, Phase
+from zpala.gossip.membership import Liveness
 from zpala.gossip.messages import PeerStatus
 from zpala.network.discovery import read_hosts
-from zpala.network.status_client import Answer, NoAnswer
 from zpala.network.topology_files import load_topology, shipped_topologies
 from zpala.results.curves import (
     Curve,
@@ -40,7 +38,6 @@ from zpala.results.curves import (
 )
 from zpala.runs.directory import directory_name
 from zpala.runs.metrics_log import EVAL, EVAL_RETURN
-from zpala.runs.node_state import State
 from zpala.system.stdio import print_result
 
 HOST = "127.0.0.1"
@@ -49,7 +46,6 @@ ASK_S = 1.0
 ANSWER_S = 2.0
 READ_S = 2.0  # minimum pause between two readings of the metrics
 READ_SHARE = 0.05  # Reading the metrics takes at most this share of the time.
-ALONE_S = 30.0  # A node is reported as not averaging only after it has trained for this long.
 POINTS = 200  # number of points per line in a chart
 ROWS_MAX = 1_000  # number of rows to keep for a node whose metrics are on another machine
 # For each chart: the field of ``Curve`` for a node's line, and the field for the run's line.
@@ -58,7 +54,6 @@ MEASURES = {
     "sps": ("sps", "sps"),
     "distance": ("distances", "distances"),
 }
-STOPPED_ADVICE = "its process is stopped or hangs"
 HEADERS = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; "
     "connect-src 'self'; img-src data:; "
@@ -165,8 +160,7 @@ class WatchedRun:
                 "Name the directory that the run printed."
             )
         read_hosts(peers)  # This raises now if the list of nodes is invalid.
-        self._peers = peers
-        self._key = key
+        self._nodes = Nodes(directory or peers, key, ANSWER_S)  # It ends with the process.
         self._directory = directory
         name = str(peers) if directory is None else directory.name
         self.curves = RunCurves(name, name, ())
@@ -182,11 +176,9 @@ class WatchedRun:
         # The sizes of the metrics files at the last reading. Modification times can't be used,
         # because files from several machines have the times of several clocks.
         self._sizes: list[int] = []
-        self._states: dict[str, State | Phase | NoAnswer] = {}  # by the name of the node
         # Without a run directory, each node's answers are kept as rows of metrics.
         self._rows: dict[str, list[dict[str, Any]]] = {}
         self._started = time.monotonic()
-        self._control = Control()  # its connections end with the process
 
     def start(self) -> None:
         """Starts the daemon threads that keep querying the nodes and reading their metrics."""
@@ -230,61 +222,19 @@ class WatchedRun:
         config: dict[str, Any] = {}
         if self._directory is not None:
             config = tomllib.loads((self._directory / "config.toml").read_text(encoding="utf-8"))
-        reports = look(self._directory or self._peers, self._key, ANSWER_S, control=self._control)
-        answers = [report.answer for report in reports]
+        reports = self._nodes.reports()
         if self._directory is None:
-            self._extend_curves(answers)
+            self._extend_curves(reports)
         edges = dict.fromkeys(_topology_edges(config, len(reports)), False)
-        # For each rank: the node's liveness according to its peers.
-        seen: defaultdict[int, set[str]] = defaultdict(set)
-        for answer in answers:
-            for peer in _peers(answer):
-                seen[peer.rank].add(peer.liveness)
-                pair = min(answer.host.rank, peer.rank), max(answer.host.rank, peer.rank)
+        for host, sighting, _ in reports:
+            for peer in sighting.status.peers if sighting.status else ():
+                pair = min(host.rank, peer.rank), max(host.rank, peer.rank)
                 edges[pair] = edges.get(pair, False) or _has_averaged_with(peer)
         curves = {node_curve.node: node_curve for node_curve in self.curves.curves}
         newest = max(
             curves.values(), key=lambda node_curve: node_curve.cluster_env_steps[-1], default=None
         )
-        answering = {answer.host.rank for answer in answers if answer.status is not None}
-        nodes: list[dict[str, Any]] = []
-        for report in reports:
-            answer = report.answer
-            name = answer.host.name
-            peers = _peers(answer)
-            node_curve = curves.get(directory_name(name))
-            state, advice = watched_state(
-                report,
-                before=self._states.get(name, State.NOT_STARTED),
-                trained_s=0.0 if node_curve is None else float(node_curve.time_s[-1]),
-                seen=seen[answer.host.rank],
-                hears={peer.liveness for peer in peers if peer.rank in answering},
-            )
-            self._states[name] = state
-            env_steps = 0
-            return_ = _last_value(node_curve, "returns")
-            crashed_share = _last_value(node_curve, "crashed_shares")
-            if (status := answer.status) is not None:
-                env_steps = status.condition.env_steps
-                if status.condition.return_count:  # as ``zpala status`` shows it
-                    return_ = status.condition.return_mean
-                    crashed_share = status.condition.crashed_share
-            shows_speed = bool(peers) or state in (Phase.RUNNING, State.FINISHED)
-            averaging = sum(map(_has_averaged_with, peers))
-            remaining = sum(peer.liveness != Liveness.LEFT for peer in peers)
-            nodes.append(
-                {
-                    "name": name,
-                    "state": replace(report, state=state).label,
-                    "advice": advice,
-                    "env_steps": max(env_steps, int(_last_value(node_curve, "env_steps") or 0)),
-                    "return": return_,
-                    "crashed_share": crashed_share,
-                    "sps": _last_value(node_curve, "sps") if shows_speed else None,
-                    "distance": _last_value(node_curve, "distances"),
-                    "peers": f"{averaging}/{remaining}" if peers else "",
-                }
-            )
+        nodes = [_node(report, curves.get(directory_name(report.host.name))) for report in reports]
         self.state = {
             "name": self.curves.label,
             "facts": ", ".join(self.curves.facts),
@@ -300,16 +250,14 @@ class WatchedRun:
             "edges": [[*pair, averaged] for pair, averaged in edges.items()],
         }
 
-    def _extend_curves(self, answers: Iterable[Answer]) -> None:
-        """Appends a point to each node's learning curve, from its status reply in ``answers``.
+    def _extend_curves(self, reports: Iterable[NodeReport]) -> None:
+        """Appends a point to each node's learning curve, from its status reply.
 
         This serves runs whose metrics files are not on this machine. A node without new env_steps
         gets no point.
         """
         conditions = {
-            answer.host.name: answer.status.condition
-            for answer in answers
-            if answer.status is not None
+            host.name: sighting.status.condition for host, sighting, _ in reports if sighting.status
         }
         episodes = sum(condition.return_count for condition in conditions.values())
         for name, condition in conditions.items():
@@ -345,59 +293,29 @@ class WatchedRun:
         )
 
 
-def watched_state(
-    report: NodeReport,
-    *,
-    before: State | Phase | NoAnswer,
-    trained_s: float,
-    seen: Collection[str],
-    hears: Collection[str],
-) -> tuple[State | Phase | NoAnswer, str]:
-    """Returns the state that the dashboard shows for a node, and advice for the user or "".
-
-    One status query can be ambiguous: a closed port may mean "not started yet" or "killed". The
-    node's previous state and the reports of its peers decide such cases.
-
-    Args:
-        report: The result of the current status query.
-        before: The node's state at the previous query.
-        trained_s: Seconds that the node has trained.
-        seen: The ``Liveness`` values (alive, dead, left, ...) that other nodes report for this
-            node.
-        hears: The ``Liveness`` values that this node reports for the other nodes that answer.
-    """
-    if report.process is not None and report.process.exit_code is not None:
-        return exit_state(report.process.exit_code)
-    live = {Liveness.ALIVE, Liveness.SUSPECT}
-    running = (
-        report.answer.status is not None and report.answer.status.condition.phase == Phase.RUNNING
-    )
-    if running and hears and live.isdisjoint(hears):
-        return (
-            State.SEPARATED,
-            "it runs but hears no other node; check the network between the machines",
-        )
-    has_run = trained_s > 0 or before not in (State.NOT_STARTED, State.STARTING)
-    match report.state:
-        case State.NOT_AVERAGING if not hears or trained_s < ALONE_S:
-            return Phase.RUNNING, ""
-        case State.STARTING if has_run:
-            return State.ENDING, ""
-        case NoAnswer.SILENT if not has_run:
-            return State.STARTING, ""
-        case NoAnswer.SILENT:
-            return State.STOPPED, STOPPED_ADVICE
-        case NoAnswer.UNREACHABLE if before is State.STOPPED:
-            # A stopped process becomes unreachable once its queue of connections is full.
-            return State.STOPPED, STOPPED_ADVICE
-        case NoAnswer.PORT_CLOSED | State.KILLED if Liveness.LEFT in seen:
-            return State.ENDED, ""
-        case NoAnswer.PORT_CLOSED if Liveness.DEAD in seen or live.intersection(seen):
-            return State.KILLED, "its process was killed. To continue, repeat its command"
-        case NoAnswer.PORT_CLOSED:
-            return State.GONE if has_run else State.NOT_STARTED, ""
-        case _:
-            return report.state, report.advice
+def _node(report: NodeReport, node_curve: Curve | None) -> dict[str, Any]:
+    """Returns a node's row on the page. Its status reply is newer than its learning curve."""
+    state = report.sighting.state
+    shows_speed = state in (State.RUNNING, State.FINISHING, State.FINISHED)
+    row: dict[str, Any] = {
+        "name": report.host.name,
+        "state": state,
+        "advice": report.advice,
+        "env_steps": int(_last_value(node_curve, "env_steps") or 0),
+        "return": _last_value(node_curve, "returns"),
+        "crashed_share": _last_value(node_curve, "crashed_shares"),
+        "sps": _last_value(node_curve, "sps") if shows_speed else None,
+        "distance": _last_value(node_curve, "distances"),
+        "peers": "",
+    }
+    if (status := report.sighting.status) is not None:
+        row["env_steps"] = max(row["env_steps"], status.condition.env_steps)
+        if status.condition.return_count:
+            row["return"] = status.condition.return_mean
+            row["crashed_share"] = status.condition.crashed_share
+        if peers := remaining_peers(status):
+            row["peers"] = f"{sum(map(_has_averaged_with, peers))}/{len(peers)}"
+    return row
 
 
 def chart_lines(
@@ -478,11 +396,6 @@ def _last_value(node_curve: Curve | None, field: str) -> float | None:
     vector = np.empty(0) if node_curve is None else getattr(node_curve, field)
     known = vector[~np.isnan(vector)]
     return float(known[-1]) if len(known) else None
-
-
-def _peers(answer: Answer) -> tuple[PeerStatus, ...]:
-    """Returns the state of each peer as a node reports it, or () if the node has not replied."""
-    return () if answer.status is None else answer.status.peers
 
 
 def _has_averaged_with(peer: PeerStatus) -> bool:

@@ -1,45 +1,54 @@
-"""``zpala launch``: starts several ``zpala node`` processes, watches them and stops them together.
+"""``zpala launch``: checks a run, chooses its directory, and hands its nodes to the reconciler.
 
-The nodes of ``-n`` are children of this process. If it is killed, they end with a checkpoint (see
-``ChildProcess``). The nodes of ``--peers`` run on the machines of a hosts.txt and outlive this
-process (see ``zpala.cluster.remote``). ``Watch`` treats both alike.
+The nodes of ``-n`` are children of this process; see ``children``. The nodes of ``--peers`` run on
+the machines of a hosts.txt, and outlive this process; see ``zpala.cluster.remote``.
 """
 
 from __future__ import annotations
 
 import os
 import shlex
-import subprocess
+import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
-from functools import partial
-from multiprocessing.connection import Connection
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, NamedTuple
 
+from zpala.cluster.children import ChildNode, NodeMain
 from zpala.cluster.launch_display import Display
+from zpala.cluster.loop import Loop
+from zpala.cluster.plan import Machines, Plan, find_plan, is_on_machines, load_plan, new_plan
 from zpala.cluster.preload import preload_nodes
-from zpala.cluster.remote.node import RemoteNode, RemoteProcess
-from zpala.cluster.remote.plan import is_on_machines, load_plan
-from zpala.cluster.remote.start import Machines, RemoteRun
-from zpala.cluster.watch import Watch, WatchedNode, signals
+from zpala.cluster.reconciler import Goal, Sighting, Wanted, first_seen
+from zpala.cluster.remote.connection import with_real_address
+from zpala.cluster.remote.run import RemoteRun, exported
+from zpala.cluster.remote.shipping import data_files
+from zpala.cluster.watch import Watch
 from zpala.config.sections import Config
-from zpala.errors import ConfigError, ExitCode, RunDirectoryError
-from zpala.gossip.hosts import HostList
+from zpala.errors import ConfigError, RunDirectoryError
+from zpala.gossip.hosts import Host, parse_hosts
 from zpala.network.binding import free_ports
 from zpala.network.discovery import read_hosts
 from zpala.network.topology_files import load_topology
-from zpala.node.console import FOLLOWED_VARIABLE
 from zpala.node.resume import LAUNCH_HEADER, PEERS_HEADER, Command, choose_run
 from zpala.node.start import check_wandb
 from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint
-from zpala.runs.directory import Resume, lock, node_path, reserve_run, unwritable, write_run_files
-from zpala.runs.follower import NodeFollower
+from zpala.runs.directory import (
+    STOP_REQUEST,
+    Resume,
+    lock,
+    node_path,
+    reserve_run,
+    unwritable,
+    write_run_files,
+)
 from zpala.runs.metrics_log import read_rows
 from zpala.runs.record import Record, make_record
 from zpala.runs.trust import note_as_trusted
-from zpala.system.child_process import ChildProcess, run_command
+from zpala.system.child_process import run_command
 from zpala.system.global_state import torch_threads
 from zpala.system.stdio import own_stdout
 from zpala.system.tables_and_progress import progress
@@ -51,11 +60,7 @@ if TYPE_CHECKING:
 # get ``environment.timeout_s`` in addition, to close their simulators.
 STOP_LIMIT_S = 25.0
 REPLAY_LIMIT_S = 600.0  # The limit is longer if the checkpoint includes a replay buffer.
-# Remote nodes get this in addition, because their signal may wait for the copy of a checkpoint.
-REMOTE_MARGIN_S = 60.0
 _RESUME = {None: Resume.UNFINISHED, True: Resume.AUTO, False: Resume.NEVER}
-# A function that runs in a node's process, and gets the arguments of the command ``zpala``.
-NodeMain = Callable[[Connection, Sequence[str]], object]
 
 
 class Outcome(NamedTuple):
@@ -75,7 +80,7 @@ def choose_nodes(
 
     Args:
         nodes: The number of local nodes (``-n``), if it was given.
-        machines: The options --peers, --python, --data and --detach.
+        machines: The options for other machines.
         resumed: The directory of the run to resume, if any.
 
     Returns:
@@ -94,7 +99,7 @@ def choose_nodes(
         return machines
     if machines != Machines():
         raise ConfigError(
-            "--python, --data and --detach are for nodes on other machines. "
+            "--python, --setup, --export, --data and --detach are for nodes on other machines. "
             "Name those with --peers hosts.txt."
         )
     return nodes
@@ -131,26 +136,32 @@ def launch(
         SecurityError: ssh doesn't accept a machine, or a machine doesn't accept the user.
     """
     if isinstance(nodes, Machines):
-        hosts = _hosts_of(nodes, config)
+        exported(nodes.export)
+        hosts, nodes = _hosts_and_data(nodes, config, resume)
         hosts_text = PEERS_HEADER + "".join(f"{host.line}\n" for host in hosts)
-        size = len(hosts)
     else:
         check_wandb(config)
-        hosts_text = LAUNCH_HEADER + "".join(
-            f"n{rank} 127.0.0.1:{port}\n" for rank, port in enumerate(free_ports(nodes))
-        )
-        size = nodes
-    load_topology(config.gossip.topology, size)
-    preload_nodes()  # the fork server prepares while the settings are checked
+        ports = enumerate(free_ports(nodes))
+        hosts_text = LAUNCH_HEADER + "".join(f"n{rank} 127.0.0.1:{port}\n" for rank, port in ports)
+        hosts = list(parse_hosts(hosts_text, "hosts.txt"))
+    load_topology(config.gossip.topology, len(hosts))
+    preload_nodes()  # The fork server prepares while the settings are checked.
     with progress("trying the environment and the network"):
-        trial, record = _check_before_start(config, size, resume, local=isinstance(nodes, int))
-    spec = trial.spec
-    images = "images " if spec.images else ""
-    spaces = f"observations {images}{spec.observation()}, actions {spec.actions.describe()}"
+        trial, record = _check_before_start(
+            config, len(hosts), resume, local=isinstance(nodes, int)
+        )
+    images = "images " if trial.spec.images else ""
+    facts = [
+        f"observations {images}{trial.spec.observation()}, actions {trial.spec.actions.describe()}"
+    ]
+    if isinstance(nodes, Machines) and nodes.data:
+        with progress("reading the files of --data"):
+            data, amount = data_files(nodes.data)
+        record = record.model_copy(update={"data": data})
+        facts.append(amount)
     command = Command(config, record, hosts_text, node=None)
-    names = [host.name for host in command.hosts]
-    limit_s = REPLAY_LIMIT_S if getattr(config.algorithm, "keep_replay", False) else STOP_LIMIT_S
-    limit_s += config.environment.timeout_s
+    stop_s = REPLAY_LIMIT_S if getattr(config.algorithm, "keep_replay", False) else STOP_LIMIT_S
+    stop_s += config.environment.timeout_s
     with _taken_run(command, _RESUME[resume]) as run:
         used_directories = command.own_directories(run)
         if used_directories and resume is False:
@@ -158,125 +169,45 @@ def launch(
                 f"{used_directories[0]}: this run directory is in use. Give another --run-dir. "
                 f"{command.advice(run)}."
             )
-        repeated = resume is None and bool(used_directories)
-        resume = resume or repeated
-        display = Display(
-            config,
-            run,
-            names,
-            output or own_stdout(),
-            spaces=spaces,
-            verbose=verbose,
-            repeated=repeated,
-        )
-        if resume:
-            for state in display.states.values():
-                state.row.update(_counts_before(run, state.name))
-        if isinstance(nodes, Machines):
-            return Outcome(
-                run, _run_remote_nodes(command, run, nodes, display, limit_s + REMOTE_MARGIN_S)
+        if resume is None and used_directories:
+            facts.append(
+                "continuing this run; --no-resume (in Python, resume=False) starts a new one"
             )
-        _write_run(command, run, resume)
-        with signals() as received, display, closing(Watch(display, received, limit_s)) as watch:
-            start = partial(_start_child, node_main, trial, limit_s)
-            for rank, name in enumerate(names):
-                files = NodeFollower(node_path(run, name))
-                process = start(_node_arguments(config, run, rank, name, resume))
-                start_again = partial(start, _node_arguments(config, run, rank, name, resume=True))
-                watch.add(WatchedNode(process, start_again, files, display.states[name]))
-            return Outcome(run, watch.run())
+        resume = resume or bool(used_directories)
+        names = [host.name for host in hosts]
+        display = Display(config, run, names, output or own_stdout(), facts=facts, verbose=verbose)
+        for shown in display.nodes.values() if resume else ():
+            display.take_row(shown.name, _counts_before(run, shown.name), outdated=True)
+        if isinstance(nodes, Machines):
+            with closing(RemoteRun(command, run, hosts, nodes, display)) as remote:
+                return Outcome(run, remote.run(stop_s))
+        with _local_plan(command, run, resume) as plan, display:
+            display.introduce()
+            children = [
+                ChildNode(plan, host, config, run, trial, node_main, stop_s=stop_s, resume=resume)
+                for host in plan.hosts
+            ]
+            now = time.monotonic()
+            seen = [first_seen(host.rank, Sighting(), now) for host in hosts]
+            watch = Watch(run, children, Wanted(Goal.RUN, now, stop_s), display)
+            with closing(Loop(children, seen, begun=True)) as loop:
+                return Outcome(run, watch.summarise(watch.run(loop)))
 
 
-def _hosts_of(machines: Machines, config: Config) -> HostList:
-    """Reads the node list from the file ``machines.peers``, or else from the run being resumed."""
+def _hosts_and_data(
+    machines: Machines, config: Config, resume: bool | None
+) -> tuple[Sequence[Host], Machines]:
+    """Returns the nodes, and the options with absolute paths. A resumed run keeps its own."""
+    run = config.run.directory
+    plan = load_plan(run) if resume and run is not None and is_on_machines(run) else None
+    data = [Path(os.path.abspath(path)) for path in machines.data] or (plan.data if plan else [])
     if machines.peers is not None:
-        return read_hosts(machines.peers)[1]
-    assert config.run.directory is not None  # noqa: S101  # see ``choose_nodes``
-    return load_plan(config.run.directory).hosts
-
-
-def _run_remote_nodes(
-    command: Command, run: Path, machines: Machines, display: Display, limit_s: float
-) -> int:
-    """Starts the nodes on other machines, shows their progress, and returns the run's exit status.
-
-    Nodes that are running already are only watched. With ``machines.detach``, it returns right
-    after the start. A node that still runs ``limit_s`` seconds after a stop signal is killed.
-    """
-    with closing(RemoteRun(command, run, machines)) as remote:
-        with progress("checking the machines"):
-            remote.prepare()
-        with (
-            signals() as received,
-            closing(
-                Watch(
-                    display, received, limit_s, attached=remote.attached, finished=remote.finished
-                )
-            ) as watch,
-        ):
-            remote.begin()
-            with display:
-                if machines.detach and not remote.finished and not received:
-                    remote.start_idle_nodes()
-                    for name, problem in remote.problems().items():
-                        display.note(name, problem)
-                    display.leave()
-                    return ExitCode.FINISHED
-                for node in remote.nodes:
-                    watch.add(_follow_remote_node(remote, node, run, display))
-                status = watch.run()
-        if watch.complete:
-            remote.note_fetched()
-        return status
-
-
-def _follow_remote_node(
-    remote: RemoteRun, node: RemoteNode, run: Path, display: Display
-) -> WatchedNode:
-    """Starts a thread that polls the remote ``node``, and returns the handle for the watch loop.
-
-    If the node has ended while the rest of the run still trains, it is restarted.
-    """
-
-    def start_again() -> RemoteProcess:
-        remote.note_start(node)
-        return RemoteProcess(node, start=True)
-
-    name = node.host.name
-    files = NodeFollower(node_path(run, name), started=remote.attached)
-    state = display.states[name]
-    state.ready = remote.attached
-    if remote.is_idle(node):
-        display.note(name, "the node is not running: starting it again")
-        return WatchedNode(start_again(), start_again, files, state, joining=True)
-    return WatchedNode(
-        RemoteProcess(node, start=False),
-        start_again,
-        files,
-        state,
-        left_out=name in remote.plan.left_out,
-    )
-
-
-def _start_child(
-    node_main: NodeMain, trial: Trial, limit_s: float, arguments: Sequence[str]
-) -> ChildProcess:
-    """Starts a local node as a child process that calls ``node_main`` with the CLI ``arguments``.
-
-    ``trial`` is the result of testing the environment, so that the node needn't repeat the test. If
-    this process is killed, the node has ``limit_s`` seconds to save a checkpoint and exit.
-    """
-    return ChildProcess(
-        _run_node,
-        node_main,
-        trial,
-        arguments,
-        start_method=preload_nodes(),
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.PIPE,
-        variables={FOLLOWED_VARIABLE: "1"},
-        grace_s=limit_s,
-    )
+        with ThreadPoolExecutor(32) as pool:
+            hosts = list(pool.map(with_real_address, read_hosts(machines.peers)[1]))
+    else:
+        assert plan is not None  # noqa: S101  # see ``choose_nodes``
+        hosts = plan.hosts
+    return hosts, replace(machines, data=data)
 
 
 def _counts_before(run: Path, node: str) -> dict[str, object]:
@@ -324,32 +255,45 @@ def _taken_run(command: Command, resume: Resume) -> Iterator[Path]:
         run = choose_run(command, Resume.NEVER)
         descriptor = lock(run)
     try:
+        with suppress(OSError):
+            (run / STOP_REQUEST).unlink()
         yield run
     finally:
+        with suppress(OSError):
+            (run / STOP_REQUEST).unlink()
         os.close(descriptor)
 
 
-def _write_run(command: Command, run: Path, resume: bool) -> None:
-    """Writes the hosts.txt and config.toml of ``command`` into the run directory ``run``.
-
-    ``resume`` tells whether an existing run is continued.
+@contextmanager
+def _local_plan(command: Command, run: Path, resume: bool) -> Iterator[Plan]:
+    """Gives local nodes keys for the time of the block, and writes their hosts.txt and config.toml.
 
     Raises:
         RunDirectoryError: A node is running there, or the directory is unwritable or belongs to
             another run.
     """
     config_toml = command.config.to_toml()
+    plan = new_plan(run, remote=False)
     try:
-        for directory in command.own_directories(run):
-            os.close(lock(directory))  # This fails if a node runs, which would read the new files.
-        write_run_files(run, config_toml=config_toml, hosts_text=command.hosts_text, resume=resume)
-    except OSError as error:
-        raise unwritable(run, error) from None
-    for file, text in (("hosts.txt", command.hosts_text), ("config.toml", config_toml)):
-        if (run / file).read_text(encoding="utf-8") != text:
-            raise RunDirectoryError(
-                f"{run / file}: this run directory belongs to another run. Give another --run-dir."
-            )
+        try:
+            for directory in command.own_directories(run):
+                os.close(lock(directory))  # This fails if a node runs, which would read the files.
+            for name, text in (("hosts.txt", command.hosts_text), ("config.toml", config_toml)):
+                file = run / name
+                if not resume and file.exists() and file.read_text(encoding="utf-8") != text:
+                    advice = "this run directory belongs to another run. Give another --run-dir."
+                    raise RunDirectoryError(f"{file}: {advice}")
+            with suppress(RunDirectoryError):  # A copy of a run leaves the keys to the original.
+                if (earlier := find_plan(run)) is not None:  # Its launcher was killed.
+                    earlier.discard()
+            plan.set_hosts(command.hosts.hosts)
+            plan.save()
+            write_run_files(run, config_toml=config_toml, hosts_text=plan.hosts_text, resume=True)
+        except OSError as error:
+            raise unwritable(run, error) from None
+        yield plan
+    finally:
+        plan.discard()
 
 
 def _check_before_start(
@@ -395,36 +339,3 @@ def _check_before_start(
     if local:  # other machines have their own memory
         check_memory(config, spec, nodes, free_bytes())
     return trial, record
-
-
-def _run_node(
-    connection: Connection, node_main: NodeMain, trial: Trial, arguments: Sequence[str]
-) -> None:
-    """Runs in a local node's child process, and calls ``node_main`` with the CLI ``arguments``.
-
-    ``trial`` is the parent's result of testing the environment, so the node needn't repeat the
-    test.
-    """
-    from zpala.node.environments import inherited_trials
-
-    inherited_trials.append(trial)
-    node_main(connection, arguments)
-
-
-def _node_arguments(config: Config, run: Path, rank: int, name: str, resume: bool) -> list[str]:
-    """Returns the command line ``["node", "--peers", ...]`` that starts the local node ``name``."""
-    arguments = [
-        "node",
-        "--peers",
-        str(run / "hosts.txt"),
-        str(run / "config.toml"),
-        "--name",
-        name,
-        "--run-dir",
-        str(run),
-    ]
-    if resume:
-        arguments += ["--resume", "auto"]
-    if config.node.metrics_port is not None:
-        arguments += ["--set", f"node.metrics_port={config.node.metrics_port + rank}"]
-    return arguments

@@ -14,7 +14,8 @@ import shutil
 import sys
 import threading
 import time
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -27,11 +28,11 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from zpala.cluster.remote.plan import is_on_machines
+from zpala.cluster.plan import is_on_machines
+from zpala.cluster.reconciler import FINISHED_CODES, State
 from zpala.config.sections import Config
 from zpala.errors import ExitCode
 from zpala.gossip.messages import EndReason
-from zpala.network.status_client import NoAnswer
 from zpala.node.evaluation import describe_best
 from zpala.runs.checkpoints import checkpoint_paths
 from zpala.runs.log_file import LogLine
@@ -42,12 +43,12 @@ from zpala.runs.metrics_log import (
     format_return,
     format_speed,
 )
-from zpala.runs.node_state import ProcessFacts, State
-from zpala.system.stdio import discard_output
+from zpala.runs.node_state import ProcessFacts
+from zpala.system.stdio import discard_output, printable
 from zpala.system.tables_and_progress import console_for, in_notebook
-from zpala.system.waiting import NOTICE_INTERVAL_S, NOTICE_PREFIX
+from zpala.system.waiting import NOTICE_INTERVAL_S, NOTICE_PREFIX, silence_limit_s
 
-COLUMNS = ("node", "env_steps", "SPS", "averaged with", "phase")
+COLUMNS = ("node", "env_steps", "SPS", "averaged with", "state")
 ALL_COLUMNS = (
     "node",
     "env_steps",
@@ -57,7 +58,7 @@ ALL_COLUMNS = (
     "exchanges",
     "time waiting",
     "distance to peers",
-    "phase",
+    "state",
 )
 PLAIN_WIDTH = 120  # width of the summary in characters, without a terminal
 # The progress bar and the sparkline have this width, or less on a terminal below 80 columns.
@@ -65,65 +66,54 @@ BAR_WIDTH = 24
 TEXT_WIDTH = 56  # width of the text beside the progress bar and the sparkline
 OTHER_LINES = 6  # number of lines in the live view that are not rows of nodes
 MERGE_S = 1.0  # Equal messages of several nodes are merged if they arrive within this time.
-MERGE_START_S = 10.0  # The time is longer while the nodes start one after the other.
+NUMBER_MAX = 1e18  # A larger metric is ignored. It may come from a machine that lies.
 BLOCKS = "▁▂▃▄▅▆▇█"
 
 
 @dataclass(slots=True)
 class ShownNode:
-    """The data that the progress display has about one node.
+    """The data that the display has about one node.
 
     Attributes:
-        name: The node's name.
-        row: The newest value of each of its metrics.
-        rows: Number of metric rows received from it, except outdated and repeated ones.
-        ready: Whether the node has finished its setup, and is connecting to its peers.
+        row: The newest value of each of its numeric metrics.
+        rows: The number of rows received from it, except outdated and repeated ones.
+        phase: The ``Phase`` in the last row of its process, or "" before the first.
         reason: The reason why its training has ended, or None until then.
-        exit_code: Its exit status, or None while it runs.
-        absence: "unreachable" or "not started", shown in place of its phase. It is usually "".
+        is_fetched: Whether it is known to have ended, and the run directory has all its files.
+        is_apart: Whether it has trained without ever meeting the other nodes.
     """
 
     name: str
-    row: dict[str, Any] = field(default_factory=dict)
+    state: State = State.STARTING
+    row: dict[str, float] = field(default_factory=dict)
     rows: int = 0
-    ready: bool = False
+    phase: str = ""
     reason: EndReason | None = None
     exit_code: int | None = None
-    absence: str = ""
+    is_fetched: bool = True
+    is_apart: bool = False
 
     @property
-    def failed(self) -> bool:
-        """Whether the node has exited with an error."""
-        return self.exit_code is not None and State.after_exit(self.exit_code) is State.FAILED
+    def has_ended(self) -> bool:
+        return self.state in (State.FINISHED, State.STOPPED, State.FAILED)
 
-    def take_facts(self, facts: ProcessFacts) -> None:
-        """Records why the node's training has ended, from the ``facts`` in its run.json.
-
-        If it has ended, the displayed steps per second become the mean over the whole run.
-        """
-        self.reason = facts.reason
-        time_s = _value(self.row, "time_s")
-        # Show the speed of the whole run, because the last interval says little about it.
-        if facts.reason is not None and time_s > 0:
-            self.row["charts/SPS"] = _value(self.row, "env_steps") / time_s
+    def end(self, facts: ProcessFacts | None) -> None:
+        """Takes the reason from its run.json, and the whole run's speed instead of the last one."""
+        self.reason = facts.reason if facts and self.has_ended else None
+        if self.reason is not None and self.row.get("time_s", 0) > 0:
+            self.row["charts/SPS"] = self.row.get("env_steps", 0) / self.row["time_s"]
 
 
 class Display:
     """Shows the progress of a run. Use it as a context manager around the run.
 
     Args:
-        config: The run's settings.
-        run: The run directory.
         names: The names of the nodes, in the order of the table.
         output: The stream to write to. A terminal gets a table that is redrawn in place (the "live
             view"), unless it is dumb or this is not the main thread. Anything else gets plain
             lines. NO_COLOR is honoured.
-        spaces: A line that describes the observations and actions.
+        facts: Further lines for ``introduce``.
         verbose: Whether to show every column, and the nodes' INFO lines.
-        repeated: Whether to tell the user that repeating the command has resumed an earlier run.
-
-    Attributes:
-        states: The state of every node, by name.
     """
 
     def __init__(
@@ -133,19 +123,17 @@ class Display:
         names: list[str],
         output: IO[str],
         *,
-        spaces: str = "",
+        facts: Sequence[str] = (),
         verbose: bool = False,
-        repeated: bool = False,
     ) -> None:
-        self.states = {name: ShownNode(name) for name in names}
+        self.nodes = {name: ShownNode(name) for name in names}
         self._config = config
         self._run = run
-        self._spaces = spaces
+        self._facts = facts
         self._verbose = verbose
         self._gossips = config.gossip.enabled and len(names) > 1
         width = None if output.isatty() and not in_notebook() else PLAIN_WIDTH
         self._console = console_for(cast(IO[str], _Output(output)), highlight=False, width=width)
-        self._repeated = repeated
         self._started = time.monotonic()
         self._live: Live | None = None
         in_main = threading.current_thread() is threading.main_thread()
@@ -161,109 +149,98 @@ class Display:
         self._notices: dict[str, dict[str, str]] = {}
         self._notices_due = self._started
         self._file_was_missing = False  # whether a node has logged a FileNotFoundError
-        self._last_connecting_at = self._started  # the last time when nodes were still connecting
-        self._connecting = ""  # the last plain line about connecting nodes
-        self._connecting_due = self._started + config.run.log_interval_s
+        self._printed_at = self._started
+        self._trained_at = self._started  # the last time at which nodes were only training
 
     def __enter__(self) -> Display:
-        """Prints the lines that introduce the run, and starts the live view on a terminal."""
-        config = self._config
-        topology = Path(config.gossip.topology).name
-        gossip = f"topology {topology}" if config.gossip.enabled else "no gossip"
-        nodes = "1 node learns" if len(self.states) == 1 else f"{len(self.states)} nodes learn"
-        self._print_line(f"{nodes} {config.environment.label} ({config.algorithm.label}, {gossip})")
-        if self._spaces:
-            self._print_line(self._spaces)
-        self._print_line(f"run directory {self._run}")
-        if self._repeated:
-            self._print_line(
-                "continuing this run; --no-resume (in Python, resume=False) starts a new one"
-            )
         if self._live is not None:
             self._live.start(refresh=True)
         return self
 
     def __exit__(self, *exception: object) -> None:
-        """Prints the queued messages, and stops the live view."""
-        self._print_messages(math.inf)
-        if self._live is not None:
-            self._live.stop()
+        self._end_live_view()
+
+    def introduce(self) -> None:
+        """Prints the lines that say what the run is."""
+        config = self._config
+        topology = Path(config.gossip.topology).name
+        gossip = f"topology {topology}" if config.gossip.enabled else "no gossip"
+        nodes = "1 node learns" if len(self.nodes) == 1 else f"{len(self.nodes)} nodes learn"
+        self.tell(f"{nodes} {config.environment.label} ({config.algorithm.label}, {gossip})")
+        for line in (*self._facts, f"run directory {self._run}"):
+            self.tell(line)
 
     def log(self, name: str, line: LogLine) -> None:
         """Shows a node's log line if it is a notice or above INFO, or if the display is verbose."""
-        if self._verbose or line.level > logging.INFO:
-            self.note(name, line.text)
-        elif line.text.startswith(NOTICE_PREFIX):
+        if line.text.startswith(NOTICE_PREFIX) and not self._verbose:
             if not self._notices:
                 self._notices_due = max(self._notices_due, time.monotonic() + MERGE_S)
             self._notices.setdefault(re.sub(r"\d", "", line.text), {})[name] = line.text
+        elif self._verbose or line.level > logging.INFO:
+            # All nodes warn of the same things while they start, some much later than others.
+            is_starting = not self.nodes[name].phase
+            self.note(name, line.text, once=is_starting and line.level == logging.WARNING)
 
-    def note(self, name: str, text: str) -> None:
-        """Queues ``text`` to be printed after the node's ``name``.
-
-        Equal lines of several nodes are printed once, with all their names.
-        """
+    def note(self, name: str, text: str, *, once: bool = False) -> None:
+        """Queues ``text`` to be printed after the node's ``name``; see ``_Messages``."""
         if "FileNotFoundError" in text:
             self._file_was_missing = True
         for line in text.splitlines():
-            # The text may come from another machine, so control characters are removed.
-            shown = "".join(character for character in line.expandtabs() if character.isprintable())
-            self._messages.add(name, shown, time.monotonic())
+            self._messages.add(name, printable(line), time.monotonic(), once=once)
 
-    def take_row(self, name: str, row: dict[str, Any], *, outdated: bool = False) -> None:
+    def take_row(self, name: str, row: Mapping[str, Any], *, outdated: bool = False) -> None:
         """Updates the display with a new ``row`` of metrics from the node ``name``.
 
         It prints any new evaluation result. Once every running node has sent a new row, it adds a
         point to the sparkline of the return and, without a terminal, prints a progress line. An
         ``outdated`` row, which arrived together with a newer one, doesn't count towards that.
         """
-        state = self.states[name]
+        state = self.nodes[name]
         # An evaluation that ends after training repeats the time of the last row.
         repeated = "eval/return" in row and row.get("time_s") == state.row.get("time_s")
-        state.row.update(row)
-        evaluated = int(_value(state.row, "eval/cluster_env_steps"))
+        state.row |= {
+            key: value
+            for key, value in row.items()
+            if isinstance(value, int | float) and abs(value) < NUMBER_MAX
+        }
+        evaluated = int(state.row.get("eval/cluster_env_steps", 0))
         if evaluated > self._evaluated_env_steps:
             self._evaluated_env_steps = evaluated
-            self._print_line(
-                f"evaluation at {evaluated:,} env_steps: "
-                f"{format_evaluation(row, self._config.run.measure.name)}"
-            )
+            result = format_evaluation(state.row, self._config.run.measure.name)
+            self.tell(f"evaluation at {evaluated:,} env_steps: {result}")
         if repeated or outdated:
             return
+        state.phase = str(row.get("phase", "running"))
         state.rows += 1
-        alive = [state for state in self.states.values() if state.exit_code is None]
+        alive = [state for state in self.nodes.values() if not state.has_ended]
         # If one node sends nothing, the second new row of another node ends the interval.
         overtaken = state.rows > self._shown_rows[state.name] + 1
         if overtaken or all(other.rows > self._shown_rows[other.name] for other in alive):
-            self._shown_rows = {name: other.rows for name, other in self.states.items()}
+            self._shown_rows = {name: other.rows for name, other in self.nodes.items()}
             if (value := self._mean_of_nodes("charts/cluster_return")) is not None:
                 self._returns.append(value)
             if self._live is None:
-                self._print_line(self.line())
+                self.tell(self.line())
 
     def refresh(self) -> None:
-        """Redraws the progress table, and prints the nodes' queued messages after a short delay.
+        """Redraws the live view, or else counts the nodes' states while they start or end.
 
-        The delay lets equal messages of several nodes merge into one.
+        It prints the nodes' messages after a short delay, which lets equal ones merge.
         """
         now = time.monotonic()
         if self._notices and now >= self._notices_due:
             self._notices_due = now + NOTICE_INTERVAL_S
             self._print_notices()
-        connecting = self._connecting_text()
-        if connecting:
-            self._last_connecting_at = now
-        if not connecting and now - self._last_connecting_at >= MERGE_S:
-            self._print_messages(now - MERGE_S)
-        else:
-            self._print_messages(now - MERGE_START_S)
+        self._print_messages(now - MERGE_S)
+        states = {node.state for node in self.nodes.values()}
+        if State.RUNNING in states and states.isdisjoint((State.FINISHING, State.FINISHED)):
+            self._trained_at = now
+        elif self._live is None and now - self._printed_at >= silence_limit_s(
+            now - self._trained_at
+        ):
+            self.tell(f"{self._elapsed()}  {self._count_states()}")
         if self._live is not None:
             self._live.refresh()
-        elif connecting and now >= self._connecting_due:
-            self._connecting_due = now + self._config.run.log_interval_s
-            if connecting != self._connecting:
-                self._connecting = connecting
-                self._print_line(connecting)
 
     def line(self) -> str:
         """Returns a one-line progress report: time, env_steps, speed, return and time left.
@@ -274,7 +251,7 @@ class Display:
         parts = [
             self._elapsed(),
             f"env_steps {self.cluster_env_steps():,} ({self._percent()})",
-            f"SPS {format_speed(sum(_value(row, 'charts/SPS') for row in rows))}",
+            f"SPS {format_speed(sum(row.get('charts/SPS', 0) for row in rows))}",
             f"return {self.cluster_return()}",
         ]
         if self._gossips:
@@ -283,17 +260,17 @@ class Display:
             worst_connected = min(
                 reported,
                 key=lambda row: (
-                    _value(row, "gossip/averaged") / max(_value(row, "gossip/live"), 1),
-                    _value(row, "gossip/live"),
+                    row.get("gossip/averaged", 0) / max(row.get("gossip/live", 0), 1),
+                    row.get("gossip/live", 0),
                 ),
             )
             parts.append(f"peers {_peers_text(worst_connected)}")
         if left := self._time_left():
             parts.append(left)
         if self._verbose and self._gossips:
-            farthest = max(rows, key=lambda row: _value(row, "gossip/consensus_distance"))
-            exchanges = sum(int(_value(row, "gossip/exchanges")) for row in rows)
-            waiting = max(_value(row, "gossip/staleness_wait_fraction") for row in rows)
+            farthest = max(rows, key=lambda row: row.get("gossip/consensus_distance", 0))
+            exchanges = sum(int(row.get("gossip/exchanges", 0)) for row in rows)
+            waiting = max(row.get("gossip/staleness_wait_fraction", 0) for row in rows)
             distance = format_number(farthest, "gossip/consensus_distance", ".1e")
             parts += [
                 f"exchanges {exchanges:,}",
@@ -308,9 +285,9 @@ class Display:
         It is the largest total that any node reports, and at least the sum of the nodes' own
         counts.
         """
-        rows = [state.row for state in self.states.values()]
-        sum_of_nodes = sum(int(_value(row, "env_steps")) for row in rows)
-        return max([sum_of_nodes, *(int(_value(row, "cluster_env_steps")) for row in rows)])
+        rows = [state.row for state in self.nodes.values()]
+        sum_of_nodes = sum(int(row.get("env_steps", 0)) for row in rows)
+        return max([sum_of_nodes, *(int(row.get("cluster_env_steps", 0)) for row in rows)])
 
     def cluster_return(self) -> str:
         """Formats the mean unscaled return of the last 100 episodes of all nodes together.
@@ -322,100 +299,90 @@ class Display:
             self._mean_of_nodes("charts/cluster_crashed_share"),
         )
 
-    def summarise(self, status: int, *, stopped_by: str | None = None) -> None:
+    def summarise(self, status: int, stopped_by: str | None = None, last_line: str = "") -> None:
         """Prints the final table of nodes, how the run ended, and the command to run next.
 
         Args:
             status: The exit status of ``zpala launch``.
-            stopped_by: Name of the signal that ended the run, if any.
+            stopped_by: The name of the signal that ended the run, if any.
+            last_line: A line that must not be overlooked, if any.
         """
         self._end_live_view()
         self._console.print()
-        self._console.print(self._table(len(self.states)))
+        self._console.print(self._table(len(self.nodes)))
         self._console.print()
         result = self._result_text(status, stopped_by)
-        self._print_line(
-            f"{result} after {self._elapsed()} and {self.cluster_env_steps():,} env_steps"
-        )
+        self.tell(f"{result} after {self._elapsed()} and {self.cluster_env_steps():,} env_steps")
         if self._returns:
             line = f"return {self.cluster_return()} (last 100 episodes of all nodes)"
-            self._print_line(f"{line}  {self._sparkline()}".rstrip())
-        if best := describe_best(self._run, self._config.run.measure):
-            self._print_line(best)
-        self._print_line(f"run directory {self._run}")
-        zpala = _zpala_executable()
-        run = shlex.quote(str(self._run))
-        if absent := self._unreachable_names():
-            self._print_line(
-                f"{absent} may still be running, and may have files that are not here yet"
-            )
-            self._print_line(f"stop: {zpala} stop {run}")
-            self._print_line(f"watch and fetch: {zpala} launch {run} --resume")
-            return
-        exit_codes = {status, *(state.exit_code for state in self.states.values())}
-        # The run is over if any node has finished, even if another one was killed before.
-        over = not exit_codes.isdisjoint((ExitCode.FINISHED, ExitCode.TARGET_MISSED))
-        if over:
-            model = shlex.quote(str(self._run / "best")) if best else run
-            self._print_line(f"next: {zpala} eval {model}")
-        elif status == ExitCode.ACTORS and self._file_was_missing and is_on_machines(self._run):
-            self._print_line("a node did not find a file. If you have it here, add --data FILE")
-        if status == ExitCode.TARGET_MISSED:
-            budget = 2 * self._config.run.total_env_steps
-            self._print_line(f"continue: {zpala} launch {run} --resume --total-env-steps {budget}")
-        elif not over:
-            saved = any(
-                checkpoint_paths(path / "checkpoints") for path in (self._run / "nodes").glob("*")
-            )
-            resume_command = f"{zpala} launch {run} --resume"
-            count = "" if is_on_machines(self._run) else f" -n {len(self.states)}"
-            self._print_line(
-                f"continue: {resume_command}"
-                if saved
-                else f"no checkpoint yet, start again: {resume_command}{count}"
-            )
+            self.tell(f"{line}  {self._sparkline()}".rstrip())
+        best = ""
+        with suppress(LookupError, TypeError, ValueError, ArithmeticError, AttributeError):
+            best = describe_best(self._run, self._config.run.measure)  # A machine may have lied.
+        for line in (best, f"run directory {self._run}", *self._next_steps(status, best)):
+            self.tell(line)
+        self.tell(last_line)
 
-    def leave(self) -> None:
+    def leave(self, last_line: str = "") -> None:
         """Tells the user that remote nodes keep training, and how to watch or stop them later."""
         self._end_live_view()
-        zpala = _zpala_executable()
-        run = shlex.quote(str(self._run))
-        self._print_line("the nodes continue on their machines")
-        self._print_line(f"watch and fetch: {zpala} launch {run} --resume")
-        self._print_line(f"state: {zpala} status {run}")
-        self._print_line(f"stop: {zpala} stop {run}")
+        self.tell("the nodes continue on their machines")
+        self.tell(f"watch and fetch: {self._command('launch')} --resume")
+        self.tell(f"state: {self._command('status')}")
+        self.tell(f"stop: {self._command('stop')}")
+        self.tell(last_line)
+
+    def _next_steps(self, status: int, best: str) -> list[str]:
+        resume = f"{self._command('launch')} --resume"
+        if absent := self._names(node for node in self.nodes.values() if not node.is_fetched):
+            problem = f"{absent} may still be running, and may have files that are not here yet"
+            return [problem, f"stop: {self._command('stop')}", f"watch and fetch: {resume}"]
+        # The run is over if any node has finished, even if another one was killed before.
+        if status in FINISHED_CODES or State.FINISHED in [
+            node.state for node in self.nodes.values()
+        ]:
+            lines = [f"next: {self._command('eval', 'best' if best else '')}"]
+            if status == ExitCode.TARGET_MISSED:
+                budget = 2 * self._config.run.total_env_steps
+                lines.append(f"continue: {resume} --total-env-steps {budget}")
+            return lines
+        lines = []
+        if status == ExitCode.ACTORS and self._file_was_missing and is_on_machines(self._run):
+            lines.append("a node did not find a file. If you have it here, add --data FILE")
+        if any(map(checkpoint_paths, self._run.glob("nodes/*/checkpoints"))):
+            return [*lines, f"continue: {resume}"]
+        count = "" if is_on_machines(self._run) else f" -n {len(self.nodes)}"
+        return [*lines, f"no checkpoint yet, start again: {resume}{count}"]
+
+    def _command(self, name: str, model: str = "") -> str:
+        return f"{_zpala_executable()} {name} {shlex.quote(str(self._run / model))}"
 
     def _end_live_view(self) -> None:
-        """Prints the nodes' queued messages, and stops redrawing the progress table for good."""
         self._print_messages(math.inf)
         if self._live is not None:
             self._live.stop()
             self._live = None
 
-    def _unreachable_names(self) -> str:
-        """Returns the names of the nodes whose machines can't be reached, joined with commas."""
-        return ", ".join(
-            state.name for state in self.states.values() if state.absence == NoAnswer.UNREACHABLE
-        )
+    @staticmethod
+    def _names(nodes: Iterable[ShownNode]) -> str:
+        return ", ".join(node.name for node in nodes)
 
     def _result_text(self, status: int, stopped_by: str | None) -> str:
-        """Returns the phrase that says how the run ended, such as "finished: budget spent".
-
-        ``status`` is the launcher's exit status, and ``stopped_by`` the name of the signal, if any.
-        """
+        """Returns the phrase that says how the run ended, such as "finished: budget spent"."""
+        nodes = self.nodes.values()
         if stopped_by is not None:
             return f"stopped by {stopped_by}"
-        if absent := self._unreachable_names():
+        if absent := self._names(node for node in nodes if not node.is_fetched):
             return f"lost the connection to {absent}"
+        if apart := self._names(node for node in nodes if node.is_apart):
+            return f"failed: {apart} trained without reaching the other nodes,"
         target = " and ".join(map(str, self._config.run.targets))
         if status == ExitCode.TARGET_MISSED:
             return f"finished: budget spent, target {target} not reached,"
         if status != ExitCode.FINISHED:
-            failed = ", ".join(
-                state.name for state in self.states.values() if state.exit_code == status
-            )
+            failed = self._names(node for node in nodes if node.exit_code == status) or "a node"
             return f"failed: {failed} ended with exit status {status}"
-        reasons = {state.reason for state in self.states.values()}
+        reasons = {node.reason for node in nodes}
         if EndReason.STOP in reasons:
             return "finished: stopped by a callback"
         if EndReason.TARGET in reasons:
@@ -427,10 +394,10 @@ class Display:
     def _view(self) -> RenderableType:
         """Builds the terminal's progress view: a bar, a sparkline of the return, a table of nodes.
 
-        While the nodes are starting, it is only one line that counts the ready ones.
+        While the nodes are starting, it is only one line that counts them.
         """
-        if connecting := self._connecting_text():
-            return Text(f"{connecting} ({self._elapsed()})")
+        if not any(node.rows or node.has_ended for node in self.nodes.values()):
+            return Text(f"{self._elapsed()}  {self._count_states()}")
         budget = self._config.run.total_env_steps
         overview = Table.grid(padding=(0, 2))
         for _ in range(3):
@@ -456,19 +423,10 @@ class Display:
         )
         return Group("", overview, "", self._table(max(self._console.height - OTHER_LINES, 1)))
 
-    def _connecting_text(self) -> str:
-        """Returns a line that says how many nodes are ready.
-
-        It is empty once all nodes are ready, or any node has trained or ended.
-        """
-        states = self.states.values()
-        ready = sum(state.ready for state in states)
-        any_begun = any(state.rows or state.exit_code is not None for state in states)
-        if ready == len(states) or any_begun:
-            return ""
-        if len(states) == 1:
-            return "starting the node"
-        return f"connecting: {ready} of {len(states)} nodes ready"
+    def _count_states(self) -> str:
+        """Returns a text such as "nodes: 3 starting, 1 unreachable"."""
+        counts = Counter(node.state for node in self.nodes.values())
+        return "nodes: " + ", ".join(f"{counts[state]} {state}" for state in State if counts[state])
 
     def _table(self, rows_max: int) -> Table:
         """Builds the table with a row per node. Beyond ``rows_max`` rows, it ends with "N more"."""
@@ -485,9 +443,9 @@ class Display:
             # A minimum width keeps the table's shape while numbers grow.
             width = {"env_steps": 9, "SPS": 6, "return": 6}.get(name)
             table.add_column(
-                header, justify="left" if name in ("node", "phase") else "right", min_width=width
+                header, justify="left" if name in ("node", "state") else "right", min_width=width
             )
-        states = list(self.states.values())
+        states = list(self.nodes.values())
         shown = states if len(states) <= rows_max else states[: rows_max - 1]
         for state in shown:
             cells = self._cells(state)
@@ -512,23 +470,13 @@ class Display:
             "exchanges": format_number(row, "gossip/exchanges"),
             "time waiting": format_percent(row, "gossip/staleness_wait_fraction"),
             "distance to peers": format_number(row, "gossip/consensus_distance", ".1e"),
-            "phase": self._phase(state),
+            "state": state.state,
         }
 
-    def _phase(self, state: ShownNode) -> str:
-        """Returns a node's text in the column "phase", such as "running" or "exit 1"."""
-        if state.absence:
-            return state.absence
-        if state.exit_code is None:
-            return str(state.row.get("phase", State.STARTING))
-        if state.failed:
-            return f"exit {state.exit_code}"
-        return State.after_exit(state.exit_code).value
-
-    def _newest_rows(self) -> list[dict[str, Any]]:
+    def _newest_rows(self) -> list[dict[str, float]]:
         """Returns the newest metrics of each node, without failed nodes unless all have failed."""
-        states = self.states.values()
-        healthy = [state for state in states if not state.failed]
+        states = self.nodes.values()
+        healthy = [state for state in states if state.state is not State.FAILED]
         return [state.row for state in healthy or states]
 
     def _mean_of_nodes(self, key: str) -> float | None:
@@ -572,11 +520,11 @@ class Display:
         """
         left = self._config.run.total_env_steps - self.cluster_env_steps()
         rates = [
-            _value(state.row, "charts/cluster_SPS")
-            for state in self.states.values()
-            if state.exit_code is None
+            state.row.get("charts/cluster_SPS", 0)
+            for state in self.nodes.values()
+            if not state.has_ended
         ]
-        if left <= 0 or not any(rates):
+        if left <= 0 or max(rates, default=0) < left / 1e9:
             return ""
         prefix = "at most " if self._config.run.targets else ""
         return f"{prefix}{_duration(left / max(rates))} left"
@@ -596,41 +544,41 @@ class Display:
         ``until`` is a value of ``time.monotonic()``. With ``math.inf``, they are always printed.
         """
         for message in self._messages.take(until):
-            self._console.print(message, soft_wrap=True)
+            self.tell(message)
 
-    def _print_line(self, text: str) -> None:
-        """Prints ``text`` at once, without interpreting rich's markup and without wrapping it."""
-        self._console.print(Text(text), soft_wrap=True)
+    def tell(self, text: str) -> None:
+        """Prints ``text`` at once unless it is empty, without markup and control characters."""
+        if text:
+            self._console.print(Text(printable(text)), soft_wrap=True)
+            self._printed_at = time.monotonic()
 
 
 class _Messages:
-    """A queue of the nodes' lines that wait to be printed.
-
-    If several nodes send the same line, it becomes one message with all their names.
-    """
+    """A queue of the nodes' lines. An equal line of several nodes gets all their names."""
 
     def __init__(self, names: Sequence[str]) -> None:
         self._names = names
         # A key is a line and the number of times that its nodes have sent it before. A value is
         # the time of the first arrival, and the names of the nodes.
         self._waiting: dict[tuple[str, int], tuple[float, list[str]]] = {}
+        self._told: dict[str, Counter[str]] = {}  # how often each node has sent a line of ``once``
 
-    def add(self, name: str, line: str, now: float) -> None:
-        """Queues a ``line`` that the node ``name`` sent at the monotonic time ``now``.
-
-        If another node's equal line is waiting, ``name`` is added to that message instead.
-        """
+    def add(self, name: str, line: str, now: float, *, once: bool = False) -> None:
+        """Queues a line. With ``once``, it drops one that only other nodes have printed before."""
         line = line.removeprefix(f"{name}: ")
+        if once and len(self._told) < 10_000:
+            counts = self._told.setdefault(line, Counter())
+            is_repeated = counts[name] < max(counts.values(), default=0)
+            counts[name] += 1
+            if is_repeated and (line, 0) not in self._waiting:
+                return
         times = 0
         while name in self._waiting.setdefault((line, times), (now, []))[1]:
             times += 1
         self._waiting[line, times][1].append(name)
 
-    def take(self, until: float) -> list[Text]:
-        """Empties the queue, and returns its messages as "[node names] line", oldest first.
-
-        If the oldest arrived after the monotonic time ``until``, it keeps them all and returns [].
-        """
+    def take(self, until: float) -> list[str]:
+        """Empties the queue if its oldest line arrived by ``until``, and returns the messages."""
         if not self._waiting or next(iter(self._waiting.values()))[0] > until:
             return []
         messages = []
@@ -639,8 +587,7 @@ class _Messages:
                 label = f"all {len(names)} nodes"
             else:
                 label = ", ".join(name for name in self._names if name in names)
-            # from_ansi drops the escape codes that would move the cursor.
-            messages.append(Text(f"[{label}] ") + Text.from_ansi(line))
+            messages.append(f"[{label}] {line}")
         self._waiting.clear()
         return messages
 
@@ -683,7 +630,7 @@ def _zpala_executable() -> str:
     return shlex.quote(str(script))
 
 
-def _peers_text(row: dict[str, Any]) -> str:
+def _peers_text(row: dict[str, float]) -> str:
     """Formats the number of peers that a node recently averaged with, and of live ones: "3/4".
 
     ``row`` has the node's newest metrics.
@@ -694,11 +641,3 @@ def _peers_text(row: dict[str, Any]) -> str:
 def _duration(seconds: float) -> str:
     """Formats a duration like ``0:01:23``."""
     return str(timedelta(seconds=round(seconds)))
-
-
-def _value(row: dict[str, Any], key: str) -> float:
-    """Returns ``row[key]`` as a float, or 0 if it is missing or not a finite number."""
-    value = row.get(key)
-    if isinstance(value, int | float) and abs(value) <= sys.float_info.max:
-        return float(value)
-    return 0.0

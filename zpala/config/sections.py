@@ -35,7 +35,7 @@ from zpala.rl.learning.hyperparameters import AlgorithmSettings
 from zpala.settings_base import Section
 from zpala.simulators.settings import EnvironmentConfig
 from zpala.system.paths import user_path
-from zpala.system.user_code.files import absolute_calls, absolute_file
+from zpala.system.user_code.files import absolute_calls, absolute_file, shipped_path
 
 # The names of the built-in networks, which ``zpala.rl.models.trunks`` defines.
 NETWORK_NAMES = ("auto", "mlp", "nature_cnn", "nips_cnn", "impala_resnet")
@@ -457,7 +457,8 @@ class Config(Section):
         """
         if not gossip.topology.endswith((".py", ".edges")):
             return gossip
-        return gossip.model_copy(update={"topology": os.path.abspath(user_path(gossip.topology))})
+        file = shipped_path(os.path.abspath(user_path(gossip.topology)))
+        return gossip.model_copy(update={"topology": file})
 
     @model_validator(mode="after")
     def _check_capacity(self) -> Config:

@@ -110,6 +110,7 @@ class View:
         rounds: The rank and progress of every reachable neighbour, if the nodes share a batch.
         complete_round: The learner's round if no further part of it is expected, otherwise -1.
         live: The number of other live nodes in this run.
+        unmet: The ranks of hosts.txt that this process has never heard of, not even from a peer.
         joining: The number of live neighbours that don't learn yet.
         first: Whether this node has the lowest rank of the live nodes that learn. That node
             evaluates the model.
@@ -140,6 +141,7 @@ class View:
     rounds: tuple[tuple[int, Round], ...] = ()
     complete_round: int = -1
     live: int = 0
+    unmet: tuple[int, ...] = ()
     joining: int = 0
     first: bool = True
     neighbours_live: int = 0

@@ -321,6 +321,11 @@ class KnownProcesses:
             if process.heard_at >= since and process.phase != Phase.LEAVING
         ]
 
+    def unmet(self) -> tuple[int, ...]:
+        """Returns the ranks of the other nodes from which no sign of life has ever arrived."""
+        met = {self._node.rank, *self._newest_incarnations}
+        return tuple(host.rank for host in self._node.hosts if host.rank not in met)
+
     def episodes(self, now: float) -> ClusterEpisodes:
         """Returns the means over the last episodes of all live nodes that learn or finished."""
         near = [member.condition.episodes for member in self._node.live()]
@@ -471,6 +476,7 @@ class Heartbeats:
         view = View(
             **self._told._asdict(),
             live=len(live),
+            unmet=known.unmet(),
             joining=len(joining),
             first=all(rank > node.rank for rank in live),
             neighbours_live=len(neighbours),

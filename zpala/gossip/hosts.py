@@ -1,4 +1,4 @@
-"""Parses hosts.txt, which has one ``[name] host:port [envs=N] [key]`` per line.
+"""Parses hosts.txt, which has one ``[name] [user@]host:port [options] [key]`` per line.
 
 This module reads no files and resolves no names. A node's position in the file, from 0, is its rank
 in the topology and in messages, so all copies of the file must have the same order. During a run,
@@ -12,8 +12,8 @@ from __future__ import annotations
 import hashlib
 import ipaddress
 import re
-from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
 
 from zpala.errors import ConfigError
 
@@ -24,6 +24,9 @@ LOOPBACK = ("127.0.0.1", "::1")
 _COMMENT = re.compile(r"(?:^|\s)#.*")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 _LABEL = re.compile(r"[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?")
+_USER = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._@-]*")
+_OPTIONS = ("envs", "python")
+_SYNTAX = "[name] [user@]host:port [envs=N] [python=PATH] [key]"
 _KEY = re.compile(r"[0-9a-fA-F]{64}")
 _AGREED = re.compile(r"([1-9][0-9]{0,4}) lines [0-9a-f]{32}")
 
@@ -40,6 +43,8 @@ class Host:
         key: The public key as 64 lower-case hex digits, or None.
         source_line: The line number in the file, from 1.
         num_envs: The number of environments on this node, or None for that of the settings.
+        login: The line's ``[user@]host`` as it is written, which ``zpala launch`` gives to ssh.
+        python: The Python with which ``zpala launch`` starts the node, or None for the default.
     """
 
     rank: int
@@ -49,6 +54,8 @@ class Host:
     key: str | None
     source_line: int
     num_envs: int | None = None
+    login: str = field(default="", compare=False)
+    python: str | None = None
 
     @property
     def host_port(self) -> str:
@@ -59,7 +66,7 @@ class Host:
 
     @property
     def line(self) -> str:
-        """The node's line of hosts.txt, without its key."""
+        """The node's line of hosts.txt, without its key and without what only a launcher needs."""
         line = self.name if self.name == self.host_port else f"{self.name} {self.host_port}"
         return line if self.num_envs is None else f"{line} envs={self.num_envs}"
 
@@ -181,6 +188,12 @@ def parse_hosts(text: str, source: str) -> HostList:
     return HostList(tuple(hosts))
 
 
+def labels_of(hosts: Sequence[Host]) -> str:
+    """Joins the names and addresses of the first eight ``hosts``, for a message."""
+    more = f" and {len(hosts) - 8} more" if len(hosts) > 8 else ""
+    return ", ".join(host.label for host in hosts[:8]) + more
+
+
 def agreed_node_count(text: str) -> int:
     """Returns N from a fingerprint of hosts.txt, "N lines DIGEST"; 0 if it is malformed."""
     match = _AGREED.fullmatch(text)
@@ -189,21 +202,21 @@ def agreed_node_count(text: str) -> int:
 
 def _claim_unique_values(host: Host, seen: dict[tuple[str, str], Host]) -> None:
     """Adds the host's address, name and key to ``seen``; raises ConfigError if one is taken."""
-    for field, value, shown in _unique_values(host):
-        owner = seen.setdefault((field, value), host)
+    for subject, value, shown in _unique_values(host):
+        owner = seen.setdefault((subject, value), host)
         if owner is host:
             continue
         spelled = ""
-        if field == "address" and owner.host_port != shown:
+        if subject == "address" and owner.host_port != shown:
             spelled = f" as {owner.host_port}"
         raise ConfigError(
-            f"the {field} {shown} is already on line {owner.source_line}{spelled}; give every "
-            f"node its own {field}"
+            f"the {subject} {shown} is already on line {owner.source_line}{spelled}; give every "
+            f"node its own {subject}"
         )
 
 
 def _unique_values(host: Host) -> Iterator[tuple[str, str, str]]:
-    """Yields (field, value, value for error messages) of everything that no two nodes may share.
+    """Yields (subject, value, value for error messages) of everything that no two nodes may share.
 
     ``localhost`` counts as both of its numeric addresses.
     """
@@ -215,25 +228,23 @@ def _unique_values(host: Host) -> Iterator[tuple[str, str, str]]:
 
 
 def _parse_line(words: list[str], rank: int, source_line: int) -> Host:
-    """Parses the words of one line of hosts.txt, ``[name] host:port [envs=N] [key]``.
-
-    ``source_line`` is the line's number in the file. Raises ConfigError if the line is invalid.
-    """
-    counts = [word for word in words[1:] if word.startswith("envs=")][:1]
-    num_envs = _parse_num_envs(counts[0]) if counts else None
-    rest = [word for word in words if word not in counts]
+    """Parses the words of one line of hosts.txt. Raises ConfigError if the line is invalid."""
+    options = _parse_options([word for word in words[1:] if "=" in word])
+    rest = [words[0], *(word for word in words[1:] if "=" not in word)]
     name = rest.pop(0) if len(rest) > 1 and ":" not in rest[0] else None
     if name is not None and not _NAME.fullmatch(name):
         raise ConfigError(
             f"the name {name!r} cannot be used; use 1 to 64 letters, digits, '.', '_', '-', the "
             "first a letter or digit"
         )
-    address, port = _parse_address(rest.pop(0))
+    user, at, host_port = rest.pop(0).rpartition("@")
+    if at and not _USER.fullmatch(user):
+        raise ConfigError(f"{_shortened(user)!r} is not a user name; write it as kim@node1:5670")
+    address, port = _parse_address(host_port)
     key = rest.pop(0) if rest else None
     if rest:
         raise ConfigError(
-            f"the line has {len(words)} words; write '[name] host:port [envs=N] [key]', and '#' "
-            "before a comment"
+            f"the line has {len(words)} words; write '{_SYNTAX}', and '#' before a comment"
         )
     if key is not None and not _KEY.fullmatch(key):
         raise ConfigError(
@@ -241,18 +252,38 @@ def _parse_line(words: list[str], rank: int, source_line: int) -> Host:
             "the address"
         )
     host = Host(
-        rank, name or "", address, port, key.lower() if key else None, source_line, num_envs
+        rank,
+        name or "",
+        address,
+        port,
+        key.lower() if key else None,
+        source_line,
+        num_envs=_parse_num_envs(options["envs"]) if "envs" in options else None,
+        login=user + at + host_port.rpartition(":")[0].strip("[]"),
+        python=options.get("python"),
     )
     return host if name else replace(host, name=host.host_port)
 
 
-def _parse_num_envs(word: str) -> int:
+def _parse_options(words: list[str]) -> dict[str, str]:
+    """Returns the values of words such as ``envs=32`` by name; raises ConfigError for a bad one."""
+    options: dict[str, str] = {}
+    for word in words:
+        name, _, value = word.partition("=")
+        if name not in _OPTIONS or name in options or not value:
+            raise ConfigError(
+                f"{_shortened(word)!r} is unknown, empty or repeated; write '{_SYNTAX}'"
+            )
+        options[name] = value
+    return options
+
+
+def _parse_num_envs(digits: str) -> int:
     """Returns N from ``envs=N``; raises ConfigError if it is no possible number."""
-    digits = word.removeprefix("envs=")
     if not (re.fullmatch(r"[0-9]{1,4}", digits) and 1 <= int(digits) <= NODE_ENVS_MAX):
         raise ConfigError(
-            f"{_shortened(word)!r} is no number of environments between 1 and {NODE_ENVS_MAX}; "
-            "write it as envs=32"
+            f"'envs={_shortened(digits)}' is no number of environments between 1 and "
+            f"{NODE_ENVS_MAX}; write it as envs=32"
         )
     return int(digits)
 

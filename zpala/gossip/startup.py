@@ -22,6 +22,7 @@ from typing import NamedTuple
 from zpala.errors import ExitCode
 from zpala.gossip.events import Start
 from zpala.gossip.heartbeats import KnownProcesses
+from zpala.gossip.hosts import labels_of
 from zpala.gossip.membership import ACTIVE, Member, NodeState, Phase
 from zpala.gossip.state_transfer import Donor, Joiner
 
@@ -163,10 +164,8 @@ class Startup:
             node.enter(Phase.JOINING, now)
         elif self._has_enough_nodes(len(seen) + 1, now) and leads(node.rank, node.version, seen):
             connected = {node.rank, *(peer.rank for peer in seen)}
-            missing = [host.name for host in node.hosts if host.rank not in connected]
-            without = f" without {missing[:MISSING_SHOWN]}" if missing else ""
-            if len(missing) > MISSING_SHOWN:
-                without += f" and {len(missing) - MISSING_SHOWN} more"
+            missing = [host for host in node.hosts if host.rank not in connected]
+            without = f" without {labels_of(missing)}" if missing else ""
             node.out.log(
                 "warning" if missing and self._settings.wait_for == "all" else "info",
                 f"starting run {self._own_run_id.hex()}{without}",

@@ -10,12 +10,12 @@ import errno
 import ipaddress
 import random
 import socket
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 
 from zpala.errors import ConfigError, NetworkError, SecurityError
-from zpala.gossip.hosts import Host, HostList
+from zpala.gossip.hosts import Host, HostList, labels_of
 from zpala.network import sockets
 from zpala.network.dns import is_numeric, look_up_all
 from zpala.network.keys import SecretKey
@@ -160,7 +160,7 @@ def _named(hosts: HostList, name: str, machine: Machine) -> tuple[Host, str]:
     for host in hosts:
         if name in (host.name, host.host_port):
             return host, _listening_address(host, machine.own_addresses(hosts)[host], machine)
-    raise ConfigError(f"the hosts file has no node {name!r}. It has: {_listed(hosts)}.")
+    raise ConfigError(f"the hosts file has no node {name!r}. It has: {labels_of(hosts.hosts)}.")
 
 
 def _nodes_on_this_machine(hosts: HostList, machine: Machine) -> list[tuple[Host, str]]:
@@ -180,7 +180,7 @@ def _nodes_on_this_machine(hosts: HostList, machine: Machine) -> list[tuple[Host
         unresolved = f"; {', '.join(unknown[:8])} could not be resolved" if unknown else ""
         raise NetworkError(
             f"the hosts file has no line for this machine ({machine.hostname}): "
-            f"none of {_listed(hosts)} is one of its addresses{unresolved}. "
+            f"none of {labels_of(hosts.hosts)} is one of its addresses{unresolved}. "
             "Add a line with an address that the others can connect to, "
             "or choose a line with --name."
         )
@@ -190,7 +190,7 @@ def _nodes_on_this_machine(hosts: HostList, machine: Machine) -> list[tuple[Host
     if len(candidates) > 1 and not all(_is_loopback(address) for _, address in candidates):
         raise NetworkError(
             f"{len(candidates)} lines of the hosts file belong to this machine: "
-            f"{_listed(matching)}. Choose one with --name."
+            f"{labels_of(matching)}. Choose one with --name."
         )
     return candidates
 
@@ -256,7 +256,9 @@ def _apply_listen_option(candidates: list[tuple[Host, str]], listen: str) -> tup
     if not chosen:
         chosen = [host for host, _ in candidates]
     if len(chosen) > 1:
-        raise NetworkError(f"--listen {listen} matches {_listed(chosen)}. Choose one with --name.")
+        raise NetworkError(
+            f"--listen {listen} matches {labels_of(chosen)}. Choose one with --name."
+        )
     return replace(chosen[0], port=port or chosen[0].port), address
 
 
@@ -322,13 +324,6 @@ def _is_own_name(host: str, hostname: str) -> bool:
 def _is_loopback(address: str) -> bool:
     """Returns whether ``address`` is a numeric loopback address; "localhost" is not."""
     return is_numeric(address) and ipaddress.ip_address(address).is_loopback
-
-
-def _listed(hosts: Iterable[Host]) -> str:
-    """Joins the first eight nodes' names and addresses into one string, for an error message."""
-    lines = [host.line for host in hosts]
-    more = f" and {len(lines) - 8} more" if len(lines) > 8 else ""
-    return ", ".join(lines[:8]) + more
 
 
 def free_ports(count: int) -> list[int]:

@@ -62,47 +62,29 @@ class Answer:
     advice: str = ""
 
 
-def ask(
-    hosts: HostList,
-    keys: Sequence[SecretKey] = (),
-    answer_s: float = ANSWER_S,
-    *,
-    stop: bytes | None = None,
-) -> list[Answer]:
-    """Asks all nodes in parallel for their status, or to stop; returns one answer per node.
-
-    Args:
-        hosts: The nodes to ask.
-        keys: The secret keys of this machine. The first one that belongs to a node is used.
-        answer_s: Seconds to wait for an answer at each address of a node. Resolving its name may
-            take up to ``LOOKUP_S`` seconds more.
-        stop: The id of a run whose nodes shall stop, empty bytes for any run, or None to stop
-            nothing. The nodes answer first, and then end as after SIGTERM.
-    """
-    own_key = next((key for key in keys if any(host.key == key.public for host in hosts)), None)
-    context: sockets.Context = zmq.Context()
-    try:
-        with ThreadPoolExecutor(min(THREADS, len(hosts))) as pool:
-            answers = pool.map(
-                lambda host: _ask(context, host, own_key, answer_s, stop=stop), hosts
-            )
-            return list(answers)
-    finally:
-        context.destroy()
+def ask(hosts: HostList, keys: Sequence[SecretKey] = ()) -> list[Answer]:
+    """Asks all nodes in parallel for their status, with one of this machine's secret ``keys``."""
+    key = key_among(hosts, keys)
+    with ThreadPoolExecutor(min(THREADS, len(hosts))) as pool:
+        return list(pool.map(lambda host: ask_node(host, key), hosts))
 
 
-def _ask(
-    context: sockets.Context,
-    host: Host,
-    key: SecretKey | None,
-    answer_s: float,
-    *,
-    stop: bytes | None,
+def key_among(hosts: HostList, keys: Sequence[SecretKey]) -> SecretKey | None:
+    """Returns the first of ``keys`` that belongs to one of the nodes, or None."""
+    return next((key for key in keys if any(host.key == key.public for host in hosts)), None)
+
+
+def ask_node(
+    host: Host, key: SecretKey | None, answer_s: float = ANSWER_S, *, stop: bytes | None = None
 ) -> Answer:
     """Returns one node's status, or the reason why none of its addresses gave one.
 
-    With ``stop`` (a run id, or empty for any run), the node is also told to stop. ``key`` is the
-    key pair to connect with, and ``answer_s`` is the timeout per address in seconds.
+    Args:
+        key: The key pair to connect with, if the nodes have keys.
+        answer_s: Seconds to wait for an answer at each address of the node. Resolving its name may
+            take up to ``LOOKUP_S`` seconds more.
+        stop: The id of a run whose node shall stop, empty bytes for any run, or None to stop
+            nothing. The node answers first, and then ends as after SIGTERM.
     """
     if host.key is not None and key is None:
         advice = "no secret key of a line in hosts.txt; give --key, or run this on a node's machine"
@@ -115,7 +97,7 @@ def _ask(
     question = codec.encode(Query() if stop is None else Stop(node=host.name, run=stop))
     failures = []
     for address in addresses:
-        answer = _ask_at(context, host, address, key, question, answer_s)
+        answer = _ask_at(zmq.Context.instance(), host, address, key, question, answer_s)
         if answer.status is not None:
             return answer
         failures.append(answer)
@@ -214,35 +196,12 @@ def _converse(
     return silence
 
 
-def wait_until_closed(hosts: Sequence[Host], limit_s: float) -> list[bool]:
-    """Waits at most ``limit_s`` seconds until the ports of ``hosts`` are closed.
-
-    Returns:
-        For each host, whether its port is closed.
-    """
-    deadline = time.monotonic() + limit_s
-
-    def wait(host: Host) -> bool:
-        """Returns whether the host's port closes before the deadline; False if DNS fails."""
-        try:
-            addresses = look_up(host.address).result(LOOKUP_S)
-        except (OSError, UnicodeError, TimeoutError):
-            return False
-        while not _is_closed(host, addresses):
-            if time.monotonic() > deadline:
-                return False
-            time.sleep(PROBE_S)
-        return True
-
-    with ThreadPoolExecutor(THREADS) as pool:
-        return list(pool.map(wait, hosts))
-
-
-def _is_closed(host: Host, addresses: Sequence[str]) -> bool:
-    """Returns whether the node no longer listens on its port, by trying TCP connections.
-
-    At least one of its ``addresses`` must refuse the connection, and none may accept it.
-    """
+def is_closed(host: Host) -> bool:
+    """Returns whether an address of the node refuses TCP connections, and none accepts them."""
+    try:
+        addresses = look_up(host.address).result(LOOKUP_S)
+    except (OSError, UnicodeError, TimeoutError):
+        return False
     answers = [_probe(host, address) for address in addresses]
     return None not in answers and any(
         answer is not None and answer.problem is NoAnswer.PORT_CLOSED for answer in answers

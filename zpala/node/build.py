@@ -37,6 +37,7 @@ from zpala.system.global_state import network_lock
 from zpala.system.memory import STOP_SHARE
 from zpala.system.user_code.files import file_label
 from zpala.system.user_code.sources import checksum, source_files
+from zpala.version import exact_version
 
 # A node needs this much memory besides a replay buffer: for PyTorch, an image network and a
 # rollout.
@@ -286,8 +287,9 @@ def agreement(
 
     Averaging different models is meaningless. The discount and the clipping of rewards are included
     because they set the scale of values, and an average of two scales would fit neither node.
-    Learning rate, entropy bonus and device may differ, and so may num_envs and num_steps unless the
-    nodes share their batch.
+    The callbacks are included because they change the environments of all nodes. Learning rate,
+    entropy bonus and device may differ, and so may num_envs and num_steps unless the nodes share
+    their batch.
     """
     algorithm = config.algorithm
     built_in = {
@@ -311,7 +313,9 @@ def agreement(
             f"{sharing.columns // spec.agents} x {sharing.num_steps} steps (num_envs x num_steps; "
             "node.num_envs sets a node's own number of environments)"
         )
+    callbacks = [file_label(call.partition("(")[0]) for call in config.run.callbacks]
     fields = {
+        "zpala": exact_version(),
         **spec.agreement(),
         "spaces": "; ".join(spec.spaces.values()),
         "network": parts.network,
@@ -319,6 +323,7 @@ def agreement(
         "layout": parts.schema.fingerprint,
         "algorithm": " ".join([algorithm.label, *added_settings]),
         **_source_fields(config),
+        "callbacks": ", ".join(callbacks) or "none",
         "gamma": repr(algorithm.gamma),
         "clip_rewards": repr(algorithm.clip_rewards),
         "crash_penalty": repr(config.environment.crash_penalty),

@@ -150,7 +150,8 @@ class Callbacks:
             state: The saved states by class name, one for each callback of that class.
             args: The attributes that callbacks had set on the environments, as JSON.
         """
-        self._args = args
+        if self._callbacks:
+            self._args = args
         self.state = {name: list(states) for name, states in state.items()}
         remaining = {name: list(states) for name, states in state.items()}
         for callback, name in self._callbacks:
@@ -222,13 +223,16 @@ class Callbacks:
 
         Raises Error, for example if an environment lacks such an attribute.
         """
-        if (args := self._connection.decision.args) != self._args:
-            try:
-                self._apply_args(args)
-            except ValueError as error:
-                raise ConfigError(
-                    f"a callback has set {args} for the environments of all nodes: {error}."
-                ) from error
+        args = self._connection.decision.args
+        # Nodes agree on their callbacks, so only a peer that lies sends these to a node with none.
+        if args == self._args or not self._callbacks:
+            return
+        try:
+            self._apply_args(args)
+        except ValueError as error:
+            raise ConfigError(
+                f"a callback has set {args} for the environments of all nodes: {error}."
+            ) from error
 
     def _apply_args(self, args: str) -> None:
         """Sets the attributes in the JSON ``args`` on this node's environments.

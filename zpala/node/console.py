@@ -65,14 +65,24 @@ class Console:
         """Prints the current metrics as one line on stdout. Never raises."""
         self._print(format_line(row))
 
-    def summary(self, node: str, reason: EndReason, checkpoint: Path | None) -> None:
-        """Prints why the node has ended, its checkpoint, and how to resume an unfinished run."""
+    def summary(
+        self, node: str, reason: EndReason, checkpoint: Path | None, unmet: str = ""
+    ) -> None:
+        """Prints why the node has ended, its checkpoint, and how to resume an unfinished run.
+
+        ``unmet`` names the nodes of hosts.txt that it has never reached.
+        """
         text = f"[{node}] ended ({reason}), checkpoint {checkpoint or 'none'}"
         if reason not in FINISH_REASONS and checkpoint is not None:
             run = checkpoint.parents[3]  # The path is RUN/nodes/NAME/checkpoints/final.
             text += (
                 "\nto continue, repeat the command; with other settings, add "
                 f"--run-dir {shlex.quote(str(run))} --resume auto"
+            )
+        if unmet:
+            text += (
+                f"\n[{node}] never reached {unmet}: a node that ran there has trained apart from "
+                "this one"
             )
         self._print(text)
 

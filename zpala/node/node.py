@@ -27,7 +27,7 @@ from zpala.config.sections import Config
 from zpala.errors import EnvironmentFailed, Error, ExitCode, Interrupted
 from zpala.gossip.arguments import Cluster, Goal, History
 from zpala.gossip.codec import shortened
-from zpala.gossip.hosts import HostList
+from zpala.gossip.hosts import HostList, labels_of
 from zpala.gossip.messages import EndReason
 from zpala.gossip.settings import DRAIN_S, GossipSettings
 from zpala.gossip.topology import Topology
@@ -375,6 +375,7 @@ class _Node:
         try:
             with connection:
                 ending.stop_file = None  # The port answers now, and a shared disk may be slow.
+                self._directory.record(answers=True)
                 if self._peer_count and self._config.gossip.wait_for != 1:
                     _log.info(
                         "%s: waiting for the other nodes, at most %g s",
@@ -588,8 +589,9 @@ class _Node:
         if self._saver.failed and ending.exit_code in saved_exit_codes:
             # Without the checkpoint, a script must not take the run for complete.
             ending.exit_code = int(ExitCode.UNEXPECTED)
-        self._directory.record_training(reason, checkpoint)
-        self._console.summary(self._built.host.name, reason, checkpoint)
+        self._directory.record(reason=reason, checkpoint=checkpoint)
+        unmet = [host for host in self._hosts if host.rank in self._connection.view.unmet]
+        self._console.summary(self._built.host.name, reason, checkpoint, labels_of(unmet))
 
     def _call_back(self, call: Callable[..., None], *arguments: object) -> None:
         """Runs the user's callbacks at the end of training, through ``call(*arguments)``.

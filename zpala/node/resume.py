@@ -45,8 +45,8 @@ RUNS = Path("runs")
 # The hosts.txt of a launched run begins with one of these lines.
 LAUNCH_HEADER = "# Written by zpala launch: all nodes on this machine.\n"
 PEERS_HEADER = "# Written by zpala launch --peers.\n"
-# A run on other machines contains this file until a launcher has seen all its nodes end, and has
-# fetched their files.
+# In a run on other machines, this file names the nodes that may run, or have files that are not
+# fetched yet. It doesn't exist if there are none.
 UNFETCHED = "unfetched"
 
 _log = logging.getLogger(__name__)
@@ -266,8 +266,8 @@ def _unfinished_run(command: Command, runs: list[Path]) -> Path | None:
             if obstacle and not _has_finished(run):
                 _log.info("%s %s, so this is a new run. %s", run, obstacle, command.advice(run))
             return None if obstacle else run
-        only_code_differs = differences.keys() <= command.record.sources.keys()
-        if run == runs[0] and only_code_differs and not _has_finished(run):
+        only_files_differ = differences.keys() <= command.record.checksums().keys()
+        if run == runs[0] and only_files_differ and not _has_finished(run):
             _log.warning(
                 "%s is not continued, because %s has changed. %s",
                 run,
@@ -333,11 +333,11 @@ def _has_finished(run: Path) -> bool:
     killed before the end doesn't know of it.
     """
     states = [state for state in map(newest_state, _node_directories(run)) if state is not None]
-    furthest = max((state["cluster_env_steps"] for state in states), default=0)
+    furthest = max((state.get("cluster_env_steps", 0) for state in states), default=0)
     return any(
-        state["finish_reason"] in FINISH_REASONS
+        state.get("finish_reason") in FINISH_REASONS
         for state in states
-        if state["cluster_env_steps"] == furthest
+        if state.get("cluster_env_steps", 0) == furthest
     )
 
 

@@ -33,7 +33,7 @@ import os
 import secrets
 import shutil
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -42,13 +42,14 @@ from typing import Any
 import numpy as np
 import xxhash
 from numpy.typing import NDArray
+from pydantic import BaseModel
 from safetensors import SafetensorError
 from safetensors.numpy import load_file, save, save_file
 
 from zpala.config.measures import RETURN, Measure, parse_measure
 from zpala.errors import RunDirectoryError
 from zpala.runs.ranking import best_of
-from zpala.system.paths import flush_to_disk
+from zpala.system.paths import file_digest, flush_to_disk
 from zpala.version import __version__
 
 FORMAT_VERSION = 2
@@ -58,7 +59,6 @@ EVALUATION = "evaluation.json"  # the output of ``zpala eval --json``, beside th
 KEPT = 3  # number of newest checkpoints to keep; besides them, one is kept every few hours
 _NEXT_BEST = "next_best"  # holds the best model while the folder ``BEST`` is rewritten
 _UNFINISHED = "manifest.unfinished"  # the manifest's name while a checkpoint is written or removed
-_CHUNK = 1 << 22  # bytes per read when a file is verified
 _RECORD = "record.toml"
 _REPLAY_DIGEST = "replay.xxh3"
 _MANIFEST = "manifest.json"
@@ -70,6 +70,17 @@ _LOCAL = "local.safetensors"
 _REPLAY = "replay.safetensors"
 # A manifest can list these files.
 _VERIFIED = (_STATE, _RECORD, _MODEL, _WRAPPER_STATES, _OPTIMIZER, _LOCAL)
+# Reading a damaged file can raise these errors.
+_UNREADABLE = (
+    OSError,
+    ValueError,
+    LookupError,
+    TypeError,
+    AttributeError,
+    OverflowError,
+    RecursionError,
+    SafetensorError,
+)
 
 Tensors = Mapping[str, NDArray[Any]]
 
@@ -113,6 +124,17 @@ class Checkpoint(Content):
 
     node: str = ""
     path: Path = Path()
+
+
+class _State(BaseModel, strict=True):
+    """The entries of state.json that commands compute with. Another machine may have written it."""
+
+    env_steps: int = 0
+    cluster_env_steps: int = 0
+    finish_reason: str = ""
+    best_by: str = ""
+    report: dict[str, Any] = {}
+    run: dict[str, Any] = {}
 
 
 class CheckpointFolder:
@@ -195,25 +217,13 @@ class CheckpointFolder:
         _move(path, next_best)
         _move(next_best, self._path / BEST)
 
-    def adopt(self, copy: Path, name: str, edit_record: Callable[[bytes], bytes]) -> None:
-        """Verifies a checkpoint that was copied from another machine, and moves it to this folder.
+    def adopt(self, copy: Path, name: str) -> None:
+        """Verifies the folder ``copy`` from another machine, and makes it the checkpoint ``name``.
 
-        Args:
-            copy: The temporary folder with the copied files, without the replay buffer.
-            name: The checkpoint's new folder name, such as "000012" or "best". An existing
-                checkpoint of this name is replaced.
-            edit_record: A function that gets the copy's record.toml (the run's settings and code),
-                and returns the content to store instead.
-
-        Raises:
-            ValueError: The copy is incomplete or damaged.
-            OSError: The checkpoint can't be written.
+        Raises RunDirectoryError if the copy is incomplete or damaged, or OSError.
         """
-        manifest = _verified_manifest(copy)
-        record = edit_record((copy / _RECORD).read_bytes())
-        manifest["files"][_RECORD] = xxhash.xxh3_128_hexdigest(record)
-        (copy / _RECORD).write_bytes(record)
-        (copy / _MANIFEST).write_text(json.dumps(manifest, indent=2) + "\n", encoding="utf-8")
+        # The files for resuming are missing if the node's disk was full.
+        _read(copy, complete=_read_state(copy) is not None)
         if name == BEST:
             self.keep_as_best(copy)
         else:
@@ -296,7 +306,7 @@ def verified_replay(path: Path) -> Path:
     """
     file = path / _REPLAY
     try:
-        if _digest_of(file).encode() != (path / _REPLAY_DIGEST).read_bytes():
+        if file_digest(file).encode() != (path / _REPLAY_DIGEST).read_bytes():
             raise RunDirectoryError(f"{file}: damaged: its checksum differs from {_REPLAY_DIGEST}")
     except OSError as error:
         raise RunDirectoryError(f"{file}: can't be read ({error})") from None
@@ -373,7 +383,7 @@ def evaluated_score(path: Path) -> dict[str, Any] | None:
     """
     try:
         score = dict(json.loads((path / EVALUATION).read_text(encoding="utf-8"))["scores"][0])
-    except (OSError, ValueError, KeyError, TypeError, IndexError):
+    except _UNREADABLE:
         return None
     return score if "outcomes" in score else None
 
@@ -391,28 +401,6 @@ def portable_files(path: Path) -> list[Path]:
     """
     files = [path / name for name in (*_VERIFIED, EVALUATION, _MANIFEST)]
     return [file for file in files if file.exists()] if is_checkpoint(path) else []
-
-
-def fingerprint(path: Path) -> str:
-    """Returns a string that is equal for copies of checkpoint ``path``, and differs for others.
-
-    It consists of the checksums of state.json and evaluation.json. It is empty if ``path`` is not a
-    checkpoint.
-    """
-    return " ".join(
-        _digest_of(file) for file in portable_files(path) if file.name in (_STATE, EVALUATION)
-    )
-
-
-def newest_env_steps(folder: Path) -> int | None:
-    """Returns how many environment steps a node had taken at its newest readable checkpoint.
-
-    ``folder`` is the node's folder of checkpoints. The result is None if none is readable.
-    """
-    for path in reversed(checkpoint_paths(folder)):
-        with suppress(OSError, ValueError, KeyError, TypeError, OverflowError):
-            return int(json.loads((path / _STATE).read_bytes())["env_steps"])
-    return None
 
 
 def refers_to_best(path: Path) -> bool:
@@ -502,6 +490,8 @@ def _read(path: Path, complete: bool) -> Checkpoint:
         digests: Mapping[str, str] = {
             name: digest for name, digest in manifest["files"].items() if complete or name in needed
         }
+        if not digests.keys() <= set(_VERIFIED):
+            raise RunDirectoryError(f"{file}: it lists other files than a checkpoint has")
         missing = [name for name in (_STATE, _MODEL) if name not in digests]
         missing += [name for name in digests if not (path / name).exists()]
         if missing:
@@ -509,10 +499,10 @@ def _read(path: Path, complete: bool) -> Checkpoint:
         parts: dict[str, Any] = {}
         for name, digest in digests.items():
             file = path / name
-            if _digest_of(file) != digest:
+            if file_digest(file) != digest:
                 raise RunDirectoryError(f"{file}: damaged: its checksum differs from {_MANIFEST}")
             parts[name] = _load(file)
-    except (OSError, ValueError, KeyError, TypeError, AttributeError, SafetensorError) as error:
+    except _UNREADABLE as error:
         raise RunDirectoryError(f"{file}: can't be read ({error})") from None
     state = parts[_STATE]
     return Checkpoint(
@@ -525,32 +515,6 @@ def _read(path: Path, complete: bool) -> Checkpoint:
         node=str(state.get("node", path.parent.parent.name)),
         path=path,
     )
-
-
-def _verified_manifest(path: Path) -> dict[str, Any]:
-    """Verifies the checksums of a copied checkpoint, and returns its parsed manifest.json.
-
-    The manifest maps file names to checksums under the key "files". It comes from another machine,
-    so it is rejected if it names any file that checkpoints don't have.
-
-    Raises:
-        ValueError: The checkpoint is incomplete or damaged.
-    """
-    try:
-        manifest = dict(json.loads((path / _MANIFEST).read_bytes()))
-        digests = manifest["files"] = dict(manifest["files"])
-    except (FileNotFoundError, KeyError, TypeError):
-        raise ValueError(f"{_MANIFEST} is missing or lists no files") from None
-    if not {_STATE, _RECORD, _MODEL} <= digests.keys() <= set(_VERIFIED):
-        raise ValueError(f"{_MANIFEST} lists other files than a checkpoint has")
-    for name, digest in digests.items():
-        # The other files are missing if the node's disk was full.
-        is_needed = name in (_STATE, _RECORD, _MODEL)
-        if (path / name).exists() and _digest_of(path / name) != digest:
-            raise ValueError(f"the checksum of {name} differs from {_MANIFEST}")
-        if is_needed and not (path / name).exists():
-            raise ValueError(f"{name} is missing")
-    return manifest
 
 
 @contextmanager
@@ -638,6 +602,8 @@ def _load(file: Path) -> Any:
     if file.suffix == ".safetensors":
         return load_file(file)
     text = file.read_text(encoding="utf-8")
+    if file.name == _STATE:
+        _State.model_validate(json.loads(text))
     return json.loads(text) if file.suffix == ".json" else text
 
 
@@ -705,7 +671,7 @@ def _add_replay(path: Path, replay: Tensors) -> None:
     try:
         save_file({name: np.asarray(array, order="C") for name, array in replay.items()}, file)
         flush_to_disk(file)
-        unfinished.write_bytes(_digest_of(file).encode())
+        unfinished.write_bytes(file_digest(file).encode())
         flush_to_disk(unfinished)
         os.replace(unfinished, path / _REPLAY_DIGEST)
         flush_to_disk(path)
@@ -728,15 +694,6 @@ def _to_safetensors(arrays: Tensors) -> bytes:
     return save({name: np.asarray(array, order="C") for name, array in arrays.items()})
 
 
-def _digest_of(file: Path) -> str:
-    """Returns the xxh3-128 checksum of the file's content, in hex digits."""
-    digest = xxhash.xxh3_128()
-    with file.open("rb") as stream:
-        while chunk := stream.read(_CHUNK):
-            digest.update(chunk)
-    return digest.hexdigest()
-
-
 def _read_state(path: Path) -> dict[str, Any] | None:
     """Returns the counters and statistics (state.json) of checkpoint ``path``.
 
@@ -744,9 +701,6 @@ def _read_state(path: Path) -> dict[str, Any] | None:
     """
     try:
         names = json.loads((path / _MANIFEST).read_text(encoding="utf-8"))["files"]
-        state = json.loads((path / _STATE).read_text(encoding="utf-8"))
-        if isinstance(state, dict) and all((path / name).exists() for name in names):
-            return state
-        return None
-    except (OSError, ValueError, KeyError, TypeError):
+        return _load(path / _STATE) if all((path / name).exists() for name in names) else None
+    except _UNREADABLE:
         return None

@@ -3,7 +3,8 @@
 RUN/
   run.json config.toml hosts.txt    written by the first node, or by zpala launch
   records/                          only with launch --peers: the launcher's record
-  unfetched                         only with launch --peers: the machines may have newer files
+  unfetched                         only with launch --peers: the machines that may have newer files
+  stop                              written by zpala stop, for a launcher that watches the run
   nodes/<name>/
     run.json                        command, versions, host, start and end, see ``node_state``
     config.toml                     the node's resolved settings
@@ -38,9 +39,8 @@ from importlib import metadata
 from pathlib import Path
 
 from zpala.errors import RunDirectoryError
-from zpala.gossip.messages import EndReason
 from zpala.system.paths import flush_to_disk
-from zpala.version import __version__
+from zpala.version import exact_version
 
 FORMAT_VERSION = 1
 # run.json records only these environment variables, because others may hold secrets.
@@ -92,28 +92,18 @@ class NodeDirectory:
     def checkpoints_path(self) -> Path:
         return self.path / "checkpoints"
 
-    def record_training(self, reason: EndReason, checkpoint: Path | None) -> None:
-        """Writes into run.json why training has ended, and the path of the newest checkpoint.
-
-        Call it before closing the environments, which may end the process before ``finish`` runs.
-        Never raises.
-        """
-        with suppress(OSError, ValueError):  # ``finish`` will meet the same error, and log it
-            self._record(reason=reason, checkpoint=None if checkpoint is None else str(checkpoint))
+    def record(self, **facts: object) -> None:
+        """Adds ``facts`` to this node's run.json; see ``ProcessFacts``. Errors are only logged."""
+        file = self.path / "run.json"
+        try:
+            document = json.loads(file.read_text(encoding="utf-8")) | facts
+            write_atomically(file, json.dumps(document, indent=2, default=str) + "\n")
+        except (OSError, ValueError) as error:
+            _log.warning("%s: can't record %s (%s)", file, " and ".join(facts), error)
 
     def finish(self, exit_code: int) -> None:
         """Records the end time and exit status in this node's run.json. Never raises."""
-        try:
-            self._record(finished=_now(), exit_code=int(exit_code))
-        except (OSError, ValueError) as error:
-            _log.warning(
-                "%s: can't record the end of this node (%s)", self.path / "run.json", error
-            )
-
-    def _record(self, **facts: object) -> None:
-        """Adds ``facts`` to this node's run.json, replacing entries with the same names."""
-        document = json.loads((self.path / "run.json").read_text(encoding="utf-8"))
-        write_atomically(self.path / "run.json", json.dumps(document | facts, indent=2) + "\n")
+        self.record(finished=_now(), exit_code=int(exit_code))
 
 
 def reserve_run(run: Path, hosts_text: str) -> None:
@@ -168,7 +158,7 @@ def create_node_directory(
     # runs/latest.
     run = run.resolve()
     path = node_path(run, node)
-    facts: dict[str, object] = {"node": node, **process_facts(command)}
+    facts: dict[str, object] = {"node": node, "directory": str(path), **process_facts(command)}
     try:
         refuse_links(path)
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -427,7 +417,7 @@ def process_facts(command: list[str] | None = None) -> dict[str, object]:
 def package_versions() -> dict[str, str]:
     """Returns the versions of zpala, Python and the packages that training depends on."""
     return {
-        "zpala": __version__,
+        "zpala": exact_version(),
         "python": platform.python_version(),
         **{name: _version(name) for name in _PACKAGES},
     }

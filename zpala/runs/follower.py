@@ -8,27 +8,19 @@ from typing import Any
 
 from zpala.runs.log_file import LogLine, parse_log_line
 from zpala.runs.metrics_log import parse_rows
-from zpala.runs.node_state import ProcessFacts, read_process_facts
 from zpala.system.line_buffer import Lines
+
+# After a long absence, only this many of a file's new bytes are read. No line is longer.
+BACKLOG_BYTES = 4_000_000
 
 
 class NodeFollower:
-    """Reads the new lines of a node's metrics.jsonl and log.txt, as ``tail -f`` does.
+    """Reads the lines that are added to metrics.jsonl and log.txt in a node's ``directory``."""
 
-    Lines that were written before this object was created are skipped.
-
-    Args:
-        directory: The node's directory.
-        started: Whether the node's process has started already. If False, an existing run.json
-            belongs to an earlier process, and ``facts`` ignores it.
-    """
-
-    def __init__(self, directory: Path, *, started: bool = False) -> None:
-        self._directory = directory
+    def __init__(self, directory: Path) -> None:
         self._metrics = _GrowingFile(directory / "metrics.jsonl")
         self._log = _GrowingFile(directory / "log.txt")
         self._level = logging.INFO  # the level of the newest message
-        self._earlier_facts = None if started else read_process_facts(directory)
 
     def take_rows(self) -> list[dict[str, Any]]:
         """Returns the rows of metrics that are new since the last call."""
@@ -43,14 +35,6 @@ class NodeFollower:
             lines.append(line)
         return lines
 
-    def facts(self) -> ProcessFacts | None:
-        """Returns the host, start and end time, and exit status of the node's process.
-
-        Returns None until the process has written its run.json.
-        """
-        facts = read_process_facts(self._directory)
-        return None if facts == self._earlier_facts else facts
-
 
 class _GrowingFile:
     """Reads the lines that are appended to a file from now on. The file may not exist yet.
@@ -61,15 +45,15 @@ class _GrowingFile:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._position = path.stat().st_size if path.exists() else 0
-        self._lines = Lines()
+        self._lines = Lines(BACKLOG_BYTES)
 
     def take_lines(self) -> list[str]:
         """Returns the lines that were completed since the last call."""
         try:
             with self._path.open("rb") as file:
-                file.seek(self._position)
-                data = file.read()
+                file.seek(max(self._position, self._path.stat().st_size - BACKLOG_BYTES))
+                data = file.read(BACKLOG_BYTES)
+                self._position = file.tell()
         except OSError:
             return []
-        self._position += len(data)
         return self._lines.take(data)

@@ -1,55 +1,13 @@
-"""The states of a node, and what its directory says about it.
-
-``zpala status``, ``stop``, ``dashboard`` and ``launch`` share this module.
-"""
+"""What the directory of a node says about its process."""
 
 from __future__ import annotations
 
-from enum import StrEnum
 from pathlib import Path
 
 from pydantic import BaseModel, ValidationError
 
-from zpala.errors import ExitCode
 from zpala.gossip.messages import EndReason
 from zpala.runs.directory import is_locked
-
-
-class State(StrEnum):
-    """The status shown for a node that is starting, has ended, or has trouble with its peers.
-
-    A node that trains normally has none of these values. Its ``Phase`` is shown instead.
-    """
-
-    NOT_STARTED = "not started"
-    STARTING = "starting"  # its process lives, but doesn't answer yet
-    ENDING = "ending"  # its process lives, but has closed its port
-
-    # The node answers, but doesn't average.
-    OTHER_SETTING = "other setting"
-    OTHER_RUN = "other run"
-    SEPARATED = "separated"  # it hears from none of the other nodes that answer
-    NOT_AVERAGING = "does not average"
-
-    # The node has trained, and doesn't answer any more.
-    STOPPED = "stopped"  # its port is open: the process is suspended, or hangs
-    ENDED = "ended"  # it has told its peers that it leaves
-    KILLED = "killed"  # its process has ended without an exit status
-    GONE = "gone"  # neither files nor peers tell how it ended
-
-    # The node's exit status is known.
-    FINISHED = "finished"
-    INTERRUPTED = "interrupted"
-    FAILED = "failed"
-
-    @staticmethod
-    def after_exit(exit_code: int) -> State:
-        """Returns FINISHED, INTERRUPTED or FAILED for the exit status of a node's process."""
-        if exit_code in (ExitCode.FINISHED, ExitCode.TARGET_MISSED):
-            return State.FINISHED
-        if exit_code in (ExitCode.STOPPED, ExitCode.HANGUP, ExitCode.INTERRUPTED):
-            return State.INTERRUPTED
-        return State.FAILED
 
 
 class ProcessFacts(BaseModel, frozen=True):
@@ -57,29 +15,26 @@ class ProcessFacts(BaseModel, frozen=True):
 
     Attributes:
         host: The name of the machine that the process was started on.
+        directory: The node's directory at that time. A copy of the run has another one.
         started: The time of its start, in ISO 8601.
+        answers: Whether it has started its simulators, and begun to answer on its port.
         reason: The reason why its training ended, or None until then.
-        checkpoint: The node's newest checkpoint at the end of training.
-        finished: The time of its end, or None if it still runs or was killed.
         exit_code: Its exit status, or None if it still runs or was killed.
         alive: Whether the process still runs, judged by its lock on the node's directory. The lock
             of a process on another machine may be invisible.
     """
 
     host: str = ""
+    directory: Path | None = None
     started: str = ""
+    answers: bool = False
     reason: EndReason | None = None
-    checkpoint: Path | None = None
-    finished: str | None = None
     exit_code: int | None = None
     alive: bool = False
 
 
 def read_process_facts(directory: Path) -> ProcessFacts | None:
-    """Reads the host, times and exit status of a node's latest process, and whether it runs.
-
-    Returns None if the run.json in the node's ``directory`` is missing or damaged.
-    """
+    """Reads the run.json in a node's ``directory``. Returns None if it is missing or damaged."""
     # Check the lock first. Otherwise a node that ends between the two steps would seem killed.
     alive = is_locked(directory)
     try:

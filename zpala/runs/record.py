@@ -1,4 +1,5 @@
-"""The record of a run: its resolved settings, its spaces, the user's code and package versions.
+"""The record of a run: its resolved settings, its spaces, the user's code and data, and the
+versions of zpala and other packages. Everything that asks what a run is reads this one manifest.
 
 A node keeps the revisions of its record in ``records/``, and adds one whenever it resumes with a
 change. Every checkpoint contains the revision that it was trained with, so it can be copied without
@@ -18,13 +19,14 @@ from importlib.util import decode_source
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from pydantic import BaseModel
+from pydantic import BaseModel, Field
 
 from zpala.config.sections import Config
 from zpala.config.toml_files import toml_document, toml_tables
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.codec import shortened
 from zpala.runs.directory import package_versions, write_atomically
+from zpala.system.user_code.files import original_path, shipped_path
 from zpala.system.user_code.objects import comparable_name, is_stored_object, pickle_of
 from zpala.system.user_code.sources import checksum, source_files
 
@@ -33,7 +35,9 @@ if TYPE_CHECKING:
 
 Differences = dict[str, tuple[object, object]]  # name -> (old value, new value)
 
+FORMAT_VERSION = 1
 _RECORDS = "records"  # the folder in a node's directory
+_REVISIONS = f"{_RECORDS}/[0-9]*.toml"
 # The settings whose names begin like these don't affect learning.
 _LOCAL_SETTINGS = (
     "run.directory",
@@ -59,6 +63,14 @@ class SourceFile(BaseModel, frozen=True):
     text: str
 
 
+class DataFile(BaseModel, frozen=True):
+    """A file of ``--data``: its absolute path, its size in bytes, and its xxh3 checksum."""
+
+    path: str
+    size: int
+    checksum: str
+
+
 class Record(BaseModel, frozen=True):
     """The settings, spaces, user code and package versions that a node trains with.
 
@@ -72,12 +84,14 @@ class Record(BaseModel, frozen=True):
         settings: All settings by dotted name, including those that are None.
         workers: The number of worker processes that was used, also if the setting is "auto".
         spaces: The observation and action spaces as text, see ``EnvironmentSpec.spaces``.
-        versions: The versions of Python and of packages.
+        versions: The versions of Python and of packages. That of zpala has a digest of its code.
         sources: The user's files that the run imports, by a name that is equal on all machines.
         objects: The user's functions and objects that can't be imported, such as lambdas, as Base64
             pickles. The keys are their names in the settings.
+        data: The files of ``--data``, by their paths relative to the working directory.
     """
 
+    format_version: int = Field(FORMAT_VERSION, le=FORMAT_VERSION)
     revision: int = 0
     task: str
     settings: dict[str, Any]
@@ -86,9 +100,10 @@ class Record(BaseModel, frozen=True):
     versions: dict[str, str]
     sources: dict[str, SourceFile]
     objects: dict[str, str]
+    data: dict[str, DataFile] = {}
 
     def learning(self) -> dict[str, object]:
-        """Returns the settings, spaces and source file checksums that affect learning, by name.
+        """Returns the settings, spaces and checksums of files that affect learning, by name.
 
         Use it to compare runs. Local settings, such as those of logging, are left out. File paths
         lose their folders, so that the result is equal on all machines.
@@ -98,8 +113,11 @@ class Record(BaseModel, frozen=True):
             for name, value in self.settings.items()
             if not name.startswith(_LOCAL_SETTINGS)
         }
-        checksums = {name: file.checksum for name, file in self.sources.items()}
-        return {**settings, **self.spaces, **checksums}
+        return {**settings, **self.spaces, **self.checksums()}
+
+    def checksums(self) -> dict[str, str]:
+        """Returns the checksums of the user's source and data files, by name."""
+        return {name: file.checksum for name, file in (self.data | self.sources).items()}
 
     def differences(self, now: Record) -> Differences:
         """Returns (old, new) for each setting, space or file that differs in the record ``now``.
@@ -110,10 +128,9 @@ class Record(BaseModel, frozen=True):
 
     def edited_files(self) -> list[str]:
         """Returns the paths of the user's files that have changed since they were recorded."""
+        paths = {shipped_path(file.path): file.checksum for file in self.sources.values()}
         return [
-            file.path
-            for file in self.sources.values()
-            if os.path.isfile(file.path) and checksum(Path(file.path)) != file.checksum
+            path for path in paths if os.path.isfile(path) and checksum(Path(path)) != paths[path]
         ]
 
     def to_toml(self) -> str:
@@ -124,12 +141,14 @@ class Record(BaseModel, frozen=True):
 def make_record(config: Config, spec: EnvironmentSpec) -> Record:
     """Collects the settings, spaces, user code and package versions of a run in a ``Record``.
 
-    Call it after importing the user's code.
+    Call it after importing the user's code. On another machine, it has the launcher's paths.
     """
     names = config.user_code_names()
     return Record(
         task=task_checksum(config),
-        settings=config.values(),
+        # A launch has new keys each time, which don't make a new revision.
+        settings={name: _at_origin(value) for name, value in config.values().items()}
+        | {"node.key": None},
         workers=config.environment.worker_count,
         spaces={name: shortened(space) for name, space in spec.spaces.items()},
         versions=package_versions(),
@@ -148,10 +167,11 @@ def parse_record(text: str, place: Path) -> Record:
     """
     try:
         return Record.model_validate(toml_tables(text))
-    except ValueError as error:
+    except (ValueError, RecursionError) as error:
         reason = str(error).partition("\n")[0]
         raise RunDirectoryError(
-            f"{place}: the record of the run is missing or damaged ({reason}). Copy the run again."
+            f"{place}: the record of the run is missing, damaged or in a newer format ({reason}). "
+            "Copy the run again, or update zpala."
         ) from None
 
 
@@ -161,7 +181,7 @@ def read_revisions(node: Path) -> list[Record]:
     ``node`` is the node's directory. It has one ``Record`` for the first start, and one for each
     resume with a change. May raise RunDirectoryError.
     """
-    return [_read(file) for file in _revision_files(node)]
+    return [_read(file) for file in sorted(node.glob(_REVISIONS))]
 
 
 def newest_record(node: Path) -> Record | None:
@@ -169,7 +189,7 @@ def newest_record(node: Path) -> Record | None:
 
     ``node`` is the node's directory. May raise RunDirectoryError.
     """
-    files = _revision_files(node)
+    files = sorted(node.glob(_REVISIONS))
     return _read(files[-1]) if files else None
 
 
@@ -275,8 +295,17 @@ def task_checksum(config: Config) -> str:
 def _source_file(path: Path) -> SourceFile:
     """Reads a Python file, and returns its path, checksum and text."""
     return SourceFile(
-        path=str(path), checksum=checksum(path), text=decode_source(path.read_bytes())
+        path=original_path(str(path)),
+        checksum=checksum(path),
+        text=decode_source(path.read_bytes()),
     )
+
+
+def _at_origin(value: object) -> object:
+    """Returns a setting's value with the launcher's paths in place of those of shipped files."""
+    if isinstance(value, list):
+        return [_at_origin(entry) for entry in value]
+    return original_path(value) if isinstance(value, str) else value
 
 
 def _comparable(value: object) -> object:
@@ -302,11 +331,6 @@ def _differences(before: Mapping[str, object], now: Mapping[str, object]) -> Dif
         for name, (old, new) in pairs.items()
         if old != new and digest(old) != digest(new)
     }
-
-
-def _revision_files(node: Path) -> list[Path]:
-    """Returns the numbered TOML files in the folder ``node/records``, oldest first."""
-    return sorted((node / _RECORDS).glob("[0-9]*.toml"))
 
 
 def _read(file: Path) -> Record:

@@ -280,12 +280,6 @@ def load_checkpoints(directories: Sequence[Path]) -> tuple[list[Checkpoint], lis
     checkpoints = []
     missing = []
     for directory in directories:
-        if len(directories) > 1 and _was_removed_from_run(directory):
-            missing.append(
-                f"{directory}: the run's hosts.txt no longer has this node. "
-                f"--node {directory.name} evaluates it."
-            )
-            continue
         try:
             checkpoints.append(load_checkpoint(directory))
         except RunDirectoryError as error:
@@ -297,7 +291,9 @@ def load_checkpoints(directories: Sequence[Path]) -> tuple[list[Checkpoint], lis
         (_cluster_env_steps(checkpoint) for checkpoint in checkpoints if _finished(checkpoint)),
         default=-1,
     )
-    newest = max(checkpoints, key=_cluster_env_steps)
+    # A removed node may have the most env_steps, if the others have only just resumed.
+    current = [checkpoint for checkpoint in checkpoints if _is_listed(checkpoint, checkpoint)]
+    newest = max(current or checkpoints, key=_cluster_env_steps)
     settings = record_of(newest).settings
     interval_s = settings.get("run.checkpoint_interval_s", RunConfig().checkpoint_interval_s)
     trained_s = max(map(_trained_s, checkpoints))
@@ -306,24 +302,20 @@ def load_checkpoints(directories: Sequence[Path]) -> tuple[list[Checkpoint], lis
         behind = _cluster_env_steps(newest) - _cluster_env_steps(checkpoint)
         # A node saves only after an update, and then knows its peers' steps up to their last one.
         recent_s = float(str(interval_s)) + LATE_S + 2 * _update_s(checkpoint)
-        if _run_id(checkpoint) != _run_id(newest):
-            missing.append(
-                f"{checkpoint.path}: it belongs to another run than {newest.path}. "
-                f"--node {checkpoint.node} evaluates it."
-            )
+        # Each machine may have its own hosts.txt, and that of a removed node still lists it.
+        if checkpoint is not newest and not _is_listed(checkpoint, newest):
+            reason = "the run's hosts.txt no longer has this node"
+        elif _run_id(checkpoint) != _run_id(newest):
+            reason = f"it belongs to another run than {newest.path}"
         elif not _finished(checkpoint) and _cluster_env_steps(checkpoint) <= finished_at:
-            missing.append(
-                f"{checkpoint.path}: saved before the run was finished. "
-                f"--node {checkpoint.node} evaluates it."
-            )
-        elif behind * trained_s <= recent_s * _cluster_env_steps(newest):
-            # At the cluster's mean speed, the checkpoint is at most ``recent_s`` seconds behind.
-            recent.append(checkpoint)
+            reason = "saved before the run was finished"
+        elif behind * trained_s > recent_s * _cluster_env_steps(newest):
+            # At the cluster's mean speed, the checkpoint is more than ``recent_s`` seconds behind.
+            reason = f"{behind:,} env_steps of the cluster older than the newest checkpoint"
         else:
-            missing.append(
-                f"{checkpoint.path}: {behind:,} env_steps of the cluster older than the newest "
-                f"checkpoint. --node {checkpoint.node} evaluates it."
-            )
+            recent.append(checkpoint)
+            continue
+        missing.append(f"{checkpoint.path}: {reason}. --node {checkpoint.node} evaluates it.")
     return recent, missing
 
 
@@ -359,13 +351,10 @@ def _finished(checkpoint: Checkpoint) -> bool:
     return checkpoint.state.get("finish_reason") in FINISH_REASONS
 
 
-def _was_removed_from_run(directory: Path) -> bool:
-    """Returns whether the node in ``directory`` was removed from the run's list of nodes.
-
-    The result is False if that list, hosts.txt, can't be read.
-    """
-    names = _node_names(directory)
-    return bool(names) and directory.name not in names
+def _is_listed(checkpoint: Checkpoint, other: Checkpoint) -> bool:
+    """Returns whether the node of ``checkpoint`` is in the hosts.txt beside ``other``, if any."""
+    names = _node_names(other.path.resolve().parent.parent)
+    return not names or checkpoint.path.resolve().parent.parent.name in names
 
 
 def _node_names(directory: Path) -> list[str]:

@@ -30,7 +30,7 @@ from zpala.network.topology_files import shipped_topologies
 from zpala.runs.record import Record, digest, newest_record
 from zpala.simulators.instances import EVALUATION_MAX
 from zpala.system.paths import state_folder
-from zpala.system.user_code.files import absolute_file, import_root
+from zpala.system.user_code.files import SHIPPED_VARIABLE, absolute_file, import_root, shipped_path
 from zpala.system.user_code.imports import parse_call
 from zpala.system.user_code.objects import add_pickles
 from zpala.system.user_code.sources import source_files
@@ -280,9 +280,10 @@ def _is_trusted(checksum: str) -> bool:
 def _trusted_folder() -> Path:
     """Returns the folder with one empty file per checksum of trusted settings or code.
 
-    Raises OSError without a home directory.
+    On a machine of a launch, it goes away with the run. Raises OSError without a home directory.
     """
-    return state_folder() / "trusted"
+    shipped = os.environ.get(SHIPPED_VARIABLE)
+    return (Path(shipped).parent if shipped else state_folder()) / "trusted"
 
 
 def _settings_checksum(settings: Mapping[str, Any]) -> str:
@@ -331,7 +332,7 @@ def _with_recorded_code(
         RunDirectoryError: The copies are needed, but are not accepted or can't be written.
     """
     add_pickles({name: b64decode(pickle) for name, pickle in record.objects.items()})
-    if all(os.path.exists(file.path) for file in record.sources.values()):
+    if all(os.path.exists(shipped_path(file.path)) for file in record.sources.values()):
         return dict(settings)
     if not trust and not all(map(_is_trusted, _source_checksums(record))):
         raise RunDirectoryError(

@@ -1,4 +1,4 @@
-"""Reads paths and text files as users write them, and flushes files to the disk.
+"""Reads paths and text files as users write them, and verifies and flushes files.
 
 Paths may begin with ``~``. Text files may have a byte order mark and any line ending.
 """
@@ -9,6 +9,8 @@ import codecs
 import errno
 import os
 from pathlib import Path
+
+import xxhash
 
 from zpala.errors import ConfigError
 
@@ -56,6 +58,15 @@ def decode_text(content: bytes) -> str:
         position = content.index(0)
         raise UnicodeDecodeError("utf-8", content, position, position + 1, "a zero byte")
     return text.replace("\r\n", "\n").replace("\r", "\n")
+
+
+def file_digest(file: Path) -> str:
+    """Returns the xxh3-128 checksum of a file's content, in hex digits. Raises OSError."""
+    digest = xxhash.xxh3_128()
+    with file.open("rb") as stream:
+        while chunk := stream.read(1 << 22):
+            digest.update(chunk)
+    return digest.hexdigest()
 
 
 def flush_to_disk(path: Path) -> None:

@@ -173,3 +173,12 @@ def _open(descriptor: int, like: IO[str] | None) -> IO[str]:
     return open(
         descriptor, "w", buffering=1, encoding=encoding, errors="backslashreplace", closefd=False
     )
+
+
+def printable(text: str) -> str:
+    """Makes text from another machine safe to print, by removing terminal control characters.
+
+    Only its last 2,000 characters are kept.
+    """
+    end = text.expandtabs().rstrip()[-2000:]
+    return "".join(character for character in end if character.isprintable() or character == "\n")

@@ -60,7 +60,7 @@ def render_table(table: Table) -> str:
 def progress(text: str) -> Iterator[Callable[[float], None]]:
     """Shows on stderr that the work ``text`` is going on, and how far it is, until the block ends.
 
-    A terminal gets a bar. Any other stream gets a line after five seconds, then twice a minute.
+    A terminal gets a bar. Any other stream gets a line every few seconds.
 
     Yields:
         A function to call with the fraction of the work that is done, from 0 to 1.
@@ -86,7 +86,7 @@ def progress(text: str) -> Iterator[Callable[[float], None]]:
         print_error(f"{text} ({done}{elapsed_s:.0f} s)")
 
     if hidden:
-        with reminders(print_line):
+        with reminders(print_line, eager=True):
             yield advance
         return
     printers.append(lambda notice: console.print(notice, highlight=False, soft_wrap=True))

@@ -6,32 +6,28 @@ import io
 
 import pytest
 
-from zpala.cluster.remote.connection import printable
 from zpala.cluster.remote.messages import MESSAGE_MAX, PING, NodeView, encode, receive
+from zpala.system.stdio import printable
 
-PROCESS = {"running": True, "checked": False, "started": True, "exit_code": None}
-FILES = {"growing": {"log.txt": 1}, "replaced": {}, "checkpoints": {}}
-VIEW = {**PROCESS, **FILES, "output": b"", "output_size": 0}
-CHECKPOINT = {"fingerprint": "", "sizes": {"state.json": 1}}
+VIEW = {"stage": "IDLE", "exit_code": None, "has_reason": False, "listens": False, "output": b"", "output_size": 0, "env_steps": None}
 
 
 @pytest.mark.parametrize(
-    "files",
+    "name",
     [
-        {"growing": {"../../hosts.txt": 1}},
-        {"growing": {"/etc/log.txt": 1}},
-        {"growing": {"log.txt\n": 1}},
-        {"growing": {"tb/events.out.tfevents.1/../../../x": 1}},
-        {"growing": {"log.txt": -1}},
-        {"replaced": {"env.py": {"size": 1, "version": ""}}},
-        {"checkpoints": {"..": CHECKPOINT}},
-        {"checkpoints": {"final": {**CHECKPOINT, "sizes": {"../run.json": 1}}}},
+        "../../hosts.txt",
+        "/etc/log.txt",
+        "log.txt\n",
+        "tb/events.out.tfevents.1/../../../x",
+        "env.py",
+        "checkpoints/../state.json",
+        "checkpoints/final/../run.json",
     ],
 )
-def test_a_machine_can_name_only_the_files_of_its_node(files: dict[str, object]) -> None:
-    NodeView.model_validate({**VIEW, "checkpoints": {"final": CHECKPOINT}})
-    with pytest.raises(ValueError, match=next(iter(files))):
-        NodeView.model_validate({**VIEW, **files})
+def test_a_machine_can_name_only_the_files_of_its_node(name: str) -> None:
+    NodeView.model_validate({**VIEW, "files": {"checkpoints/final/state.json": [1, ""]}})
+    with pytest.raises(ValueError, match="files"):
+        NodeView.model_validate({**VIEW, "files": {name: [1, ""]}})
 
 
 def test_a_message_is_complete_and_not_too_large() -> None:

@@ -8,7 +8,7 @@ const CHARTS = [
   { key: "sps", title: "Speed", about: "env_steps per second of a node; bold: mean" },
   { key: "distance", title: "Distance between models", about: "relative, when two nodes average; bold: mean", log: true },
 ];
-const STATES = { running: "good", finished: "good", ended: "good", drained: "good" }; // all others: wait, or bad if there is advice
+const STATES = { running: "good", finishing: "good", finished: "good" }; // all others: wait, or bad if there is advice
 const SVG = new Set(["svg", "line", "circle", "text", "title"]);
 const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
 const hidden = new Set(); // labels of lines

@@ -1,11 +1,12 @@
 """The connection to the helper of one node: through the system's ssh, or directly on this machine.
 
-The user's ssh configuration decides the user name, keys, jump hosts and known hosts. ssh has no
+The user's ssh configuration decides keys, jump hosts and known hosts. ssh has no
 terminal, so it can't ask a question, and Ctrl-C doesn't reach it.
 """
 
 from __future__ import annotations
 
+import functools
 import os
 import random
 import re
@@ -18,40 +19,50 @@ import tempfile
 import threading
 import time
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
 
 from pydantic import TypeAdapter
 
 from zpala.cluster.remote import messages
-from zpala.errors import ConfigError, Error, NetworkError, SecurityError
-from zpala.gossip.hosts import Host, HostList
+from zpala.errors import ConfigError, Error, ExitCode, NetworkError, SecurityError
+from zpala.gossip.hosts import LOOPBACK, Host, HostList, parse_hosts
 from zpala.network.binding import Machine
-from zpala.version import __version__
+from zpala.network.dns import is_numeric, look_up_all
+from zpala.system.stdio import printable
+from zpala.version import exact_version
 
 LOGIN_S = 15.0  # timeout of the ssh login
 IMPORT_S = 120.0  # timeout of the helper's start after the login; a network drive is slow
-ANSWER_S = 60.0  # timeout for the next bytes of an answer; ssh notices a dead link sooner
+ANSWER_S = 60.0  # timeout of a call that copies no files; ssh notices a dead link sooner
 CLOSE_S = 5.0
 EXIT_S = 1.0  # time that ssh has to exit after the helper has failed to start
-SHOWN_CHARACTERS = 2_000  # Only this many characters of another machine's text are shown.
 
-_HELPER = ("-P", "-m", "zpala.cluster.remote.helper")
 _SSH_OPTIONS = (
     "BatchMode=yes",
     "ConnectTimeout=10",
     "ControlMaster=no",  # the end of this connection must not end those of the user
+    "ForwardAgent=no",  # With the agent, a machine could log in elsewhere as the user.
     "ServerAliveInterval=5",
     "ServerAliveCountMax=3",
     "ClearAllForwardings=yes",
     "RemoteCommand=none",
 )
 _SSH_FAILED = 255
+_SETUP_FAILED = 125
 _NO_PYTHON = 127
 _LOGGED_IN = "zpala-logged-in"
-# The login shell may be csh or fish, so it only starts sh. The arguments are the Pythons to try.
-_TRY_PYTHON = f'command -v "$python" >/dev/null && exec "$python" {shlex.join(_HELPER)}'
-_SCRIPT = f"echo {_LOGGED_IN}; for python; do {_TRY_PYTHON}; done; exit {_NO_PYTHON}"
+# The arguments are the set-up command and the Pythons to try. The first one that has zpala runs the
+# helper. If none has, the first one that exists says so.
+_HELPER = 'exec "$python" -P -m zpala.cluster.remote.helper'
+_SCRIPT = (
+    f'echo {_LOGGED_IN}; setup=$1; shift; load() {{ eval "$setup"; }}; '
+    f"load </dev/null >&2 || exit {_SETUP_FAILED}; "
+    f'for python; do "$python" -P -c "import zpala" 2>/dev/null </dev/null && {_HELPER}; done; '
+    f'for python; do command -v "$python" >/dev/null && {_HELPER}; done; exit {_NO_PYTHON}'
+)
+_NAME_PYTHON = "Name the Python that has zpala with --python, or with python=PATH in hosts.txt"
 _BUSY = "kex_exchange_identification"  # sshd drops connections while more than ten log in
 
 T = TypeVar("T")
@@ -67,15 +78,20 @@ class Connection:
     If ``host`` is this machine, the process is started without ssh. Any thread may call ``close``.
 
     Args:
-        python: The interpreter on the other machine. None tries the path of this one, then python3.
+        python: The interpreter on another machine, unless the host's line names one.
+        setup: A shell command to run before that interpreter, such as ``module load sumo``.
     """
 
-    def __init__(self, host: Host, python: str | None) -> None:
-        self._host = host
-        self._python = python
-        self._is_local = bool(Machine().own_addresses(HostList((host,)))[host])
+    def __init__(self, host: Host, python: str | None, setup: str | None) -> None:
+        self._login = host.login
+        is_own = bool(Machine().own_addresses(HostList((host,)))[host])
+        self._is_local = is_own and "@" not in host.login
+        self._setup = setup
+        named = host.python or (sys.executable if self._is_local else python)
+        self._pythons = _pythons(named, has_setup=setup is not None)
         self._closed = threading.Event()
         self._sending = threading.Lock()
+        self._calling = threading.Lock()
         self._socket: socket.socket | None = None
         self._process: subprocess.Popen[bytes] | None = None
 
@@ -89,32 +105,44 @@ class Connection:
             SecurityError: ssh doesn't accept the machine, or the machine doesn't accept the user.
             ConfigError: ssh, Python or this version of zpala is missing.
         """
-        stream, version = self._log_in()
-        if version != __version__:
-            advice = self._zpala_advice(self._python or "python3")
-            raise ConfigError(f"it has zpala {version}, and this is {__version__}. {advice}")
-        stream.settimeout(ANSWER_S)
+        stream, version, python = self._log_in()
+        if version != exact_version():
+            advice = self._zpala_advice(python)
+            raise ConfigError(f"it has zpala {version}, and this is {exact_version()}. {advice}")
         threading.Thread(target=self._ping, args=(stream,), daemon=True).start()
 
-    def call(self, result: type[T], method: str, **arguments: object) -> T:
+    def call(self, result: type[T], method: str, extra_s: float = 0.0, **arguments: object) -> T:
         """Calls ``Helper.<method>`` on the machine, and returns its result as the type ``result``.
+
+        The call may take ``ANSWER_S`` plus ``extra_s`` seconds.
 
         Raises:
             Unreachable: The connection has ended, or the answer is invalid. Close this object.
-            ConfigError: The method has failed.
+            Error: The method has failed.
         """
         stream: Any = self._socket
+        deadline = time.monotonic() + ANSWER_S + extra_s
+
+        def read(size: int) -> bytes:
+            if (left_s := deadline - time.monotonic()) <= 0:
+                raise TimeoutError
+            stream.settimeout(left_s)
+            return bytes(stream.recv(size))
+
         try:
-            with self._sending:
-                stream.sendall(messages.encode([method, arguments]))
-            reply = messages.Reply.model_validate(messages.receive(stream.recv))
+            with self._calling:
+                with self._sending:
+                    stream.settimeout(ANSWER_S + extra_s)
+                    stream.sendall(messages.encode([method, arguments]))
+                reply = messages.Reply.model_validate(messages.receive(read))
             if reply.error is None:
-                return TypeAdapter(result).validate_python(reply.result)
+                return _adapter(result).validate_python(reply.result)
         except (OSError, EOFError):
             raise Unreachable("the connection has ended.") from None
-        except ValueError:
+        except (ValueError, TypeError):
             raise Unreachable(f"it has sent an invalid answer to the request {method!r}.") from None
-        raise ConfigError(printable(reply.error))
+        exit_code = ExitCode.NETWORK if reply.is_network_error else ExitCode.USAGE
+        raise ConfigError(printable(reply.error), exit_code)
 
     def close(self) -> None:
         """Closes the connection, and waits briefly for the remote helper process to exit."""
@@ -128,10 +156,10 @@ class Connection:
         ``python`` is the path of the interpreter there.
         """
         command = f"{_quoted(python)} -m pip install {shlex.quote(requirement)}"
-        return command if self._is_local else shlex.join(["ssh", self._host.address, command])
+        return command if self._is_local else shlex.join(["ssh", self._login, command])
 
-    def _log_in(self) -> tuple[socket.socket, str]:
-        """Starts zpala's helper process over ssh, and returns a socket to it and its zpala version.
+    def _log_in(self) -> tuple[socket.socket, str, str]:
+        """Starts the helper, and returns a socket to it, its zpala version and its Python.
 
         It retries while sshd is too busy to accept the login. Other failures raise an ``Error``.
         """
@@ -140,12 +168,12 @@ class Connection:
             with tempfile.TemporaryFile() as errors:
                 stream, process = self._start(errors.fileno())
                 try:
-                    return stream, _read_version(stream, deadline)
+                    return stream, *_read_greeting(stream, deadline)
                 except (OSError, EOFError) as error:
                     timed_out = isinstance(error, TimeoutError)
                 _end(stream, process, EXIT_S)
                 errors.seek(0)
-                output = printable(errors.read(messages.CHUNK_BYTES).decode(errors="replace"))
+                output = printable(errors.read(messages.MESSAGE_MAX).decode(errors="replace"))
             if _BUSY not in output or time.monotonic() > deadline - CLOSE_S:
                 raise self._start_error(None if timed_out else process.returncode, output)
             if self._closed.wait(random.uniform(0.5, 2.0)):
@@ -153,11 +181,15 @@ class Connection:
 
     def _command(self) -> list[str]:
         """Returns the command that starts the helper process: through ssh, or directly if local."""
+        # The login shell may be csh or fish, so it only starts another. Only a login shell of bash
+        # knows commands such as ``module``.
+        shell = "sh -c" if self._setup is None else "bash -lc"
+        words = [shell, shlex.quote(_SCRIPT), "zpala", shlex.quote(self._setup or ":")]
+        command = " ".join([*words, *self._pythons])
         if self._is_local:
-            return [sys.executable, *_HELPER]
+            return ["sh", "-c", f"exec {command}"]
         options = [word for option in _SSH_OPTIONS for word in ("-o", option)]
-        remote = " ".join(["sh -c", shlex.quote(_SCRIPT), "zpala", *_pythons(self._python)])
-        return ["ssh", "-T", "-x", *options, "--", self._host.address, remote]
+        return ["ssh", "-T", "-x", *options, "--", self._login, command]
 
     def _start(self, errors: int) -> tuple[socket.socket, subprocess.Popen[bytes]]:
         """Spawns ssh (or a local helper), and returns a socket to its stdio, and the process.
@@ -197,41 +229,58 @@ class Connection:
 
         ``status`` is the exit status of ssh, or None after a timeout. ``output`` is its stderr.
         """
-        address = self._host.address
         last_line = output.rpartition("\n")[2]
         if status == _SSH_FAILED:
-            return _ssh_failure(address, output)
+            return _ssh_failure(self._login, output)
+        if status == _SETUP_FAILED:
+            return ConfigError(f"the command of --setup has failed: {output or 'no output'}")
         if status == _NO_PYTHON:
-            tried = " and no ".join(_pythons(self._python))
-            return ConfigError(f"it has no {tried}. Name the Python that has zpala with --python.")
+            tried = " and no ".join(self._pythons)
+            return ConfigError(f"it has no {tried}. {_NAME_PYTHON}.")
         if missing := re.match(r"(.+?): .*No module named '?zpala(\.?)", last_line):
             python, submodule = missing.groups()
             state = "another version of zpala" if submodule else "no zpala"
             return ConfigError(f"its {python} has {state}. {self._zpala_advice(python)}")
         if status is None:
-            advice = f"Check that 'ssh {address} true' ends at once, without a question."
+            advice = f"Check that 'ssh {self._login} true' ends at once, without a question."
             return Unreachable(f"zpala has not started there in time. {advice}")
         return ConfigError(
             f"zpala can't start there (exit status {status}): {last_line or 'no output'}. It needs "
-            f"Python 3.11 or newer. {self._zpala_advice(self._python or 'python3')}"
+            f"Python 3.11 or newer. {self._zpala_advice('python3')}"
         )
 
     def _zpala_advice(self, python: str) -> str:
         """Returns advice on installing this zpala version for the remote ``python``."""
         command = self.install_command(python, "./zpala")
         return (
-            f"Name another Python with --python, or clone version {__version__} of zpala into the "
-            f"folder zpala there, and install it: {command}"
+            f"{_NAME_PYTHON}, or copy this machine's clone of zpala into the folder zpala there, "
+            f"and install it: {command}"
         )
 
 
-def printable(text: str) -> str:
-    """Makes ``text`` from another machine safe to print, by removing terminal control characters.
+def with_real_address(host: Host) -> Host:
+    """Returns ``host`` with the address behind its name, if only ssh's settings know that name."""
+    if is_numeric(host.address) or look_up_all([host.address]).get(host.address):
+        return host
+    with suppress(OSError, subprocess.SubprocessError, ConfigError):
+        command = ["ssh", "-G", "--", host.login]
+        settings = subprocess.run(command, capture_output=True, timeout=LOGIN_S, check=True).stdout
+        for name in re.findall(
+            r"^hostname (\S+)$", settings.decode(errors="replace"), re.MULTILINE
+        ):
+            (real,) = parse_hosts(f"[{name}]:1" if ":" in name else f"{name}:1", "")
+            # A loopback address is the entry of a tunnel, which only this machine can use.
+            if real.address not in ("localhost", *LOOPBACK):
+                moved = replace(host, address=real.address)
+                return (
+                    replace(moved, name=moved.host_port) if host.name == host.host_port else moved
+                )
+    return host
 
-    Only its last ``SHOWN_CHARACTERS`` characters are kept.
-    """
-    end = text.strip()[-SHOWN_CHARACTERS:]
-    return "".join(character for character in end if character.isprintable() or character == "\n")
+
+@functools.cache
+def _adapter(result: type[T]) -> TypeAdapter[T]:
+    return TypeAdapter(result)
 
 
 def _ssh_failure(address: str, output: str) -> Error:
@@ -248,23 +297,23 @@ def _ssh_failure(address: str, output: str) -> Error:
     if "Permission denied" in output or "Too many authentication failures" in output:
         return SecurityError(
             f"{reason}. zpala can't enter a password: run 'ssh-copy-id {address}', or ssh-add for "
-            "a key with a passphrase. ~/.ssh/config sets the user name."
+            "a key with a passphrase. For another user name, write user@host:port in hosts.txt."
         )
     return Unreachable(f"{reason}. Check its line in hosts.txt, and that 'ssh {address}' works.")
 
 
-def _pythons(python: str | None) -> list[str]:
+def _pythons(python: str | None, *, has_setup: bool) -> list[str]:
     """Returns the shell-quoted paths of the Python interpreters to try on another machine.
 
-    ``python`` is the option --python. None stands for this interpreter's path, then python3. A path
-    in the home folder is also tried with ~, because that folder may differ on the other machine.
+    None stands for this interpreter's path and python3, which comes first if a set-up command may
+    have chosen it. A path in the home folder is also tried with ~, because that folder may differ.
     """
     pythons = [python or sys.executable]
     home = os.path.expanduser("~")
     if Path(pythons[0]).is_relative_to(home):
         pythons.append(f"~/{Path(pythons[0]).relative_to(home)}")
     if python is None:
-        pythons.append("python3")
+        pythons.insert(0 if has_setup else len(pythons), "python3")
     return [_quoted(path) for path in pythons]
 
 
@@ -275,13 +324,13 @@ def _quoted(path: str) -> str:
     return shlex.quote(path)
 
 
-def _read_version(stream: socket.socket, deadline: float) -> str:
-    """Waits for the remote helper process to announce itself, and returns its zpala version.
+def _read_greeting(stream: socket.socket, deadline: float) -> tuple[str, str]:
+    """Waits for the helper to announce itself, and returns its zpala version and its Python.
 
     Output of login scripts is skipped. ``deadline`` is a monotonic time, and is extended once the
     login has succeeded. It raises TimeoutError after that, and EOFError if the stream ends.
     """
-    pattern = re.compile(b"\n" + messages.GREETING + rb"([!-~]{1,40})\n")
+    pattern = re.compile(b"\n" + messages.GREETING + rb"([!-~]{1,40}) ([^\n]{1,4096})\n")
     received = b""
     logged_in = False
     while (left_s := deadline - time.monotonic()) > 0:
@@ -289,9 +338,9 @@ def _read_version(stream: socket.socket, deadline: float) -> str:
         data = stream.recv(4096)
         if not data:
             raise EOFError
-        received = received[-100:] + data
+        received = received[-4200:] + data
         if greeting := pattern.search(received):
-            return greeting[1].decode()
+            return greeting[1].decode(), printable(greeting[2].decode(errors="replace"))
         if not logged_in and _LOGGED_IN.encode() in received:
             logged_in = True
             deadline = time.monotonic() + IMPORT_S

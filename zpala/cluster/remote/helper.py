@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import select
 import shlex
 import shutil
@@ -19,6 +18,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -26,33 +26,23 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
+from zpala.cluster.ports import PortNode
+from zpala.cluster.reconciler import Stage
 from zpala.cluster.remote import messages
-from zpala.cluster.remote.messages import (
-    ListedCheckpoint,
-    ListedFile,
-    NodeAnswer,
-    NodeView,
-    Place,
-    Reply,
-)
-from zpala.errors import Error
+from zpala.cluster.remote.files import Folder, node_files
+from zpala.cluster.remote.messages import NodeAnswer, NodeView, Place, Reply
+from zpala.errors import Error, NetworkError
 from zpala.gossip import codec
-from zpala.gossip.hosts import Host, HostList, parse_hosts
+from zpala.gossip.hosts import Host, parse_hosts
 from zpala.network.binding import PortInUse, claim_rank
 from zpala.network.keys import read_key
-from zpala.network.status_client import THREADS, ask
-from zpala.runs.checkpoints import (
-    BEST,
-    checkpoint_paths,
-    fingerprint,
-    newest_env_steps,
-    portable_files,
-)
+from zpala.runs.checkpoints import newest_state
 from zpala.runs.directory import directory_name, is_locked, lock, node_path
+from zpala.runs.node_state import read_process_facts
 from zpala.system.line_buffer import PIPE_BYTES
 from zpala.system.stdio import STDERR, STDOUT
 from zpala.system.watchdog import MARK
-from zpala.version import __version__
+from zpala.version import exact_version
 
 IDLE_S = 30  # The helper exits after this much silence; sshd may need hours to notice a dead link.
 REACH_S = 4.0
@@ -62,7 +52,8 @@ OUTPUT_BYTES = 1 << 14  # maximum size of a node's stderr in one answer
 _OUTPUT = "output.txt"
 _PID = "pid"
 _SHIPPED = "shipped.json"
-_STATUS = "exit-status-"  # The generation is appended. The file is empty while the node trains.
+_GENERATION = "generation"  # The file exists once the process is released, and names its launch.
+_STATUS = "exit-status"
 _SCRIPT = """\
 # Written by zpala launch. The inner shell becomes the node, so its process id is the node's.
 sh -c 'echo $$ > "$0"; exec "$@"' {pid} {command}
@@ -71,88 +62,47 @@ echo $? > {status}
 
 
 class Helper:
-    """Executes the remote calls of ``zpala launch --peers`` on the machine of one node.
-
-    It stores uploaded files, starts and signals the node, and reads its results. Each public method
-    is one remote call, and ``open`` must be the first.
-    """
+    """Executes the launcher's calls. Each public method is one, and ``open`` must be the first."""
 
     def __init__(self) -> None:
         self._folder = Path()
         self._name = ""
-        self._is_new = False  # this helper has created the folder, and has released no node
+        self._is_new = False  # This helper has created the folder, and has released no node.
         self._listener: socket.socket | None = None
-        self._held: subprocess.Popen[bytes] | None = None  # a node that waits for ``release``
-        self._status_file = Path()  # the file for that node's exit status
+        self._held: Any = None  # the ``Popen`` of a node that waits for ``release``
 
     def open(self, run: str, name: str) -> Place:
-        """Sets the node that later calls refer to, and returns the paths of its folder and Python.
-
-        The folder is ~/zpala-runs/``run``/``name``. It is not created yet.
-        """
-        self._folder = Path.home().resolve() / messages.RUNS / run / directory_name(name)
+        """Sets the node that later calls refer to. Its folder is not created yet."""
+        self._folder = (Path.home() / messages.RUNS / run / directory_name(name)).resolve()
         self._name = name
         return Place(folder=str(self._folder), python=sys.executable)
 
     def view(self, generation: int, output_size: int) -> NodeView:
-        """Returns a snapshot of the node's process, new stderr, files and checkpoints.
+        """Returns the node's process and files, and its stderr after ``output_size`` bytes.
 
-        Args:
-            generation: Counts how often the whole run was started. Exit statuses of earlier starts
-                are ignored.
-            output_size: Number of bytes of the node's stderr that the caller has already.
+        A process of another ``generation`` is outdated, and its exit status is ignored.
         """
-        running = is_locked(self._folder)  # first, so that the files of an ended node are complete
-        status_file = self._folder / f"{_STATUS}{generation}"
-        status = status_file.read_text().strip() if status_file.exists() else None
+        stage = self._stage(generation)  # first, so that the files of an ended node are complete
+        has_ended = stage is Stage.ENDED or (stage is Stage.IDLE and self._held is not None)
         output, output_size = _tail(self._folder / _OUTPUT, output_size)
-        growing = self._stats(messages.GROWING)
-        replaced = self._stats(messages.REPLACED)
+        facts = read_process_facts(self._directory)
         return NodeView(
-            running=running,
-            checked=self._is_checked(),
-            started=status is not None,
-            exit_code=int(status) if status and not running else None,
+            stage=stage.name,  # type: ignore[arg-type]
+            exit_code=self._number(_STATUS) if has_ended else None,
+            has_reason=facts is not None and facts.reason is not None,
+            listens=self._listener is not None,
             output=output,
             output_size=output_size,
-            growing={name: stat.st_size for name, stat in growing.items()},
-            replaced={name: _listed(stat) for name, stat in replaced.items()},
-            checkpoints=self.checkpoints(),
-            env_steps=newest_env_steps(self._directory / "checkpoints"),
+            files=node_files(self._directory),
+            env_steps=(newest_state(self._directory) or {}).get("env_steps"),
         )
 
-    def checkpoints(self) -> dict[str, ListedCheckpoint]:
-        """Returns the checksum and file sizes of each complete checkpoint, by its folder's name.
-
-        The best checkpoint comes first, then the others from oldest to newest.
-        """
-        folder = self._directory / "checkpoints"
-        listed = {}
-        for path in (folder / BEST, *checkpoint_paths(folder)):
-            with suppress(FileNotFoundError):  # the node is just removing it
-                if files := portable_files(path):
-                    sizes = {file.name: file.stat().st_size for file in files}
-                    listed[path.name] = ListedCheckpoint(fingerprint=fingerprint(path), sizes=sizes)
-        return listed
-
-    def read(self, name: str, offset: int, size: int) -> bytes:
-        """Reads up to ``size`` bytes of the node's file ``name``, from ``offset`` on.
-
-        The result is empty if the file has been deleted.
-        """
-        try:
-            with (self._directory / name).open("rb") as file:
-                file.seek(offset)
-                return file.read(size)
-        except FileNotFoundError:
-            return b""
-
-    def missing(self, files: Sequence[tuple[str, int, int]]) -> list[str]:
-        """Returns the names of the ``files`` that need uploading, as they are absent or differ.
-
-        Each file is (path in the node's folder, size in bytes, modification time in ns).
-        """
-        return [name for name, *facts in files if _size_and_time(self._folder / name) != facts]
+    def files(self, folder: str, operation: str, arguments: Sequence[object]) -> object:
+        """Calls a method of ``Folder`` for ``folder``, a path relative to the node's folder."""
+        if operation == "write" and not self._folder.exists():
+            self._folder.mkdir(mode=0o700, parents=True)
+            self._is_new = True
+        return getattr(Folder(self._folder / folder, private=True), operation)(*arguments)
 
     def keep_shipped(self, names: Sequence[str]) -> None:
         """Deletes earlier uploads that are not in ``names``, and saves the list for next time."""
@@ -163,106 +113,59 @@ class Helper:
         listing.write_text(json.dumps(names))
 
     def set_aside(self) -> None:
-        """Moves the node's logs and checkpoints to a new folder outdated-*, unless the node runs.
-
-        This makes room for newer ones that the caller is about to upload.
-        """
+        """Moves the node's logs and checkpoints to a new folder, to make room for newer ones."""
         if not is_locked(self._folder):
             folder = tempfile.mkdtemp(prefix="outdated-", dir=self._folder)
             (self._folder / messages.RUN).rename(Path(folder, messages.RUN))
 
-    def free_bytes(self) -> int:
-        """Returns the free space on the disk of the node's folder."""
-        nearest = next(path for path in (self._folder, *self._folder.parents) if path.exists())
-        return shutil.disk_usage(nearest).free
-
-    def write(self, pieces: Sequence[tuple[str, int, bytes, int, int | None]]) -> None:
-        """Writes pieces of files into the node's folder. A piece at offset 0 replaces the file.
-
-        Each piece is (relative path, offset, data, permissions, modification time in ns or None).
-        """
-        if not self._folder.exists():
-            self._folder.mkdir(mode=0o700, parents=True)
-            self._is_new = True
-        for name, offset, data, mode, modified_ns in pieces:
-            path = self._folder / name
-            path.parent.mkdir(parents=True, exist_ok=True)
-            if offset == 0:
-                path.unlink(missing_ok=True)
-            with open(os.open(path, os.O_WRONLY | os.O_CREAT, mode), "wb") as file:
-                file.seek(offset)
-                file.write(data)
-            if modified_ns is not None:
-                os.utime(path, ns=(modified_ns, modified_ns))
-
-    def listen(self, hosts_text: str, address: str | None) -> bool:
-        """Opens the node's port before the node does, so that other machines can test reaching it.
-
-        ``hosts_text`` is the content of hosts.txt, and ``address`` the address to bind (the setting
-        ``node.listen``). Returns False if the port is in use. ``release`` closes the port again.
-        """
+    def listen(self, hosts_text: str, address: str | None) -> None:
+        """Holds the node's port until ``release``, so that other machines can test reaching it."""
+        self._stop_listening()
         hosts = parse_hosts(hosts_text, messages.HOSTS)
         try:
             claim = claim_rank(hosts, name=self._name, listen=address, insecure=True)
         except PortInUse:
-            return False
+            port = next(host.port for host in hosts if host.name == self._name)
+            raise NetworkError(
+                f"port {port} is in use. If an earlier run has it, stop that: zpala stop "
+                "runs/latest. Otherwise choose another port; 'ss -ltnp' there shows the program."
+            ) from None
         self._listener = claim.listener
-        self._listener.setblocking(True)
-        arguments = (self._listener, self._token(self._name))
-        threading.Thread(target=_serve_token, args=arguments, daemon=True).start()
-        return True
 
-    def reach(self, hosts_text: str, names: Sequence[str]) -> dict[str, str]:
-        """Tests whether this machine can connect to the ports of the nodes ``names``.
-
-        ``hosts_text`` is the content of hosts.txt. Returns the reason of each failure, by node
-        name.
-        """
-        hosts = [host for host in parse_hosts(hosts_text, messages.HOSTS) if host.name in names]
-        with ThreadPoolExecutor(2 * THREADS) as pool:
-            reasons = pool.map(
-                lambda host: _connection_problem(host, self._token(host.name)), hosts
+    def reach(self, hosts_text: str, ranks: Sequence[int]) -> list[str]:
+        """Connects to the nodes ``ranks``, and returns the address and reason of each failure."""
+        hosts = parse_hosts(hosts_text, messages.HOSTS)
+        with ThreadPoolExecutor(64) as pool:
+            return list(
+                filter(None, pool.map(_connection_problem, (hosts[rank] for rank in ranks)))
             )
-        return {host.name: reason for host, reason in zip(hosts, reasons, strict=True) if reason}
 
-    def start(
-        self,
-        generation: int,
-        arguments: Sequence[str],
-        cwd: str,
-        variables: Mapping[str, str],
-    ) -> None:
-        """Starts the node's process, which checks this machine but trains only after ``release``.
-
-        Args:
-            generation: Counts how often the whole run was started. Each start has its own file for
-                the exit status.
-            arguments: The node's command line, without the word ``zpala``.
-            cwd: The node's working directory, which is created if necessary.
-            variables: Additional environment variables.
-        """
-        command = [sys.executable, "-P", "-m", "zpala.cluster.remote.checked_node", "zpala"]
-        script = self._folder / "start.sh"
-        self._status_file = self._folder / f"{_STATUS}{generation}"
-        descriptor = lock(self._folder)  # the shell and the node inherit it
+    def start(self, cwd: str, variables: Mapping[str, str]) -> None:
+        """Starts the node's process. It checks this machine, and trains after ``release``."""
+        folder = self._folder
+        command = [sys.executable, "-P", "-m", "zpala.cluster.remote.checked_node", "zpala", "node"]
+        command += ["--peers", str(folder / messages.HOSTS), str(folder / messages.CONFIG)]
+        command += ["--name", self._name, "--resume", "auto"]
+        # The shell and the node inherit the lock, so there are never two processes of a node.
+        descriptor = lock(folder)
         try:
-            if not is_locked(self._folder):
+            if not is_locked(folder):
                 raise Error(
-                    f"{self._folder} has no file locks, so a running node can't be recognised. "
+                    f"{folder} has no file locks, so a running node can't be recognised. "
                     f"Make ~/{messages.RUNS} a link to a folder on another file system."
                 )
             text = _SCRIPT.format(
-                pid=shlex.quote(str(self._folder / _PID)),
-                command=shlex.join([*command, *arguments]),
-                status=shlex.quote(str(self._status_file)),
+                pid=shlex.quote(str(folder / _PID)),
+                command=shlex.join(command),
+                status=shlex.quote(str(folder / _STATUS)),
             )
-            script.write_bytes(os.fsencode(text))
-            (self._folder / _PID).unlink(missing_ok=True)
-            self._status_file.unlink(missing_ok=True)
+            (folder / "start.sh").write_bytes(os.fsencode(text))
+            for name in (_GENERATION, _STATUS, _PID):
+                (folder / name).unlink(missing_ok=True)
             Path(cwd).mkdir(parents=True, exist_ok=True)
-            with (self._folder / _OUTPUT).open("wb") as output:
+            with (folder / _OUTPUT).open("wb") as output:
                 self._held = subprocess.Popen(
-                    ["/bin/sh", script],
+                    ["/bin/sh", folder / "start.sh"],
                     stdin=subprocess.PIPE,
                     stdout=subprocess.PIPE,
                     stderr=output,
@@ -275,99 +178,100 @@ class Helper:
         finally:
             os.close(descriptor)
 
-    def release(self) -> None:
-        """Tells the node, which has been waiting since ``start``, to begin training.
-
-        From now on, the node keeps running when this process or the ssh connection ends.
-        """
-        node: Any = self._held
+    def release(self, generation: int) -> None:
+        """Lets the node that ``start`` has started train. From now on, it outlives this process."""
+        node = self._held
+        if node is None:  # It was started by an earlier connection, and has ended with that.
+            return
         self._stop_listening()
-        self._status_file.touch()
+        (self._folder / _GENERATION).write_text(str(generation))
         self._held = None
         self._is_new = False
-        with suppress(BrokenPipeError):  # its checks have failed, and its exit status tells so
+        with suppress(BrokenPipeError):  # It has just ended, and its exit status tells so.
             node.stdin.write(b"\n")
         threading.Thread(target=node.communicate, daemon=True).start()  # leaves no zombie
 
-    def signal(self, number: int) -> bool:
-        """Sends the signal ``number`` to the node's process. Returns False if there is none."""
-        try:
-            if not is_locked(self._folder):
-                return False
-            os.kill(int((self._folder / _PID).read_text()), number)
-        except (FileNotFoundError, ProcessLookupError, ValueError):
-            return False
-        return True
+    def signal(self, number: int) -> None:
+        """Sends a signal to the node's process, if there is one."""
+        deadline = time.monotonic() + KILL_S
+        while is_locked(self._folder) and time.monotonic() < deadline:
+            if pid := self._number(_PID):  # A new process needs a moment to write it.
+                with suppress(ProcessLookupError):
+                    os.kill(pid, number)
+                return
+            time.sleep(0.05)
 
     def ask(self, answer_s: float) -> NodeAnswer:
-        """Queries the node on this machine for its status, and waits up to ``answer_s`` seconds.
-
-        The query is made from here because the user's machine may not reach the node's port.
-        """
+        """Asks the node for its status, because the user's machine may not reach its port."""
         hosts = parse_hosts((self._folder / messages.HOSTS).read_text(), messages.HOSTS)
-        only_this_node = HostList(tuple(host for host in hosts if host.name == self._name))
-        (answer,) = ask(only_this_node, [read_key(self._folder / messages.KEY)], answer_s)
-        return NodeAnswer(
-            status=None if answer.status is None else codec.encode(answer.status),
-            round_trip_s=answer.round_trip_s,
-            problem=answer.problem,
-            advice=answer.advice,
-        )
+        host = next(host for host in hosts if host.name == self._name)
+        key = read_key(self._folder / messages.KEY)
+        try:
+            sighting = PortNode(host, self._directory, key, answer_s, launched=True).observe()
+        except Error as error:
+            return NodeAnswer(problem=str(error))
+        status = None if sighting.status is None else codec.encode(sighting.status)
+        return NodeAnswer(phase=sighting.phase, status=status, round_trip_s=sighting.round_trip_s)
+
+    def tidy(self) -> bool:
+        """Deletes what was shipped or has been fetched, and returns whether other files remain.
+
+        Those are replay buffers, and the files that the user's code has written.
+        """
+        if not self._folder.exists() or is_locked(self._folder):
+            return self._folder.exists()
+        self.keep_shipped([])
+        fetched = [self._directory / name for name in reversed(node_files(self._directory))]
+        own = [*self._folder.iterdir(), *(self._folder / messages.RUN).glob("*")]
+        for file in (*fetched, *own):
+            if file.is_file():
+                file.unlink()
+        for folder in (self._folder / "trusted", *self._folder.rglob("__pycache__")):
+            shutil.rmtree(folder, ignore_errors=True)
+        self._remove_empty_folders()
+        return self._folder.exists()
 
     def close(self) -> None:
-        """Undoes an unfinished start when the connection ends. A node that trains is left alone.
-
-        It frees the node's port, kills a node that still waits for permission to train, and deletes
-        the node's folder if this connection created it and it has no results.
-        """
+        """Undoes a start whose node was never released. A node that trains is left alone."""
         self._stop_listening()
         if self._held is not None and self._held.poll() is None:
             os.killpg(self._held.pid, signal.SIGKILL)
             self._held.wait(KILL_S)
-        elif is_locked(self._folder):  # the helper of a later connection may have started a node
+        elif is_locked(self._folder):  # The helper of a later connection may have started a node.
             return
-        if self._held is not None:
-            self._status_file.unlink(missing_ok=True)
-        if self._is_new and not (self._folder / messages.RUN).exists():
+        if self._is_new and not (self._folder / _GENERATION).exists():
             shutil.rmtree(self._folder, ignore_errors=True)
-            with suppress(OSError):  # they hold the folders of other nodes or runs
-                self._folder.parent.rmdir()
-                self._folder.parent.parent.rmdir()
+            self._remove_empty_folders()
 
     @property
     def _directory(self) -> Path:
-        """The directory with the node's logs, metrics and checkpoints, inside its run directory."""
         return node_path(self._folder / messages.RUN, self._name)
 
-    def _token(self, name: str) -> bytes:
-        """Returns the bytes that identify the node ``name`` of this run in the connectivity test.
+    def _stage(self, generation: int) -> Stage:
+        is_running = is_locked(self._folder)
+        if self._number(_GENERATION) == generation:
+            return Stage.TRAINING if is_running else Stage.ENDED
+        if self._held is not None and self._held.poll() is None:
+            is_ready, _, _ = select.select([self._held.stdout], [], [], 0.0)
+            return Stage.READY if is_ready and not self._number(_STATUS) else Stage.CHECKING
+        return Stage.OUTDATED if is_running and is_locked(self._folder) else Stage.IDLE
 
-        Its machine sends them to every caller, as proof that no other program has the port.
-        """
-        return f"{self._folder.parent.name} {name}\n".encode()
+    def _number(self, name: str) -> int | None:
+        """Returns the integer in one of the node's files, or None if it is missing or empty."""
+        with suppress(OSError, ValueError):
+            return int((self._folder / name).read_text())
+        return None
 
     def _stop_listening(self) -> None:
-        """Closes the socket of the connectivity test, so that the node can bind its port."""
         if self._listener is not None:
-            with suppress(OSError):
-                self._listener.shutdown(socket.SHUT_RDWR)  # ends the ``accept`` of the other thread
             self._listener.close()
             self._listener = None
 
-    def _is_checked(self) -> bool:
-        """Returns whether the started node has passed its checks, and now waits to train."""
-        node: Any = self._held
-        if node is None or node.poll() is not None:
-            return False
-        readable, _, _ = select.select([node.stdout], [], [], 0.0)
-        return bool(readable) and not self._status_file.exists()
-
-    def _stats(self, pattern: str) -> dict[str, os.stat_result]:
-        """Returns ``stat`` of the node's files whose relative paths match the regex ``pattern``."""
-        folders = (self._directory, self._directory / "tb", self._directory / "records")
-        paths = [path for folder in folders for path in sorted(folder.glob("*"))]
-        files = {str(path.relative_to(self._directory)): path for path in paths}
-        return {name: path.stat() for name, path in files.items() if re.fullmatch(pattern, name)}
+    def _remove_empty_folders(self) -> None:
+        inner = [folder for folder, _, _ in os.walk(self._folder, topdown=False)]
+        for folder in (*inner, self._folder.parent, Path.home() / messages.RUNS):
+            with suppress(OSError):
+                os.rmdir(folder)
 
 
 def _environment(variables: Mapping[str, str]) -> dict[str, str]:
@@ -380,23 +284,10 @@ def _environment(variables: Mapping[str, str]) -> dict[str, str]:
     inherited = {name: text for name, text in os.environ.items() if not name.startswith(ignored)}
     environment = {**inherited, **variables}
     programs = os.path.dirname(sys.executable)  # packages install their simulators there
-    environment["PATH"] = programs + os.pathsep + inherited.get("PATH", os.defpath)
+    environment["PATH"] = programs + os.pathsep + environment.get("PATH", os.defpath)
     if "PYTHONPATH" in inherited and "PYTHONPATH" in variables:
         environment["PYTHONPATH"] += os.pathsep + inherited["PYTHONPATH"]
     return environment
-
-
-def _listed(stat: os.stat_result) -> ListedFile:
-    """Returns a file's size, with a version string made of its inode and modification time."""
-    return ListedFile(size=stat.st_size, version=f"{stat.st_ino} {stat.st_mtime_ns}")
-
-
-def _size_and_time(path: Path) -> list[int]:
-    """Returns [size in bytes, modification time in ns] of a file, or [] if there is none."""
-    if not path.is_file():
-        return []
-    stat = path.stat()
-    return [stat.st_size, stat.st_mtime_ns]
 
 
 def _tail(path: Path, offset: int) -> tuple[bytes, int]:
@@ -411,26 +302,13 @@ def _tail(path: Path, offset: int) -> tuple[bytes, int]:
         return file.read(OUTPUT_BYTES), file.tell()
 
 
-def _serve_token(listener: socket.socket, token: bytes) -> None:
-    """Sends ``token`` on every connection that ``listener`` accepts, until it is closed."""
-    with suppress(OSError):  # the listener is closed
-        while True:
-            caller, _ = listener.accept()
-            with caller, suppress(OSError):
-                caller.sendall(token)
-
-
-def _connection_problem(host: Host, token: bytes) -> str:
-    """Connects to the port of ``host`` as a test, and returns the reason for a failure, or "".
-
-    The port must answer with the bytes ``token``. Otherwise another program has it.
-    """
+def _connection_problem(host: Host) -> str:
+    """Connects to the port of ``host``, and returns its address and the reason if that fails."""
     try:
-        with socket.create_connection((host.address, host.port), REACH_S) as connection:
-            answer = connection.recv(len(token))
+        socket.create_connection((host.address, host.port), REACH_S).close()
     except OSError as error:
-        return error.strerror or str(error)
-    return "" if answer == token else "another program answers"
+        return f"{host.host_port} ({error.strerror or error})"
+    return ""
 
 
 def _read(size: int) -> bytes:
@@ -458,7 +336,7 @@ def _serve(helper: Helper, method: str, arguments: Mapping[str, Any]) -> Reply:
     try:
         return Reply(result=getattr(helper, method)(**arguments))
     except Error as error:
-        return Reply(error=str(error))
+        return Reply(error=str(error), is_network_error=isinstance(error, NetworkError))
     except OSError as error:
         problem = f"{error.filename or '~/' + messages.RUNS}: {error.strerror or error}"
         advice = f"Solve this, or make ~/{messages.RUNS} there a link to another folder."
@@ -477,9 +355,15 @@ def main() -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     with closing(Helper()) as helper, suppress(EOFError, ConnectionError):
         try:
-            _write(answers, b"\n" + messages.GREETING + __version__.encode() + b"\n")
+            _write(
+                answers,
+                b"\n" + messages.GREETING + os.fsencode(f"{exact_version()} {sys.executable}\n"),
+            )
             while True:
-                reply = _serve(helper, *messages.receive(_read))
+                request = messages.receive(_read)
+                signal.alarm(0)  # Verifying large data takes minutes.
+                reply = _serve(helper, *request)
+                signal.alarm(IDLE_S)
                 _write(answers, messages.encode(reply.model_dump()))
         finally:
             signal.alarm(0)

@@ -8,17 +8,16 @@ limits the size of every answer and validates it with the classes below.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, Literal
 
 import msgpack
 from pydantic import BaseModel, Field, NonNegativeInt
 
-from zpala.network.status_client import NoAnswer
+from zpala.cluster.remote.files import CHECKPOINT, CHUNK_BYTES, GROWING, REPLACED, Entry
 
 GREETING: Final = b"zpala-helper "  # the helper's first line, which goes on with its version
 PING: Final = bytes(4)  # a message of length 0, which has no answer
 PING_S: Final = 5.0
-CHUNK_BYTES: Final = 1 << 20  # amount of file content in one message
 MESSAGE_MAX: Final = 16 * CHUNK_BYTES
 
 # Each node has a folder ~/zpala-runs/RUN/NODE on its machine, with these entries.
@@ -30,81 +29,46 @@ KEY: Final = "node.key"
 FILES: Final = "files"  # the user's code and data, each file below the path that the launcher has
 RUN: Final = "run"  # the node's run directory
 
-# These files of a node only grow, so only their new bytes are copied. The others are replaced.
-GROWING: Final = r"metrics\.jsonl|log\.txt|tb/events\.out\.tfevents\.[\w.-]{1,200}"
-REPLACED: Final = r"run\.json|config\.toml|records/[0-9]{6}\.toml"
-
-_FILES_MAX: Final = 10_000
-_GrowingFile = Annotated[str, Field(pattern=f"^({GROWING})$")]
-_ReplacedFile = Annotated[str, Field(pattern=f"^({REPLACED})$")]
-_CheckpointName = Annotated[str, Field(pattern=r"^(best|final|[0-9]{6,12})$")]
-_CheckpointFile = Annotated[str, Field(pattern=r"^[a-z]{1,20}\.(json|toml|safetensors)$")]
+_FileName = Annotated[str, Field(pattern=f"^({GROWING}|{REPLACED}|{CHECKPOINT})$")]
 
 
 class Place(BaseModel, frozen=True):
     """The absolute paths, on a node's machine, of the node's folder and of Python."""
 
-    folder: str = Field(pattern=r"^/.")
+    folder: str = Field(pattern=r"^/.", max_length=4096)
     python: str
 
 
-class ListedFile(BaseModel, frozen=True):
-    """The size and version of a remote node's file that is rewritten as a whole, such as run.json.
-
-    ``version`` changes whenever the file is rewritten, which tells that it must be downloaded
-    again.
-    """
-
-    size: NonNegativeInt
-    version: str
-
-
-class ListedCheckpoint(BaseModel, frozen=True):
-    """Describes a checkpoint on a remote node: its checksum, and the size of each of its files."""
-
-    fingerprint: str
-    sizes: dict[_CheckpointFile, NonNegativeInt] = Field(max_length=16)
-
-
 class NodeView(BaseModel, frozen=True):
-    """A snapshot of a remote node's process and files, which its machine sends on request.
+    """A snapshot of a node's process and files on another machine.
 
     Attributes:
-        running: Whether the node's process is alive.
-        checked: Whether the process has passed its checks, and waits for permission to train.
-        started: Whether the node was started since the run was last launched or resumed as a whole.
-        exit_code: Its exit status. It is None while the node runs, and if its machine went down.
-        output: Its new stderr output since the previous snapshot, or the end of that if it is long.
+        stage: The name of the process's ``Stage``.
+        exit_code: The exit status of an ended process, also of one that has failed its checks.
+        has_reason: Whether the node's run.json says why its training has ended.
+        listens: Whether the helper holds the node's port open, for a test of the connections.
+        output: The new bytes of its stderr, or the last of them if they are many.
         output_size: The length of its stderr so far, in bytes.
-        growing: The sizes of its append-only files (metrics, logs), by their relative paths.
-        replaced: Its files that are rewritten as a whole, such as run.json, by their relative
-            paths.
-        checkpoints: The checkpoints by the names of their folders; the newest is the last.
         env_steps: The node's env_steps in its newest checkpoint, or None without one.
     """
 
-    running: bool
-    checked: bool
-    started: bool
+    stage: Literal["IDLE", "OUTDATED", "CHECKING", "READY", "TRAINING", "ENDED"]
     exit_code: Annotated[int, Field(ge=0, le=255)] | None
+    has_reason: bool
+    listens: bool
     output: bytes
     output_size: NonNegativeInt
-    growing: dict[_GrowingFile, NonNegativeInt] = Field(max_length=_FILES_MAX)
-    replaced: dict[_ReplacedFile, ListedFile] = Field(max_length=_FILES_MAX)
-    checkpoints: dict[_CheckpointName, ListedCheckpoint] = Field(max_length=_FILES_MAX)
-    env_steps: int | None = None
+    files: dict[_FileName, Entry] = Field(max_length=20_000)
+    env_steps: int | None
 
 
 class NodeAnswer(BaseModel, frozen=True):
-    """The result of a status query to a remote node, as its machine relays it over ssh.
+    """A node's phase and encoded ``Status`` as its machine relays them, or why it has none."""
 
-    ``status`` is the node's encoded ``Status``. If it is None, ``problem`` and ``advice`` say why.
-    """
-
-    status: bytes | None
-    round_trip_s: float
-    problem: NoAnswer | None
-    advice: str
+    phase: str = ""
+    status: bytes | None = None
+    round_trip_s: float = 0.0
+    problem: str = ""
 
 
 class Reply(BaseModel, frozen=True):
@@ -112,6 +76,7 @@ class Reply(BaseModel, frozen=True):
 
     result: Any = None
     error: str | None = None
+    is_network_error: bool = False
 
 
 def encode(message: object) -> bytes:

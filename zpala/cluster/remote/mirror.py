@@ -1,7 +1,6 @@
 """Keeps a copy of a node's directory in the launcher's run directory.
 
-The copy has metrics, logs, records and checkpoints, but no replay buffer. A checkpoint is fetched
-into a hidden folder, and gets its name only after its checksums have been verified.
+A checkpoint is fetched into a hidden folder, and gets its name only after it has been verified.
 """
 
 from __future__ import annotations
@@ -9,197 +8,118 @@ from __future__ import annotations
 import math
 import re
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
-from zpala.cluster.remote import messages
-from zpala.cluster.remote.connection import Connection, Unreachable
-from zpala.cluster.remote.messages import ListedCheckpoint, ListedFile, NodeView
-from zpala.cluster.remote.shipping import RESERVE_BYTES, Parcel, with_own_paths
+from zpala.cluster.remote.files import GROWING, Changed, Entry, Files, Folder, Listing, copy
+from zpala.cluster.remote.messages import NodeView
 from zpala.errors import RunDirectoryError
-from zpala.runs.checkpoints import (
-    BEST,
-    CheckpointFolder,
-    checkpoint_paths,
-    fingerprint,
-    newest_env_steps,
-    portable_files,
-)
-from zpala.runs.directory import refuse_links, write_atomically
+from zpala.runs.checkpoints import BEST, CheckpointFolder, checkpoint_paths, newest_state
+from zpala.runs.directory import refuse_links
 
 DOCUMENT_MAX = 256_000_000  # maximum bytes of a file read into memory; records may hold pickles
 
 
 class Mirror:
-    """Keeps a local copy, in ``directory``, of a remote node's logs, metrics and checkpoints.
-
-    Only the process that has locked the run directory may use it.
-    """
+    """The copy in ``directory``. Only the process that has locked the run directory may use it."""
 
     def __init__(self, directory: Path) -> None:
-        self._directory = directory
+        self.directory = directory
         self._checkpoints = directory / "checkpoints"
         self._folder = CheckpointFolder(self._checkpoints, directory.name, keep_every_s=math.inf)
-        self._versions: dict[str, str] = {}  # downloaded version of each rewritten file
-        self._damaged: set[str] = set()  # fingerprints of checkpoints that are not fetched again
-
-    def fetch(self, connection: Connection, folder: str, view: NodeView) -> bool:
-        """Downloads a remote node's new files, and returns whether the local copy is up to date.
-
-        A call downloads at most one checkpoint. It also deletes local checkpoints that the node has
-        deleted.
-
-        Args:
-            folder: The node's folder on its machine.
-            view: The listing of the node's files.
-
-        Raises:
-            Unreachable: The connection has ended.
-            RunDirectoryError: A file is damaged or too large. A later call skips a damaged one.
-            OSError: A file can't be written.
-        """
-        refuse_links(self._directory)
-        if self.is_ahead_of(view):
-            return True
-        for name, size in view.growing.items():
-            self._append(connection, name, self._directory / name, size)
-        for name, file in view.replaced.items():
-            if self._versions.get(name) != file.version:
-                self._replace(connection, folder, name, file)
-        for name, listed in reversed(view.checkpoints.items()):
-            if listed.fingerprint not in (fingerprint(self._checkpoints / name), *self._damaged):
-                self._fetch_checkpoint(connection, folder, name, listed)
-                return False
-        self._remove_superseded(view)
-        return True
+        self._damaged: list[Listing] = []  # checkpoints that are not fetched again
 
     def is_ahead_of(self, view: NodeView) -> bool:
-        """Returns whether the local copy has a newer checkpoint than the node's machine has.
+        """Returns whether the copy has a newer checkpoint than a machine on which no node trains.
 
-        ``view`` lists that machine's files. This happens after a node has moved to another machine
-        and back. The result is False while the node runs, and if the machine has no checkpoint.
+        This happens after a node has moved to another machine and back.
         """
-        if view.running or view.env_steps is None:
+        if view.stage == "TRAINING" or view.env_steps is None:
             return False
-        return (newest_env_steps(self._checkpoints) or 0) > view.env_steps
+        return bool((newest_state(self.directory) or {}).get("env_steps", 0) > view.env_steps)
 
-    def lost_files(self, view: NodeView) -> list[Parcel]:
-        """Returns the uploads that restore the logs, settings and checkpoints that a machine lacks.
+    def is_complete(self, view: NodeView) -> bool:
+        """Returns whether ``fetch`` has nothing to do. Raises OSError."""
+        if self.is_ahead_of(view):
+            return True
+        files, checkpoints = _split(view.files)
+        lacks_files = Folder(self.directory).missing(files) or self._missing(checkpoints)
+        return not lacks_files and not self._superseded(checkpoints)
 
-        ``view`` lists the machine's files. It lacks some after a power cut or when the node has
-        moved. Without them, the node would begin its logs anew, and might lose the run's model.
+    def fetch(self, source: Callable[[str], Files], view: NodeView) -> list[str]:
+        """Downloads the new files in ``view``, and deletes the checkpoints that are gone there.
+
+        While the node trains, it downloads only one checkpoint, so that a signal needn't wait long.
+
+        Args:
+            source: Returns a folder on the machine, by its path relative to the node's directory.
+
+        Returns:
+            A message for each damaged checkpoint. It is not downloaded again.
+
+        Raises:
+            Error: The connection has ended, or a file is too large.
+            OSError: A file can't be written.
         """
-        parcels = []
-        for path in (*self._directory.glob("*"), *self._directory.glob("*/*")):
-            name = str(path.relative_to(self._directory))
-            size = view.growing.get(name, 0)
-            if re.fullmatch(messages.GROWING, name) and path.stat().st_size > size:
-                parcels.append(self._parcel(path, size))
-            if re.fullmatch(messages.REPLACED, name) and name not in view.replaced:
-                parcels.append(self._parcel(path))
-        if view.checkpoints.keys() <= {BEST}:
-            checkpoints = [*reversed(checkpoint_paths(self._checkpoints)), self._checkpoints / BEST]
-            lost = [path for path in checkpoints if path.name not in view.checkpoints]
-            parcels += [self._parcel(file) for path in lost for file in portable_files(path)]
-        return parcels
+        refuse_links(self.directory)
+        if self.is_ahead_of(view):
+            return []
+        for name, entry in view.files.items():
+            is_log = bool(re.fullmatch(GROWING, name))
+            is_document = not is_log and not name.endswith(".safetensors")
+            if is_log == bool(entry.digest) or (is_document and entry.size > DOCUMENT_MAX):
+                raise RunDirectoryError(f"its {name} is too large or has no proper digest.")
+        files, checkpoints = _split(view.files)
+        messages = []
+        with suppress(Changed):  # The node has replaced a file, and the next view lists that.
+            copy(source(""), Folder(self.directory), files)
+            missing = self._missing(checkpoints)
+            for name in missing[:1] if view.stage == "TRAINING" else missing:
+                messages += self._fetch_checkpoint(source, name, checkpoints[name])
+            if not self._missing(checkpoints) and self._superseded(checkpoints):
+                self._folder.keep_only(checkpoints)
+        return messages
 
-    def _parcel(self, path: Path, offset: int = 0) -> Parcel:
-        """Describes an upload of the local file ``path``, from byte ``offset`` on, to the node."""
-        run = self._directory.parents[1]
-        return Parcel(f"{messages.RUN}/{path.relative_to(run)}", path, offset)
+    def _missing(self, checkpoints: dict[str, dict[str, Entry]]) -> list[str]:
+        """Returns the names of the intact ``checkpoints`` that the copy lacks, the newest first."""
+        return [
+            name
+            for name, files in reversed(checkpoints.items())
+            if files not in self._damaged and Folder(self._checkpoints / name).missing(files)
+        ]
 
-    def _append(self, connection: Connection, name: str, path: Path, size: int) -> None:
-        """Downloads the missing end of the remote file ``name``, until ``path`` has ``size`` bytes.
-
-        Raises RunDirectoryError if the local disk has no room.
-        """
-        offset = path.stat().st_size if path.exists() else 0
-        if path.exists() and size <= offset:
-            return
-        path.parent.mkdir(parents=True, exist_ok=True)
-        if size - offset > shutil.disk_usage(path.parent).free - RESERVE_BYTES:
-            problem = f"the disk has no room for {name} with {size:,} bytes"
-            raise RunDirectoryError(f"{self._directory}: {problem}. Free some space.")
-        with path.open("ab") as file:
-            for data in _chunks(connection, name, offset, size):
-                file.write(data)
-
-    def _replace(self, connection: Connection, folder: str, name: str, file: ListedFile) -> None:
-        """Downloads the whole file ``name``, and replaces its local copy atomically.
-
-        In a TOML file, paths of uploads in the remote ``folder`` are changed back to local paths.
-        """
-        _refuse_large_document(name, file.size)
-        content = b"".join(_chunks(connection, name, 0, file.size))
-        path = self._directory / name
-        if path.suffix == ".toml":
-            try:
-                content = with_own_paths(content, folder)
-            except (ValueError, RecursionError) as error:
-                self._versions[name] = file.version
-                raise RunDirectoryError(f"its {name} is damaged ({error}).") from None
-        path.parent.mkdir(parents=True, exist_ok=True)
-        write_atomically(path, content)
-        self._versions[name] = file.version
+    def _superseded(self, checkpoints: dict[str, dict[str, Entry]]) -> bool:
+        """Returns whether the copy has checkpoints that the node has replaced by intact ones."""
+        if checkpoints.keys() <= {BEST} or any(map(self._damaged.count, checkpoints.values())):
+            return False
+        return any(path.name not in checkpoints for path in checkpoint_paths(self._checkpoints))
 
     def _fetch_checkpoint(
-        self,
-        connection: Connection,
-        folder: str,
-        name: str,
-        listed: ListedCheckpoint,
-    ) -> None:
-        """Downloads the checkpoint ``name``, and stores it if it has the checksum in ``listed``.
-
-        In its settings, paths of uploads in the remote ``folder`` are changed back to local paths.
-        A damaged checkpoint raises RunDirectoryError, and is not downloaded again.
-        """
+        self, source: Callable[[str], Files], name: str, files: Listing
+    ) -> list[str]:
         self._folder.prepare()
-        copy = self._checkpoints / ".fetched.tmp"
+        hidden = self._checkpoints / ".fetched.tmp"
         try:
-            for file, size in listed.sizes.items():
-                if not file.endswith(".safetensors"):
-                    _refuse_large_document(file, size)
-                self._append(connection, f"checkpoints/{name}/{file}", copy / file, size)
+            copy(source(f"checkpoints/{name}"), Folder(hidden), files)
             try:
-                if fingerprint(copy) != listed.fingerprint:
-                    raise ValueError("it is not the listed one")
-                self._folder.adopt(copy, name, lambda record: with_own_paths(record, folder))
-            except (ValueError, RecursionError) as error:
-                now = connection.call(dict[str, ListedCheckpoint], "checkpoints").get(name)
-                if now == listed:  # otherwise the node has replaced or removed it meanwhile
-                    self._damaged.add(listed.fingerprint)
-                    raise RunDirectoryError(f"its checkpoint {name} is damaged: {error}.") from None
+                self._folder.adopt(hidden, name)
+            except RunDirectoryError as error:
+                self._damaged.append(files)
+                return [f"its checkpoint {name} is not fetched: {error}"]
         finally:
-            shutil.rmtree(copy, ignore_errors=True)
-
-    def _remove_superseded(self, view: NodeView) -> None:
-        """Deletes the local checkpoints that the remote listing ``view`` no longer has.
-
-        It keeps them if a listed checkpoint is damaged, or if only the best one is listed.
-        """
-        intact = self._damaged.isdisjoint(new.fingerprint for new in view.checkpoints.values())
-        if intact and view.checkpoints.keys() - {BEST}:
-            self._folder.keep_only(view.checkpoints)
+            shutil.rmtree(hidden, ignore_errors=True)
+        return []
 
 
-def _chunks(connection: Connection, name: str, offset: int, size: int) -> Iterator[bytes]:
-    """Downloads the remote file ``name`` in chunks, from byte ``offset`` up to byte ``size``.
-
-    It stops early if the file is shorter.
-    """
-    while offset < size:
-        wanted = min(size - offset, messages.CHUNK_BYTES)
-        data = connection.call(bytes, "read", name=name, offset=offset, size=wanted)
-        if len(data) > wanted:
-            raise Unreachable(f"it has sent more of {name} than it was asked for.")
-        yield data
-        if len(data) < wanted:
-            return
-        offset += wanted
-
-
-def _refuse_large_document(name: str, size: int) -> None:
-    """Raises RunDirectoryError if a remote file of ``size`` bytes is too large for memory."""
-    if size > DOCUMENT_MAX:
-        raise RunDirectoryError(f"its {name} has {size:,} bytes, which is too large to be fetched.")
+def _split(listing: Listing) -> tuple[dict[str, Entry], dict[str, dict[str, Entry]]]:
+    """Separates a node's other files from those of its checkpoints, which it groups by folder."""
+    files = {}
+    checkpoints: dict[str, dict[str, Entry]] = {}
+    for name, entry in listing.items():
+        if name.startswith("checkpoints/"):
+            _, checkpoint, file = name.split("/")
+            checkpoints.setdefault(checkpoint, {})[file] = entry
+        else:
+            files[name] = entry
+    return files, checkpoints

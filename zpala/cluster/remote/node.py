@@ -1,287 +1,324 @@
-"""A node on the machine of its line in hosts.txt, and the thread that follows it."""
+"""The backend of ``zpala launch --peers``: a node on the machine of its line in hosts.txt."""
 
 from __future__ import annotations
 
-import os
-import signal
-import threading
+import itertools
+import re
 import time
-from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from collections import deque
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from importlib import metadata
 from pathlib import Path
 from typing import TypeVar
 
-from zpala.cluster.remote.connection import Connection, Unreachable, printable
-from zpala.cluster.remote.messages import NodeView, Place
+from zpala.cluster.plan import Plan
+from zpala.cluster.reconciler import (
+    Fetch,
+    NodeAction,
+    Probe,
+    Release,
+    Sighting,
+    Signal,
+    Stage,
+    Start,
+    ended,
+)
+from zpala.cluster.remote import messages
+from zpala.cluster.remote.connection import Connection, Unreachable
+from zpala.cluster.remote.files import (
+    FILES_PER_MESSAGE,
+    Changed,
+    Folder,
+    Listing,
+    Piece,
+    Range,
+    copy,
+    node_files,
+)
+from zpala.cluster.remote.messages import NodeAnswer, NodeView, Place
 from zpala.cluster.remote.mirror import Mirror
-from zpala.cluster.remote.plan import Plan
-from zpala.cluster.remote.shipping import Shipment, send
-from zpala.errors import Error, ExitCode, SecurityError
+from zpala.cluster.remote.shipping import Shipment
+from zpala.config.toml_files import toml_tables
+from zpala.errors import (
+    ConfigError,
+    Error,
+    ExitCode,
+    NetworkError,
+    RunDirectoryError,
+    describe_status,
+)
+from zpala.gossip import codec
 from zpala.gossip.hosts import Host
-from zpala.node.console import FOLLOWED_VARIABLE
+from zpala.gossip.messages import Status
 from zpala.runs.directory import node_path
+from zpala.system.line_buffer import ProcessOutput
+from zpala.system.stdio import printable
+from zpala.system.waiting import NOTICE_PREFIX
 
-VIEW_S = 0.5  # pause between two polls of a node
-RETRY_S = 3.0  # pause between two attempts to connect
-REFUSED_RETRY_S = 180.0  # pause after a refused login; many machines ban clients that retry fast
-JOIN_S = 10.0
-KILLED = 128 + signal.SIGKILL  # also stands for a node whose machine went down
-NOT_STARTED = -1  # stands for the exit status of a node that was never started
+# The longest silence of a node that checks its machine. Importing PyTorch from a network drive
+# takes minutes. A node that waits for its simulator prints notices, and has its own timeouts.
+CHECK_S = 600.0
+TRANSFER_S = 300.0  # time for one message with file content, on a slow link that all nodes share
+DIGEST_BYTES_PER_S = 10_000_000  # speed at which a slow disk is read, to verify its files
+SHOWN_LINES = 12  # number of output lines to show of a node whose checks have failed
 
 T = TypeVar("T")
 
 
 class RemoteNode:
-    """Starts, inspects and downloads the results of one node on another machine, over ssh.
+    """Starts, signals and observes the node ``host``, and fetches its files into ``run``.
 
-    ``plan`` describes the run, ``host`` is the node's line in hosts.txt, and ``run`` is the local
-    run directory. Methods connect when necessary, and raise the errors of ``Connection``. One
-    thread at a time may use this object, but any thread may call ``close``.
+    Args:
+        fetches: Whether this command has locked the run directory, and may write into it.
+        answer_s: If it is given, ``observe`` also asks the node, and waits this many seconds.
+
+    Attributes:
+        output: The lines of the node's stderr that nobody has taken yet.
     """
 
-    def __init__(self, plan: Plan, host: Host, run: Path) -> None:
-        self.plan = plan
+    poll_s = 0.4
+
+    def __init__(
+        self, plan: Plan, host: Host, run: Path, *, fetches: bool = True, answer_s: float = 0.0
+    ) -> None:
         self.host = host
+        self.output: deque[str] = deque(maxlen=1000)
+        self._plan = plan
+        self._fetches = fetches
+        self._answer_s = answer_s
         self._mirror = Mirror(node_path(run, host.name))
         self._connection: Connection | None = None
         self._place: Place | None = None
-        self._output_size = 0
         self._closed = False
+        self._limiter = ProcessOutput()
+        self._output_size: int | None = None  # None skips the output of an earlier command.
+        # While the process checks its machine: its last lines, and the time of its last notice.
+        self._check: tuple[deque[str], float] | None = None
+        self._failure: Error | None = None
 
-    @property
-    def folder(self) -> str:
-        """The path of the node's folder on its machine. Reading it connects if necessary."""
-        return self._open()[1].folder
+    def observe(self) -> Sighting:
+        with self._errors():
+            view = self._view()
+            stage = Stage[view.stage]
+            sighting = Sighting(stage, failure=self._failure, listens=view.listens)
+            if stage is Stage.ENDED:
+                sighting = ended(view.exit_code, has_reason=view.has_reason)
+            elif stage is Stage.TRAINING and self._answer_s:
+                sighting = self._ask()
+            return replace(sighting, fetched=not self._fetches or self._mirror.is_complete(view))
 
-    def call(self, result: type[T], method: str, **arguments: object) -> T:
-        """Calls ``Helper.<method>`` on the machine, and returns its result as type ``result``."""
-        return self._open()[0].call(result, method, **arguments)
+    def perform(self, action: NodeAction) -> None:
+        with self._errors():
+            match action:
+                case Start():
+                    self._start()
+                case Probe(peers=peers):
+                    self._probe(peers)
+                case Release():
+                    self.call(type(None), "release", generation=self._plan.generation)
+                    self.output.extend(self._check[0] if self._check else ())
+                    self._check = None
+                case Signal(number=number):
+                    self._check = None  # Its end is no failure of its checks.
+                    self.call(type(None), "signal", number=number)
+                case Fetch():
+                    self._fetch()
 
-    def view(self) -> NodeView:
-        """Returns a snapshot of the node's process and files, with its new stderr output."""
-        generation = self.plan.generation
-        view = self.call(NodeView, "view", generation=generation, output_size=self._output_size)
-        self._output_size = view.output_size
-        return view
-
-    def fetch(self, view: NodeView) -> bool:
-        """Downloads the new files that ``view`` lists, but at most one checkpoint per call.
-
-        Returns whether the local copy is up to date.
-        """
-        return self._mirror.fetch(self._open()[0], self.folder, view)
-
-    def fetch_all(self) -> None:
-        """Downloads all new logs, metrics and checkpoints of the node into the run directory."""
-        view = self.view()
-        for _ in range(len(view.checkpoints) + 1):
-            self.fetch(view)
-
-    def start(self, view: NodeView) -> None:
-        """Uploads code and settings, and starts the node. It trains only after ``release``.
-
-        ``view`` lists the files on the node's machine. Logs and checkpoints that are missing there
-        are uploaded from the local copy.
-        """
-        shipment = Shipment(self.plan, self.host, self.folder)
-        if self._mirror.is_ahead_of(view):
-            self.call(type(None), "set_aside")
-            view = self.view()
-        parcels = shipment.parcels()
-        send(self._open()[0], [*parcels, *self._mirror.lost_files(view)])
-        self.call(type(None), "keep_shipped", names=[parcel.name for parcel in parcels])
-        self.call(
-            type(None),
-            "start",
-            generation=self.plan.generation,
-            arguments=shipment.arguments(),
-            cwd=shipment.cwd,
-            variables={**shipment.variables(), FOLLOWED_VARIABLE: "1"},
-        )
-        self._output_size = 0
-
-    def release(self) -> None:
-        """Tells the started node to begin training. From now on, it survives a lost connection."""
-        self.call(type(None), "release")
-
-    def install_command(self, requirement: str) -> str:
-        """Returns a shell command for the user that pip-installs ``requirement`` on the machine."""
-        connection, place = self._open()
-        return connection.install_command(printable(place.python), requirement)
-
-    def disconnect(self) -> None:
-        """Closes the ssh connection; the next call reconnects.
-
-        A node that trains keeps running. One that still waits for permission to train is killed.
-        """
-        connection = self._connection
-        self._connection = None
-        if connection is not None:
-            connection.close()
+    def tidy(self) -> str:
+        """Deletes the run from the machine, and returns the folder if other files remain there."""
+        with self._errors():
+            return printable(self._open()[1].folder) if self.call(bool, "tidy") else ""
 
     def close(self) -> None:
-        """Ends the connection for good."""
+        """Ends the connection. A node that trains goes on, and one that waits is killed."""
         self._closed = True
-        self.disconnect()
+        self._disconnect()
+
+    def call(self, result: type[T], method: str, extra_s: float = 0.0, **arguments: object) -> T:
+        """Calls ``Helper.<method>`` on the machine; see ``Connection.call``."""
+        return self._open()[0].call(result, method, extra_s, **arguments)
+
+    @contextmanager
+    def _errors(self) -> Iterator[None]:
+        """Closes a broken connection, so that the next call reconnects, and names a bad file."""
+        try:
+            yield
+        except Unreachable:
+            self._disconnect()
+            raise
+        except Changed as error:
+            file = printable(str(error).removeprefix(messages.FILES))
+            raise ConfigError(
+                f"{file} has changed since the run was started, so this machine can't get it. "
+                "Restore it, or stop the run and resume it with the new file."
+            ) from None
+        except OSError as error:
+            raise RunDirectoryError(f"{error.filename}: {error.strerror}.") from None
 
     def _open(self) -> tuple[Connection, Place]:
-        """Connects if necessary, and returns the connection and the node's paths on its machine."""
-        connection = self._connection
-        if connection is not None and self._place is not None:
-            return connection, self._place
-        if self._closed:
-            raise Unreachable("the connection was closed.")
-        connection = Connection(self.host, self.plan.python)
+        if self._connection is not None and self._place is not None:
+            return self._connection, self._place
+        connection = Connection(self.host, self._plan.python, self._plan.setup)
         self._place = None
         self._connection = connection
         try:
+            if self._closed:
+                raise Unreachable("the connection was closed.")
             connection.open()
-            self._place = connection.call(Place, "open", run=self.plan.folder, name=self.host.name)
+            self._place = connection.call(Place, "open", run=self._plan.folder, name=self.host.name)
         except Error:
-            self.disconnect()
+            self._disconnect()
             raise
         return connection, self._place
 
+    def _disconnect(self) -> None:
+        connection = self._connection
+        self._connection = None
+        self._check = None  # A process that was not released ends with the connection.
+        if connection is not None:
+            connection.close()
 
-class RemoteProcess:
-    """Lets a node on another machine be used like a child process: poll, send_signal and stderr.
+    def _view(self) -> NodeView:
+        """Returns a snapshot from the machine, and takes its new output and any failed check."""
+        generation = self._plan.generation
+        view = self.call(
+            NodeView, "view", generation=generation, output_size=self._output_size or 0
+        )
+        now = time.monotonic()
+        lines = []
+        if self._output_size is not None and (view.output or view.stage in ("IDLE", "ENDED")):
+            root = f"{self._open()[1].folder}/{messages.FILES}"
+            lines = [line.replace(root, "") for line in self._limiter.take(view.output, now)]
+        self._output_size = view.output_size
+        if (check := self._check) is None:
+            self.output.extend(lines)
+            return view
+        # The other lines of a check are shown with its error, or once the node trains.
+        notices = [line for line in lines if line.startswith(NOTICE_PREFIX)]
+        self.output.extend(notices)
+        kept, heard_at = check
+        kept.extend(line for line in lines if line not in notices)
+        self._check = (kept, now if notices else heard_at)
+        if view.stage == "IDLE":
+            kept.extend([*self._limiter.take(b"", now), *self._limiter.last_hidden()])
+            self._failure = self._failed_check(view.exit_code, printable("\n  ".join(kept)))
+            self._check = None
+        elif view.stage == "CHECKING" and now > heard_at + CHECK_S and not notices:
+            self._failure = ConfigError(f"its checks have made no progress for {CHECK_S:g} s.")
+            self._disconnect()
+        return view
 
-    A background thread polls the node, downloads its files, and reconnects after errors.
+    def _ask(self) -> Sighting:
+        answer = self.call(NodeAnswer, "ask", answer_s=self._answer_s)
+        try:
+            status = None if answer.status is None else codec.decode_down(answer.status)
+        except codec.ProtocolError as error:
+            raise Unreachable(f"its status is invalid: {printable(error.detail)}") from None
+        if status is not None and not isinstance(status, Status):
+            raise Unreachable("its status is invalid.")
+        # A node that hangs has no status, but its process can still get a signal.
+        failure = NetworkError(printable(answer.problem)) if answer.problem else None
+        return Sighting(
+            Stage.TRAINING,
+            failure=failure,
+            phase=answer.phase,
+            status=status,
+            round_trip_s=answer.round_trip_s,
+        )
 
-    Args:
-        start: Whether to start the node first, unless it is running.
+    def _fetch(self) -> NodeView:
+        view = self._view()
+        directory = node_path(Path(messages.RUN), self.host.name)
+        damaged = self._mirror.fetch(lambda name: _RemoteFolder(self, directory / name), view)
+        self.output.extend(damaged)
+        return view
 
-    Attributes:
-        stderr: A pipe with the node's stderr, and with messages about the connection.
-        connected: Whether the last attempt to reach the machine has succeeded.
-        outlived_signal_s: Seconds that the node is known to have kept running after its first
-            signal.
-    """
+    def _start(self) -> None:
+        """Ships the run, with the logs and checkpoints that the machine lacks, and starts it."""
+        plan = self._plan
+        self._failure = None
+        address = toml_tables(plan.config)["node"].get("listen")
+        self.call(type(None), "listen", hosts_text=self._lines(), address=address)
+        view = self._fetch()  # first, so that nothing older replaces a file there
+        if self._mirror.is_ahead_of(view):
+            self.call(type(None), "set_aside")
+        elif not self._mirror.is_complete(self._view()):
+            raise Unreachable("its files change, although its node has ended.")
+        shipment = Shipment(plan, self.host, self._open()[1].folder)
+        names = shipment.send(_RemoteFolder(self, Path()))
+        self.call(type(None), "keep_shipped", names=names)
+        copied = self._mirror.directory
+        there = _RemoteFolder(self, node_path(Path(messages.RUN), self.host.name))
+        copy(Folder(copied), there, node_files(copied))
+        self.call(type(None), "start", cwd=shipment.cwd, variables=shipment.variables())
+        self._output_size = 0
+        self._limiter = ProcessOutput()
+        self._check = (deque(maxlen=SHOWN_LINES), time.monotonic())
 
-    def __init__(self, node: RemoteNode, *, start: bool) -> None:
-        self.connected = True
-        self.outlived_signal_s = 0.0
-        self._signalled_at: float | None = None
+    def _lines(self) -> str:
+        return "".join(f"{host.line}\n" for host in self._plan.hosts)
+
+    def _probe(self, peers: Sequence[int]) -> None:
+        if failures := self.call(list[str], "reach", hosts_text=self._lines(), ranks=peers):
+            raise ConfigError(
+                f"it can't connect to {printable(', '.join(failures))}. Open the port in the "
+                "firewalls, and write addresses into hosts.txt that all machines can reach.",
+                ExitCode.NETWORK,
+            )
+
+    def _failed_check(self, exit_code: int | None, text: str) -> ConfigError:
+        """Returns the error for a node that ended during its checks with the stderr ``text``."""
+        if exit_code is None or exit_code > 128 or not text:
+            reason = "it was killed" if exit_code is None else describe_status(exit_code)
+            return ConfigError(f"the node ended while it checked its machine: {reason}. {text}")
+        advice = "If it needs an environment variable or a module there, add --export or --setup."
+        if missing := re.search(r"No module named '(\w+)|module '(\w+)[\w.]*' not found", text):
+            module = missing[1] or missing[2]
+            advice = f"If {module} is your own code, ship it with --data."
+            for package in metadata.packages_distributions().get(module, [])[:1]:
+                connection, place = self._open()
+                requirement = f"{package}=={metadata.version(package)}"
+                command = connection.install_command(printable(place.python), requirement)
+                advice = f"To install it: {command}"
+        elif re.search("FileNotFoundError|No such file", text):
+            advice = (
+                "--data ships files. Open them by a path relative to this folder or to __file__."
+            )
+        return ConfigError(f"{text}\n  {advice}")
+
+
+class _RemoteFolder:
+    """A ``Folder`` on the machine of ``node``. ``path`` is relative to the node's folder there."""
+
+    def __init__(self, node: RemoteNode, path: Path) -> None:
         self._node = node
-        self._must_start = start
-        self._signal: int | None = None
-        self._sent_signal: int | None = None
-        self._exit_code: int | None = None
-        self._problem = ""  # the last problem that was reported
-        self._closed = threading.Event()
-        reading, self._writing = os.pipe()
-        self.stderr = os.fdopen(reading, "rb", buffering=0)
-        self._thread = threading.Thread(target=self._run, name=node.host.name, daemon=True)
-        self._thread.start()
+        self._path = str(path)
 
-    def poll(self) -> int | None:
-        """Returns the exit status once the node has ended and its files are downloaded.
+    def missing(self, files: Listing) -> dict[str, int]:
+        offsets = {}
+        entries = iter(files.items())
+        while some := dict(itertools.islice(entries, FILES_PER_MESSAGE)):
+            extra_s = sum(entry.size for entry in some.values()) / DIGEST_BYTES_PER_S
+            answer = self._call(dict[str, int], "missing", extra_s, some)
+            offsets |= {name: max(answer[name], 0) for name in some if name in answer}
+        return offsets
 
-        Until then, it returns None.
-        """
-        return self._exit_code
+    def free_bytes(self) -> int:
+        return self._call(int, "free_bytes", 0.0)
 
-    def send_signal(self, number: int) -> None:
-        """Sends a signal to the node as soon as its machine can be reached."""
-        self._signal = number
+    def read(self, ranges: Sequence[Range]) -> list[bytes]:
+        contents = self._call(list[bytes], "read", TRANSFER_S, ranges)
+        if len(contents) != len(ranges):
+            raise Unreachable("it has sent other files than it was asked for.")
+        return contents
 
-    def close(self) -> None:
-        """Stops polling the remote node, and closes ``stderr``. The node keeps running."""
-        self._closed.set()
-        self.stderr.close()
-        if self._exit_code is None:
-            self._node.close()
-        self._thread.join(JOIN_S)
+    def write(self, pieces: Sequence[Piece]) -> str | None:
+        extra_s = TRANSFER_S + sum(entry.size for _, entry, _, _ in pieces) / DIGEST_BYTES_PER_S
+        return self._call(str | None, "write", extra_s, pieces)  # type: ignore[arg-type]
 
-    def _run(self) -> None:
-        """Polls the node until it ends or ``close`` is called, and reconnects after errors."""
-        try:
-            while self._exit_code is None and not self._closed.is_set():
-                try:
-                    self._poll_once()
-                except (Error, OSError) as error:
-                    self._node.disconnect()
-                    self._report_problem(printable(str(error)))
-                    is_refused = isinstance(error, SecurityError)
-                    self._closed.wait(REFUSED_RETRY_S if is_refused else RETRY_S)
-        finally:
-            self.connected = self._exit_code is not None  # a bug must not make the launcher wait
-            os.close(self._writing)
-
-    def _poll_once(self) -> None:
-        """Polls the remote node once: sends a pending signal, and downloads new output and files.
-
-        If the files are up to date and the node is not running, it starts the node if that was
-        requested, and otherwise records its exit status.
-        """
-        view = self._node.view()
-        if view.running and self._signalled_at is not None:
-            self.outlived_signal_s = time.monotonic() - self._signalled_at
-        number = self._signal
-        if number != self._sent_signal and self._node.call(bool, "signal", number=number):
-            self._sent_signal = number
-            self._signalled_at = self._signalled_at or time.monotonic()
-        if not self._must_start:
-            self._write(view.output)
-        is_complete = self._node.fetch(view)
-        if not self.connected:
-            self._write(b"connected again\n")
-            self._problem = ""
-            self.connected = True
-        if not is_complete:
-            return
-        if view.running:
-            self._must_start = False
-        elif self._must_start and number is None:
-            self._node.start(view)
-            self._node.release()
-            self._must_start = False
-        else:
-            self._exit_code = self._exit_code_in(view)
-            return
-        self._closed.wait(VIEW_S)
-
-    def _exit_code_in(self, view: NodeView) -> int:
-        """Returns the exit status to report for a node that ``view`` shows as not running.
-
-        It is ``STOPPED`` if a signal has prevented the start, ``NOT_STARTED`` if the node was never
-        started, and ``KILLED`` if it has left no status.
-        """
-        if self._must_start:
-            return ExitCode.STOPPED
-        if not view.started:
-            return NOT_STARTED
-        return KILLED if view.exit_code is None else view.exit_code
-
-    def _report_problem(self, problem: str) -> None:
-        """Marks the machine as disconnected, and writes ``problem`` to ``stderr`` if it's new."""
-        self.connected = False
-        if problem != self._problem and not self._closed.is_set():
-            self._problem = problem
-            text = f"{problem.rstrip('.')}. Trying again; a running node continues meanwhile.\n"
-            self._write(text.encode())
-
-    def _write(self, output: bytes) -> None:
-        """Writes ``output`` into the pipe that this object's user reads as ``self.stderr``."""
-        with suppress(BrokenPipeError):  # this object is closed
-            os.write(self._writing, output)
-
-
-def at_once(nodes: Sequence[RemoteNode], work: Callable[[RemoteNode], T]) -> list[T]:
-    """Calls ``work(node)`` for all ``nodes`` in parallel threads, and returns the results in order.
-
-    After an exception or Ctrl-C, it closes the connections of all nodes and raises it again.
-    """
-    with ThreadPoolExecutor(max(len(nodes), 1)) as pool:
-        try:
-            return list(pool.map(work, nodes))
-        except BaseException:  # after Ctrl-C, only this ends the threads that wait for a machine
-            close_all(nodes)
-            raise
-
-
-def close_all(nodes: Sequence[RemoteNode]) -> None:
-    """Closes the connections of ``nodes`` at the same time, because a dead one takes seconds."""
-    with ThreadPoolExecutor(max(len(nodes), 1)) as pool:
-        list(pool.map(RemoteNode.close, nodes))
+    def _call(self, result: type[T], operation: str, extra_s: float, *arguments: object) -> T:
+        return self._node.call(
+            result, "files", extra_s, folder=self._path, operation=operation, arguments=arguments
+        )

@@ -30,6 +30,9 @@ from zpala.system.paths import user_path
 
 STORED_NAME = re.compile(r"object:(\w+)_[0-9a-f]{16}")  # see ``objects``
 SCRIPT = sys.modules["__main__"]  # the main module of the program that imports zpala
+# On a machine of ``zpala launch --peers``, this environment variable names the folder that the
+# user's files were copied to. Below that folder, they have their original paths.
+SHIPPED_VARIABLE = "SHIPPED_BY_ZPALA"
 PACKAGE = Path(__file__).resolve().parents[2]
 
 # In a checkout, zpala's topologies lie beside the package.
@@ -64,6 +67,17 @@ def file_label(name: str) -> str:
     return os.path.basename(name) if _names_file(name) else name
 
 
+def shipped_path(path: str) -> str:
+    """Returns the path of the copy of ``path`` that a launcher has shipped, or else ``path``."""
+    copy = os.environ.get(SHIPPED_VARIABLE, "") + path
+    return copy if os.path.isabs(path) and os.path.exists(copy) else path
+
+
+def original_path(path: str) -> str:
+    """Returns the launcher's path for a shipped file. It is the inverse of ``shipped_path``."""
+    return path.removeprefix(os.environ.get(SHIPPED_VARIABLE, ""))
+
+
 def absolute_file(name: str) -> str:
     """Makes the path in ``path/to/file.py:attribute`` absolute. Returns other names unchanged.
 
@@ -73,6 +87,7 @@ def absolute_file(name: str) -> str:
     if not _names_file(name):
         return name
     file, _, attribute = os.fspath(user_path(name)).rpartition(":")
+    file = shipped_path(file)
     if os.path.isabs(file) and not os.path.exists(file):
         parts = Path(file).parts
         suffixes = (os.path.join(*parts[start:]) for start in range(1, len(parts)))
@@ -82,7 +97,7 @@ def absolute_file(name: str) -> str:
                 "%s doesn't exist on this machine: using %s", file, os.path.abspath(local_file)
             )
             file = local_file
-    return f"{os.path.abspath(file)}:{attribute}"
+    return f"{os.path.realpath(file)}:{attribute}"
 
 
 def belongs_to_user(path: Path) -> bool:

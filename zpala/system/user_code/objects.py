@@ -38,6 +38,7 @@ import cloudpickle
 
 from zpala.errors import ConfigError
 from zpala.system.user_code.files import (
+    SHIPPED_VARIABLE,
     STORED_NAME,
     belongs_to_user,
     file_label,
@@ -48,10 +49,6 @@ from zpala.system.user_code.fingerprints import fingerprint_value
 
 if TYPE_CHECKING:
     from gymnasium.envs.registration import EnvSpec
-
-# On a remote machine, this environment variable names the folder that the user's files were copied
-# to. Below that folder, they have their original paths.
-SHIPPED_VARIABLE = "SHIPPED_BY_ZPALA"
 
 # The implementation and its version determine the bytecode.
 _PYTHON = f"{sys.implementation.name} {sys.version_info.major}.{sys.version_info.minor}"

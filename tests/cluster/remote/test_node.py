@@ -1,0 +1,121 @@
+"""Shipping and fetching the files of a node, through a real helper on this machine."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from tests.runs.test_checkpoints import content, folder
+from zpala.cluster.plan import new_plan
+from zpala.cluster.reconciler import Fetch
+from zpala.cluster.remote.files import Changed, Entry, Folder, copy, node_files
+from zpala.cluster.remote.node import RemoteNode, _RemoteFolder
+from zpala.errors import RunDirectoryError
+from zpala.gossip.hosts import parse_hosts
+from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint
+from zpala.system.paths import file_digest
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[RemoteNode]:
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    host = parse_hosts("n0 127.0.0.1:1", "")[0]
+    with closing(RemoteNode(new_plan(tmp_path, remote=True), host, tmp_path / "run")) as node:
+        yield node
+
+
+def there(node: RemoteNode) -> Path:
+    return Path(node._open()[1].folder)
+
+
+def original(node: RemoteNode) -> Path:
+    return there(node) / "run/nodes/n0"
+
+
+def fetch(node: RemoteNode) -> None:
+    node.perform(Fetch(0))
+    assert node.observe().fetched
+
+
+def test_the_copy_follows_a_node_that_ends_and_resumes(node: RemoteNode, tmp_path: Path) -> None:
+    copied = tmp_path / "run/nodes/n0"
+    for number, final in enumerate((False, True, False, False, False, False)):
+        folder(original(node)).write(content(number), final=final)
+        with (original(node) / "log.txt").open("a") as log:
+            log.write(str(number))
+        assert not node.observe().fetched
+        fetch(node)
+        assert load_checkpoint(copied, complete=True).state["updates"] == number
+    assert node_files(copied) == node_files(original(node))
+    assert (copied / "log.txt").read_text() == "012345"
+
+
+def test_a_machine_with_an_older_state_does_not_replace_the_copy(node: RemoteNode, tmp_path: Path) -> None:
+    folder(original(node)).write(content(1, env_steps=10), final=True)
+    snapshot = shutil.copytree(original(node), tmp_path / "snapshot")
+    folder(original(node)).write(content(6, env_steps=60), final=True)
+    fetch(node)
+    shutil.rmtree(original(node))
+    snapshot.rename(original(node))
+    fetch(node)
+    assert load_checkpoint(tmp_path / "run/nodes/n0").state["updates"] == 6
+    node.call(type(None), "set_aside")
+    assert not node._view().files, "so the next start ships the copy"
+    assert len(list(there(node).glob("outdated-*/run/nodes/n0/checkpoints/final"))) == 1
+
+
+def test_an_edit_is_shipped_although_size_and_time_are_the_same(node: RemoteNode, tmp_path: Path) -> None:
+    file = tmp_path / "map"
+    source = Folder(tmp_path, contents={"files/a": file, "files/b": file})
+    for text, names in (("1", ["files/a", "files/b"]), ("2", ["files/a"])):
+        file.write_text(text)
+        os.utime(file, ns=(1, 1))
+        copy(source, _RemoteFolder(node, Path()), dict.fromkeys(names, Entry(1, file_digest(file))))
+        (there(node) / "files/output").write_text("of the simulator")
+        node.call(type(None), "keep_shipped", names=names)
+    with pytest.raises(Changed):
+        copy(source, _RemoteFolder(node, Path()), {"files/a": Entry(1, 32 * "0")})
+    assert {path.name: path.read_text() for path in (there(node) / "files").iterdir()} == {"a": "2", "output": "of the simulator"}
+
+    folder(original(node)).write(content(1), final=True)
+    assert node.tidy() == str(there(node))
+    assert [path.name for path in there(node).rglob("*")] == ["files", "output"]
+    (there(node) / "files/output").unlink()
+    assert node.tidy() == ""
+    assert not list((tmp_path / "home").iterdir())
+
+
+@pytest.mark.parametrize("fault", ["cut short", "another path", "a word for a number"])
+def test_a_bad_checkpoint_does_not_replace_a_good_one(node: RemoteNode, tmp_path: Path, fault: str) -> None:
+    folder(original(node)).write(content(1), final=True)
+    fetch(node)
+    bad = folder(original(node)).write(content(2, cluster_env_steps="many" if "word" in fault else 1), final=True)
+    if fault == "another path":
+        manifest = json.loads((bad / "manifest.json").read_text())
+        manifest["files"]["/dev/zero"] = ""
+        (bad / "manifest.json").write_text(json.dumps(manifest))
+    elif fault == "cut short":
+        os.truncate(bad / "model.safetensors", 10)
+    fetch(node)
+    assert "its checkpoint final is not fetched" in node.output.pop()
+    assert [path.name for path in (tmp_path / "run/nodes/n0/checkpoints").iterdir()] == ["final"]
+    assert load_checkpoint(tmp_path / "run/nodes/n0").state["updates"] == 1
+
+
+@pytest.mark.parametrize(
+    ("name", "entry"),
+    [("checkpoints/final/model.safetensors", Entry(1 << 60, 32 * "0")), ("run.json", Entry(10**9, 32 * "0")), ("run.json", Entry(1, ""))],
+)
+def test_a_machine_cannot_fill_the_disk_or_the_memory(node: RemoteNode, tmp_path: Path, name: str, entry: Entry) -> None:
+    view = node._view().model_copy(update={"files": {name: entry}})
+    with pytest.raises(RunDirectoryError):
+        node._mirror.fetch(lambda path: _RemoteFolder(node, Path(path)), view)
+    assert not checkpoint_paths(tmp_path / "run/nodes/n0/checkpoints")

@@ -1,0 +1,134 @@
+"""The reconciler in its simulator, mutants of it, and the rules that the simulator has no faults for."""
+
+from __future__ import annotations
+
+import signal
+import sys
+from collections import Counter
+from dataclasses import replace
+from pathlib import Path
+from types import ModuleType
+
+import pytest
+
+from tests.cluster.simulation import FAULTS, Violation, simulate
+from zpala.cluster import reconciler
+from zpala.cluster.reconciler import (
+    APART_S,
+    TRIES_MAX,
+    Fetch,
+    Goal,
+    Observed,
+    Seen,
+    Sighting,
+    Signal,
+    Stage,
+    Step,
+    Wanted,
+    after_action,
+    after_row,
+    exit_status,
+    first_seen,
+    reconcile,
+)
+from zpala.errors import ExitCode
+
+RUN = Wanted(Goal.RUN, 0.0, 25.0)
+# Each mutant replaces one piece of the reconciler's source.
+MUTANTS = {
+    "acts on a busy node": ("Step.WAIT if node.busy else run.step(node)", "run.step(node)"),
+    "starts a node beside its old process": (
+        "        if not node.last.is_alive:\n",
+        "        if not node.last.is_alive or node.last.stage is Stage.OUTDATED:\n",
+        "node.last.stage is Stage.IDLE or",
+        "node.last.stage is not Stage.ENDED or",
+    ),
+    "releases before the checks": ("Release(node.rank) if self._observed.begun else None", "Release(node.rank)"),
+    "begins without probing": ("if unprobed := [rank for rank in ranks if not nodes[rank].probed]:", "if unprobed := []:"),
+    "starts after the end": (
+        "self.is_stopping or self._over_at is not None:\n            return None",
+        "self.is_stopping:\n            return None",
+    ),
+    "starts during a stop": ("not is_due or self.is_stopping or", "not is_due or"),
+    "restarts at once": ("self._now < node.since + PAUSES_S[restarts]", "False"),
+    "restarts without a limit": (
+        "restarts = sum(self._now - at < RESTARTS_S for at in node.starts[1:])",
+        "restarts = min(len(node.starts) - 1, 2)",
+    ),
+    "kills at once": ("if waited_s < wanted.stop_s:", "if False:"),
+    "never kills": ("reason) if wanted.kills else None", "reason) if False else Step.WAIT"),
+    "leaves the last files": ("if wants_files and not node.last.fetched", "if False and not node.last.fetched"),
+    "takes a lost node for fetched": ("(node.last.fetched and node.last.stage is not Stage.TRAINING)", "node.last.fetched"),
+    "waits for a lost machine forever": ("self._now < max(*lost_at, *changed_at) + limit_s", "True"),
+    "lets a late node train alone": ("if is_over and (not node.has_joined", "if False and (not node.has_joined"),
+    "stops a node that finishes": ("(not node.has_joined or node.last.stage is not Stage.TRAINING)", "True"),
+    "starts a running run anew": ("return has_finished or any(", "return has_finished and any("),
+    "reports success after a stop": (
+        "ExitCode.FINISHED if is_done else",
+        "ExitCode.FINISHED if True else",
+        "elif last.exit_code and not node.dismissed:",
+        "elif False:",
+    ),
+}
+
+
+def test_the_guarantees_hold_under_all_faults() -> None:
+    counts = sum(map(simulate, range(60)), Counter[str]())
+    assert all(counts[event] for event in {*FAULTS, "restart", "copy cut off", "exit status 0"})
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("name", MUTANTS)
+def test_the_simulator_catches_a_mutant(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    source = Path(reconciler.__file__).read_text(encoding="utf-8")
+    for old, new in zip(MUTANTS[name][::2], MUTANTS[name][1::2], strict=True):
+        assert source.count(old) == 1
+        source = source.replace(old, new)
+    mutant = ModuleType("mutant")
+    monkeypatch.setitem(sys.modules, "mutant", mutant)
+    exec(source, vars(mutant))
+    with pytest.raises(Violation):
+        list(map(lambda seed: simulate(seed, mutant), range(500)))
+
+
+def training(rank: int, unmet: set[int], until: float) -> Seen:
+    node = first_seen(rank, Sighting(Stage.TRAINING), 0.0)
+    return after_row(after_row(node, frozenset(unmet), 0.0), frozenset(unmet), until)
+
+
+def test_the_smaller_of_two_groups_that_never_met_is_stopped() -> None:
+    def signalled(until: float, *unmet: set[int]) -> list[int]:
+        nodes = [training(rank, ranks, until) for rank, ranks in enumerate(unmet)]
+        return [action.rank for action in reconcile(RUN, Observed(until, nodes, True)) if isinstance(action, Signal)]
+
+    assert signalled(APART_S + 1, {1, 2}, {0}, {0}) == [0]
+    assert signalled(APART_S + 1, {1, 2}, {0, 3}, {0, 3}, {1, 2}) == [1, 2], "of equal groups, that of the first node goes on"
+    assert signalled(APART_S - 1, {1, 2}, {0}, {0}) == []
+    assert signalled(APART_S + 1, {1}, set()) == [], "one of them has heard of the other"
+
+
+def test_nodes_that_finish_without_having_met_are_no_success() -> None:
+    def status(*unmet: set[int]) -> int:
+        nodes = [replace(training(rank, ranks, 1.0), last=Sighting(Stage.ENDED, 0)) for rank, ranks in enumerate(unmet)]
+        return exit_status(Observed(2.0, nodes, True))
+
+    assert (status(set(), set()), status({1}, {0})) == (ExitCode.FINISHED, ExitCode.NETWORK)
+
+
+def test_a_machine_that_always_has_new_files_is_given_up() -> None:
+    node = first_seen(0, Sighting(Stage.ENDED, 0, fetched=False), 0.0, used=True)
+    for _ in range(TRIES_MAX):
+        assert reconcile(RUN, Observed(1.0, [node], True)) == [Fetch(0)]
+        node = after_action(node, Fetch(0), None, 1.0)
+    assert reconcile(RUN, Observed(1.0, [node], True)) == [Step.FINISH]
+    assert exit_status(Observed(1.0, [node], True)) == ExitCode.NETWORK
+
+
+def test_zpala_stop_reports_a_node_that_the_launcher_would_kill() -> None:
+    node = after_action(first_seen(0, Sighting(Stage.TRAINING), 0.0), Signal(0, signal.SIGTERM), None, 0.0)
+    late = Observed(26.0, [node], True)
+    (action,) = reconcile(replace(RUN, goal=Goal.STOP), late)
+    assert isinstance(action, Signal)
+    assert action.number == signal.SIGKILL
+    assert reconcile(replace(RUN, goal=Goal.STOP, kills=False), late) == [Step.FINISH]

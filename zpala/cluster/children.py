@@ -1,0 +1,148 @@
+"""The backend of ``zpala launch -n``: a node that is a child process of the launcher.
+
+If the launcher is killed, the node ends with a checkpoint; see ``ChildProcess``.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import TYPE_CHECKING, BinaryIO
+
+from zpala.cluster.plan import Plan
+from zpala.cluster.preload import preload_nodes
+from zpala.cluster.reconciler import NodeAction, Sighting, Signal, Stage, Start, ended
+from zpala.config.sections import Config
+from zpala.errors import Error, ExitCode
+from zpala.gossip.hosts import Host
+from zpala.node.console import FOLLOWED_VARIABLE
+from zpala.runs.directory import node_path
+from zpala.runs.node_state import ProcessFacts, read_process_facts
+from zpala.system.child_process import ChildProcess
+from zpala.system.line_buffer import PIPE_BYTES, ProcessOutput
+
+if TYPE_CHECKING:
+    from zpala.simulators.trial import Trial
+
+# A function that runs in a node's process, and gets the arguments of the command ``zpala``.
+NodeMain = Callable[[Connection, Sequence[str]], object]
+
+
+class ChildNode:
+    """Starts, signals and observes the node ``host`` of ``plan`` on this machine.
+
+    Args:
+        trial: The launcher's result of testing the environment, which the node needn't repeat.
+        stop_s: Seconds that the node gets for its checkpoint if the launcher is killed.
+        resume: Whether the first process continues the node's directory. Later ones always do.
+
+    Attributes:
+        output: The lines of the node's stderr that nobody has taken yet.
+    """
+
+    poll_s = 0.1
+
+    def __init__(
+        self,
+        plan: Plan,
+        host: Host,
+        config: Config,
+        run: Path,
+        trial: Trial,
+        node_main: NodeMain,
+        *,
+        stop_s: float,
+        resume: bool,
+    ) -> None:
+        self.host = host
+        self.output: deque[str] = deque()
+        self._directory = node_path(run, host.name)
+        self._stop_s = stop_s
+        self._function = (_run_node, node_main, trial)
+        self._arguments = ["node", "--peers", str(run / "hosts.txt"), str(run / "config.toml")]
+        self._arguments += ["--name", host.name, "--run-dir", str(run)]
+        self._arguments += ["--key", str(plan.key_file(host))]
+        if config.node.metrics_port is not None:
+            port = config.node.metrics_port + host.rank
+            self._arguments += ["--set", f"node.metrics_port={port}"]
+        self._resume = resume
+        self._lock = threading.Lock()  # ``close`` may come while the process starts or ends.
+        self._process: ChildProcess | None = None
+        self._ended = Sighting()
+        self._limiter = ProcessOutput()
+        self._reader = threading.Thread()
+        self._earlier_facts: ProcessFacts | None = None
+
+    def observe(self) -> Sighting:
+        with self._lock:
+            if self._process is None:
+                return self._ended
+            exit_code = self._process.poll()
+            if exit_code is None:
+                return Sighting(Stage.TRAINING)
+            self._end_process()
+        facts = read_process_facts(self._directory)
+        has_reason = facts is not None and facts != self._earlier_facts and facts.reason is not None
+        self._ended = ended(exit_code, has_reason=has_reason)
+        if self._ended.exit_code not in (ExitCode.FINISHED, ExitCode.STOPPED):
+            self.output.extend(self._limiter.last_hidden())
+        return self._ended
+
+    def perform(self, action: NodeAction) -> None:
+        with self._lock:
+            if isinstance(action, Start):
+                self._start()
+            elif isinstance(action, Signal) and self._process is not None:
+                self._process.send_signal(action.number)
+
+    def close(self) -> None:
+        with self._lock:
+            self._end_process()
+
+    def _start(self) -> None:
+        self._earlier_facts = read_process_facts(self._directory)
+        try:
+            self._process = ChildProcess(
+                *self._function,
+                [*self._arguments, "--resume", "auto"] if self._resume else self._arguments,
+                start_method=preload_nodes(),
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.PIPE,
+                variables={FOLLOWED_VARIABLE: "1"},
+                grace_s=self._stop_s,
+            )
+        except OSError as error:
+            raise Error(f"can't start its process ({error}). Start fewer nodes.") from None
+        self._resume = True
+        self._reader = threading.Thread(target=self._read, args=[self._process.stderr], daemon=True)
+        self._reader.start()
+
+    def _read(self, pipe: BinaryIO) -> None:
+        """Empties the node's stderr at once, so that a talkative simulator never waits for it."""
+        with suppress(OSError, ValueError):  # The pipe is closed.
+            while data := pipe.read(PIPE_BYTES):
+                self.output.extend(self._limiter.take(data, time.monotonic()))
+        self.output.extend(self._limiter.take(b"", time.monotonic()))
+
+    def _end_process(self) -> None:
+        """Kills the process and the programs that it has left, and reads the rest of its stderr."""
+        if self._process is not None:
+            self._process.kill()
+            self._reader.join(1.0)  # A program that has escaped may still hold the pipe.
+            self._process.close()
+            self._process = None
+
+
+def _run_node(
+    connection: Connection, node_main: NodeMain, trial: Trial, arguments: Sequence[str]
+) -> None:
+    from zpala.node.environments import inherited_trials
+
+    inherited_trials.append(trial)
+    node_main(connection, arguments)

@@ -1,0 +1,184 @@
+"""The launcher's private notes about a run: how to reach its machines, and the nodes' secret keys.
+
+They are in ``$XDG_STATE_HOME/zpala/launched/ID``, and the run's hosts.txt has the ID. People send
+run directories to each other, so these must neither hold secrets nor name programs to execute.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import secrets
+import shutil
+import tempfile
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from pydantic import BaseModel
+
+from zpala.errors import RunDirectoryError
+from zpala.gossip.hosts import Host
+from zpala.network.keys import SUFFIX, new_key, read_key
+from zpala.node.resume import LAUNCH_HEADER, PEERS_HEADER
+from zpala.runs.directory import directory_name, write_atomically
+from zpala.system.paths import state_folder
+
+_ID_LINE = re.compile(r"^# id ([0-9a-f]{16})$", re.MULTILINE)
+_FILE = "plan.json"
+
+
+@dataclass(frozen=True, slots=True)
+class Machines:
+    """The options of ``zpala launch`` for other machines. A resumed run keeps those not given.
+
+    Attributes:
+        peers: The hosts.txt that lists the nodes.
+        python: The path of Python on the machines whose lines name none.
+        setup: A shell command that runs before that Python.
+        export: The environment variables for the nodes, each as NAME or NAME=VALUE.
+        data: The files and folders to ship besides the code.
+        detach: Whether the command returns as soon as the nodes have been started.
+    """
+
+    peers: Path | None = None
+    python: str | None = None
+    setup: str | None = None
+    export: Sequence[str] = ()
+    data: Sequence[Path] = ()
+    detach: bool = False
+
+
+class Plan(BaseModel):
+    """Everything that a later command needs to find the nodes of a run, and to start them again.
+
+    Attributes:
+        id: The run's random identifier, in hex digits.
+        run: The absolute path of the run directory.
+        folder: The name of the run's folder on other machines, or "" if the nodes are local.
+        hosts: The nodes, with their public keys.
+        generation: The number of times that all nodes were started together.
+        config: The settings, in TOML.
+        record: The run's ``Record``, in TOML. The run directory's copy might have been changed.
+        cwd: The working directory of ``zpala launch``.
+        init_files: The checkpoint files with the initial weights (``run.init_from``).
+    """
+
+    id: str
+    run: Path
+    folder: str
+    hosts: list[Host] = []
+    generation: int = 0
+    config: str = ""
+    record: str = ""
+    cwd: Path = Path()
+    init_files: list[Path] = []
+    python: str | None = None
+    setup: str | None = None
+    variables: dict[str, str] = {}
+    data: list[Path] = []
+
+    @property
+    def hosts_text(self) -> str:
+        """The content of the run's hosts.txt."""
+        lines = "".join(f"{host.line} {host.key}\n" for host in self.hosts)
+        return f"{PEERS_HEADER if self.folder else LAUNCH_HEADER}# id {self.id}\n{lines}"
+
+    def key_file(self, host: Host) -> Path:
+        return _folder_of(self.id) / f"{host.rank}{SUFFIX}"
+
+    def set_hosts(self, hosts: Sequence[Host]) -> None:
+        """Takes ``hosts`` with this run's keys in place of their own, and creates missing keys."""
+        self.hosts = []
+        for host in hosts:
+            file = self.key_file(host)
+            key = read_key(file) if file.exists() else new_key(file.parent, file.stem)
+            self.hosts.append(replace(host, key=key.public))
+
+    def save(self) -> None:
+        """Writes the plan beside the keys that ``set_hosts`` has created. Raises OSError."""
+        write_atomically(_folder_of(self.id) / _FILE, self.model_dump_json(indent=2))
+
+    def discard(self) -> None:
+        """Deletes the saved plan and the secret keys."""
+        shutil.rmtree(_folder_of(self.id), ignore_errors=True)
+
+
+def new_plan(run: Path, *, remote: bool) -> Plan:
+    """Returns a plan without nodes for the run directory ``run``. It is not saved yet."""
+    identifier = secrets.token_hex(8)
+    folder = f"{directory_name(run.name)[:100]}-{identifier[:8]}" if remote else ""
+    return Plan(id=identifier, folder=folder, run=run.resolve())
+
+
+def is_on_machines(run: Path) -> bool:
+    """Returns whether ``zpala launch --peers`` has started the run in the directory ``run``."""
+    return _id_of(run, PEERS_HEADER) is not None
+
+
+def find_plan(run: Path) -> Plan | None:
+    """Returns the plan of ``run``, or None if this user has not launched it from this machine.
+
+    If the run directory was moved, the result has its new path.
+
+    Raises:
+        RunDirectoryError: ``run`` is a copy of a run directory that still exists. A command would
+            act on the nodes of the original.
+    """
+    identifier = _id_of(run)
+    if identifier is None:
+        return None
+    try:
+        file = _folder_of(identifier) / _FILE
+        if file.stat().st_uid != os.geteuid():
+            return None
+        plan = Plan.model_validate_json(file.read_bytes())
+    except (OSError, ValueError, RunDirectoryError):
+        return None
+    if plan.run != run.resolve() and _id_of(plan.run) == plan.id:
+        raise copy_error(run, plan.run)
+    plan.run = run.resolve()
+    return plan
+
+
+def load_plan(run: Path) -> Plan:
+    """Returns the plan of ``run`` as ``find_plan`` does, but raises if there is none."""
+    if (plan := find_plan(run)) is None:
+        raise RunDirectoryError(
+            f"{run}: you don't have the keys of this run on this machine. Use the account that has "
+            "launched it, or start a new run with --no-resume and --init-from."
+        )
+    return plan
+
+
+def copy_error(copy: Path, original: Path) -> RunDirectoryError:
+    """Returns the error for a command that would reach the nodes of a run through its copy."""
+    return RunDirectoryError(
+        f"{copy}: this is a copy of {original}, and the nodes belong to that directory. Name it "
+        "instead. --init-from starts a new run with the weights of the copy."
+    )
+
+
+def _id_of(run: Path, header: str = "") -> str | None:
+    """Returns the id in the hosts.txt of ``run``, if it has one and begins with ``header``."""
+    try:
+        text = (run / "hosts.txt").read_text(encoding="utf-8", errors="replace")
+    except OSError:
+        return None
+    line = _ID_LINE.search(text)
+    return line[1] if line and text.startswith(header) else None
+
+
+def _folder_of(identifier: str) -> Path:
+    """Returns the private folder of a run. It is a temporary one if the user has no home folder."""
+    with suppress(OSError):
+        parent = state_folder() / "launched"
+        parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if os.access(parent, os.W_OK):
+            return parent / identifier
+    try:
+        return Path(tempfile.gettempdir(), f"zpala-{identifier}")
+    except OSError:
+        text = "there is no folder for the run's secret keys. Set XDG_STATE_HOME to one."
+        raise RunDirectoryError(text) from None

@@ -1,0 +1,133 @@
+"""The backend of ``zpala status`` and ``zpala stop`` for a node that another command has started.
+
+It asks the node on its port. The node's directory, if there is one, tells the rest: whether a
+silent node is starting or finishing, and how a process has ended.
+"""
+
+from __future__ import annotations
+
+import platform
+from pathlib import Path
+
+from zpala.cluster.reconciler import NodeAction, Sighting, Stage
+from zpala.errors import Error, NetworkError, RunDirectoryError
+from zpala.gossip.hosts import Host
+from zpala.gossip.membership import Phase
+from zpala.network.keys import SecretKey
+from zpala.network.status_client import Answer, NoAnswer, ask_node, is_closed
+from zpala.runs.checkpoints import newest_state
+from zpala.runs.directory import STOP_REQUEST, write_atomically
+from zpala.runs.node_state import ProcessFacts, read_process_facts
+
+
+class PortClosed(NetworkError):
+    """No program listens on a node's port, and no files tell why."""
+
+
+class PortNode:
+    """Observes and stops the node ``host``.
+
+    Args:
+        directory: The node's directory in the run that the user has named, or None.
+        key: The key pair to connect with, if the nodes have keys.
+        answer_s: Seconds to wait for an answer.
+        launched: Whether ``zpala launch`` has started the run, so that its directory is complete.
+    """
+
+    poll_s = 0.2
+
+    def __init__(
+        self,
+        host: Host,
+        directory: Path | None,
+        key: SecretKey | None,
+        answer_s: float,
+        *,
+        launched: bool = False,
+    ) -> None:
+        self.host = host
+        self._directory = directory
+        self._key = key
+        self._answer_s = answer_s
+        self._launched = launched
+        self._is_stopping = False
+
+    def observe(self) -> Sighting:
+        facts = self._facts()
+        if facts is None and self._launched:
+            return Sighting(Stage.IDLE)
+        if facts is not None and facts.alive and _is_silent(facts):
+            return Sighting(Stage.TRAINING, phase=Phase.LEAVING if facts.reason else "")
+        # Another program may have the port of an ended node. Files from elsewhere may be outdated.
+        is_current = facts is not None and (self._launched or facts.host == platform.node())
+        if facts is not None and is_current and facts.exit_code is not None:
+            return Sighting(Stage.ENDED, facts.exit_code)
+        if self._is_stopping:  # The node no longer answers, but holds its port until it has ended.
+            if is_closed(self.host):
+                return Sighting(Stage.ENDED)
+            return Sighting(Stage.TRAINING, phase=Phase.LEAVING)
+        answer = ask_node(self.host, self._key, self._answer_s)
+        if (status := answer.status) is not None:
+            phase = status.condition.phase
+            return Sighting(
+                Stage.TRAINING, phase=phase, status=status, round_trip_s=answer.round_trip_s
+            )
+        return self._without_answer(answer, self._facts())  # It may have ended meanwhile.
+
+    def _without_answer(self, answer: Answer, facts: ProcessFacts | None) -> Sighting:
+        """Returns what the files tell about a node that hasn't answered, or raises the problem."""
+        is_refused = answer.problem is NoAnswer.PORT_CLOSED
+        error_type = PortClosed if is_refused else NetworkError
+        error = error_type(f"{answer.problem}: {answer.advice}")
+        if facts is None:
+            raise error
+        if facts.alive and (is_refused or facts.reason):
+            return Sighting(Stage.TRAINING, phase=Phase.LEAVING)
+        if facts.exit_code is not None:
+            return Sighting(Stage.ENDED, facts.exit_code)
+        has_no_keys = self._launched and self._key is None  # They go when a launch has ended.
+        if facts.host != platform.node() and self.host.address.startswith("127."):
+            raise NetworkError(
+                f"it was started on {facts.host}, and only programs there can connect to it: run "
+                "this command there"
+            )
+        if is_refused or (has_no_keys and not facts.alive):
+            return Sighting(Stage.ENDED)
+        raise error
+
+    def perform(self, action: NodeAction) -> None:
+        """Asks the node to stop, which is the only action that its port allows."""
+        facts = self._facts()
+        if self._directory is not None and facts and facts.alive and _is_silent(facts):
+            try:
+                write_atomically(self._directory / STOP_REQUEST, "")
+            except OSError as error:
+                text = f"can't write into {self._directory} ({error.strerror}). Send it SIGTERM."
+                raise RunDirectoryError(text) from None
+        else:
+            answer = ask_node(self.host, self._key, self._answer_s, stop=self._run_id())
+            if answer.problem is NoAnswer.REJECTED:
+                raise Error(f"refused: {answer.advice}")
+            if answer.problem is not None:
+                raise NetworkError(f"{answer.problem}: {answer.advice}")
+        self._is_stopping = True
+
+    def close(self) -> None:
+        pass
+
+    def _facts(self) -> ProcessFacts | None:
+        return None if self._directory is None else read_process_facts(self._directory)
+
+    def _run_id(self) -> bytes:
+        """Returns the run's id from any node's checkpoint, or b"" without one."""
+        nodes = [] if self._directory is None else self._directory.parent.glob("*/")
+        state = next(filter(None, map(newest_state, nodes)), {})
+        try:
+            return bytes.fromhex(state["run"]["nonce"])
+        except (KeyError, TypeError, ValueError):
+            return b""
+
+
+def _is_silent(facts: ProcessFacts) -> bool:
+    """Returns whether a node is starting its simulators or has ended its training."""
+    return not facts.answers or facts.reason is not None

@@ -1,0 +1,530 @@
+"""Decides what a launcher does next, as a pure function of what it wants and what it has seen.
+
+This module has no I/O, threads or clocks. ``loop.py`` performs its actions through one backend per
+node, and ``tests/cluster/simulation.py`` performs them on simulated machines. Launching, returning
+to a run, ``--detach`` and ``zpala stop`` differ only in ``Wanted``.
+
+A node on another machine is started in two steps. ``Start`` lets it check its machine, and
+``Release`` lets it train. So no node trains before all machines have passed. A backend whose nodes
+need no checks goes from ``Start`` straight to ``Stage.TRAINING``.
+"""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from enum import Enum, StrEnum, auto
+
+from zpala.errors import Error, ExitCode, NetworkError
+from zpala.gossip.membership import ENDED, Phase
+from zpala.gossip.messages import Status
+from zpala.gossip.settings import DRAIN_S
+
+# The pauses before the restarts of a node within ``RESTARTS_S``. There are no more than these.
+PAUSES_S = (1.0, 5.0, 25.0)
+RESTARTS_S = 3600.0
+ABSENT_S = 1800.0  # longest wait while no machine of a running node can be reached
+ENDING_S = 30.0  # longest such wait once the run is over, and longest wait after SIGKILL
+REPORT_S = 120.0  # longest wait for the problems of further machines, once a start must fail
+APART_S = 120.0  # Two nodes that train this long without hearing of each other are apart.
+TRIES_MAX = 5  # number of attempts to signal or release a node, or to fetch its last files
+KILLED = 128 + signal.SIGKILL
+FINISHED_CODES = (ExitCode.FINISHED, ExitCode.TARGET_MISSED)
+STOPPED_CODES = (ExitCode.STOPPED, ExitCode.HANGUP, ExitCode.INTERRUPTED)
+SETUP_CODES = (ExitCode.USAGE, ExitCode.NETWORK, ExitCode.SECURITY)  # They would hit every node.
+
+
+class Stage(Enum):
+    """How far a node's process is."""
+
+    IDLE = auto()  # It has not been started since the run was last launched as a whole.
+    OUTDATED = auto()  # A process of an earlier launch still runs.
+    CHECKING = auto()
+    READY = auto()  # It has passed its checks, and ends with the connection unless it is released.
+    TRAINING = auto()
+    ENDED = auto()
+
+
+class State(StrEnum):
+    """The words for a node's state in ``zpala launch``, ``status``, ``stop`` and the dashboard."""
+
+    NOT_STARTED = "not started"
+    STARTING = "starting"
+    RUNNING = "running"
+    FINISHING = "finishing"
+    FINISHED = "finished"
+    STOPPED = "stopped"
+    FAILED = "failed"
+    UNREACHABLE = "unreachable"
+
+
+@dataclass(frozen=True, slots=True)
+class Sighting:
+    """What a backend reports about its node.
+
+    Attributes:
+        exit_code: The exit status of an ended process, or None if it has left none.
+        failure: The reason why the process has failed its checks, ended early, or doesn't answer.
+        problem: The reason why the backend can't see the node. The other fields are older then.
+        fetched: Whether the run directory has all files of the node.
+        listens: Whether the node's port is open for a ``Probe``.
+        phase: The ``Phase`` of a training node, or "" if it is unknown.
+        status: The node's own answer, if the backend has asked it.
+    """
+
+    stage: Stage = Stage.IDLE
+    exit_code: int | None = None
+    failure: Error | None = None
+    problem: Error | None = None
+    fetched: bool = True
+    listens: bool = False
+    phase: str = ""
+    status: Status | None = None
+    round_trip_s: float = 0.0
+
+    @property
+    def is_alive(self) -> bool:
+        return self.stage not in (Stage.IDLE, Stage.ENDED)
+
+    @property
+    def was_killed(self) -> bool:
+        return self.stage is Stage.ENDED and self.exit_code in (None, KILLED)
+
+    @property
+    def state(self) -> State:
+        """The node's state, for the user."""
+        if self.stage is Stage.ENDED and self.exit_code in FINISHED_CODES:
+            return State.FINISHED
+        if self.stage is Stage.ENDED and self.exit_code in STOPPED_CODES:
+            return State.STOPPED
+        if self.problem is not None or (self.stage is Stage.TRAINING and self.failure is not None):
+            return State.UNREACHABLE
+        if self.stage is Stage.IDLE:
+            return State.NOT_STARTED
+        if self.stage is Stage.ENDED:
+            return State.FAILED
+        if self.phase in (*ENDED, Phase.LEAVING):
+            return State.FINISHING
+        return State.RUNNING if self.phase == Phase.RUNNING else State.STARTING
+
+
+_EXITED = Error(
+    "ended before the run was finished: code of the environment or a library called exit"
+)
+
+
+def ended(exit_code: int | None, *, has_reason: bool) -> Sighting:
+    """Returns the sighting of an ended process, which may have recorded why its training ended."""
+    if exit_code == ExitCode.FINISHED and not has_reason:
+        return Sighting(Stage.ENDED, ExitCode.UNEXPECTED, _EXITED)
+    return Sighting(Stage.ENDED, exit_code)
+
+
+class Goal(Enum):
+    """What a command wants of the nodes."""
+
+    RUN = auto()  # They train to the end of the run, and their files are fetched.
+    DETACH = auto()  # They train, and the command returns.
+    LEAVE = auto()  # The command returns at once, and they stay as they are.
+    STOP = auto()
+    KILL = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Wanted:
+    """A command's goal, which it has had ``since`` a monotonic time.
+
+    Attributes:
+        stop_s: Seconds that a node gets for its checkpoint after ``stop_signal``.
+        kills: Whether a node is killed after that time, or only reported.
+        wait_for: The number of machines that must answer for a run to begin.
+    """
+
+    goal: Goal
+    since: float
+    stop_s: float
+    stop_signal: int = signal.SIGTERM
+    kills: bool = True
+    wait_for: int = 1
+
+
+@dataclass(frozen=True, slots=True)
+class Seen:
+    """Everything that a command knows about one node. All times are monotonic.
+
+    Attributes:
+        last: The newest sighting.
+        since: The time at which the stage last changed.
+        lost_at: The time at which the current problem began.
+        busy: Whether an action is under way, or no sighting has followed it yet.
+        used: Whether the node may have trained on its machine, and left files there.
+        was_alive: Whether this command has seen the node train, or has started it.
+        starts: The times at which this command has started it.
+        late: Whether its last start was a restart, or came after other nodes had trained.
+        failures: The errors of its last start, or of stopping it.
+        signal: The last signal that its process was sent, or 0.
+        dismissed: Whether that signal has ended a process that came too late for the run.
+        tries: The number of actions that have not changed its stage; see ``TRIES_MAX``.
+        rows: The times at which the first and the last metrics of its process arrived.
+        unmet: The ranks that it had never heard of in those last metrics.
+    """
+
+    rank: int
+    last: Sighting
+    since: float
+    lost_at: float
+    busy: bool = False
+    used: bool = False
+    was_alive: bool = False
+    starts: tuple[float, ...] = ()
+    late: bool = False
+    probed: bool = False
+    failures: tuple[Error, ...] = ()
+    signal: int = 0
+    signalled_at: float = 0.0
+    dismissed: bool = False
+    tries: int = 0
+    rows: tuple[float, float] | None = None
+    unmet: frozenset[int] = frozenset()
+
+    @property
+    def has_joined(self) -> bool:
+        """Whether its process has logged metrics, or was training before this command came."""
+        return self.rows is not None or (self.was_alive and not self.starts)
+
+
+@dataclass(frozen=True, slots=True)
+class Observed:
+    """The nodes by rank at the time ``now``. ``begun`` tells whether they may train."""
+
+    now: float
+    nodes: Sequence[Seen]
+    begun: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Start:
+    """Copies the run to the node's machine, and starts its process. The user sees ``reason``."""
+
+    rank: int
+    late: bool = False
+    reason: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Probe:
+    """Tests whether the node's machine can connect to the ports of the ranks ``peers``."""
+
+    rank: int
+    peers: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Release:
+    """Lets a node that is ready train."""
+
+    rank: int
+
+
+@dataclass(frozen=True, slots=True)
+class Signal:
+    """Sends a signal to the node's process. The user sees ``reason``."""
+
+    rank: int
+    number: int
+    reason: str = ""
+    dismisses: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Fetch:
+    """Copies the node's new files into the run directory."""
+
+    rank: int
+
+
+class Step(Enum):
+    """A step of the command itself."""
+
+    BEGIN = auto()  # It saves the run, so that a later command finds the nodes.
+    FINISH = auto()
+    WAIT = auto()  # ``reconcile`` never returns this; it stands for a node that isn't done.
+
+
+NodeAction = Start | Probe | Release | Signal | Fetch
+Action = NodeAction | Step
+
+
+# ---- remembering ---------------------------------------------------------------------------------
+
+
+def first_seen(rank: int, sighting: Sighting, now: float, *, used: bool = False) -> Seen:
+    """Returns what is known about a node after its first sighting."""
+    unknown = Seen(rank, Sighting(fetched=not used), now, now, used=used)
+    return after_sighting(unknown, sighting, now)
+
+
+def after_sighting(node: Seen, sighting: Sighting, now: float) -> Seen:
+    """Returns what is known about ``node`` after a report of its backend."""
+    if sighting.problem is not None:
+        lost_at = node.lost_at if node.last.problem else now
+        return replace(node, last=replace(node.last, problem=sighting.problem), lost_at=lost_at)
+    if sighting.failure is not None and sighting.failure not in node.failures:
+        node = replace(node, failures=(*node.failures, sighting.failure))
+    if sighting.stage is not node.last.stage:
+        node = replace(node, since=now, tries=0)
+        if sighting.is_alive:
+            node = replace(node, signal=0, rows=None, unmet=frozenset())
+    if sighting.stage is Stage.TRAINING:
+        node = replace(node, used=True, was_alive=True)
+    return replace(node, last=sighting)
+
+
+def after_action(node: Seen, action: NodeAction, error: Error | None, now: float) -> Seen:
+    """Returns what is known about ``node`` after ``action``, which may have raised ``error``."""
+    if isinstance(action, Start):
+        starts = (*node.starts, now)
+        node = replace(node, starts=starts, late=action.late, since=now, failures=(), probed=False)
+        node = replace(node, was_alive=node.was_alive or not error, signal=0, dismissed=False)
+    elif isinstance(action, Probe):
+        node = replace(node, probed=True)
+    elif isinstance(action, Signal) and error is None:
+        dismissed = node.dismissed or action.dismisses
+        node = replace(node, signal=action.number, signalled_at=now, dismissed=dismissed)
+    elif not (isinstance(action, Fetch) and node.last.is_alive):
+        node = replace(node, tries=node.tries + 1)
+    if error is None or isinstance(error, NetworkError) or isinstance(action, Fetch):
+        return replace(node, busy=False)
+    tries = TRIES_MAX if isinstance(action, Signal) else node.tries  # The node has refused.
+    return replace(node, busy=False, failures=(*node.failures, error), tries=tries)
+
+
+def after_row(node: Seen, unmet: frozenset[int], now: float) -> Seen:
+    """Returns what is known about ``node`` after a row of its metrics."""
+    return replace(node, rows=(node.rows[0] if node.rows else now, now), unmet=unmet)
+
+
+# ---- deciding ------------------------------------------------------------------------------------
+
+
+def reconcile(wanted: Wanted, observed: Observed) -> list[Action]:
+    """Returns the actions that are due: at most one per node, or else BEGIN or FINISH.
+
+    The caller marks a node as busy until it has the result of its action and a newer sighting.
+    """
+    run = _Run(wanted, observed)
+    gives_up = wanted.goal is Goal.KILL and observed.now > wanted.since + ENDING_S
+    if gives_up or wanted.goal is Goal.LEAVE or (run.is_stopping and not observed.begun):
+        return [Step.FINISH]
+    steps = [(node, Step.WAIT if node.busy else run.step(node)) for node in observed.nodes]
+    present = [step for node, step in steps if step and (node.busy or not node.last.problem)]
+    actions: list[Action] = [step for step in present if step is not Step.WAIT]
+    if not observed.begun:
+        return run.preparation(actions, is_waiting=bool(present))
+    if present or run.awaits([node for node, step in steps if step]):
+        return actions
+    return [Step.FINISH]
+
+
+def must_attach(sightings: Sequence[Sighting], *, may_fetch: bool) -> bool:
+    """Returns whether a launcher follows the nodes that it finds, instead of starting all anew.
+
+    It does if one trains. It also does if one has finished, and ``may_fetch`` says that files of
+    this very run are still on the machines.
+    """
+    has_finished = may_fetch and any(sighting.state is State.FINISHED for sighting in sightings)
+    return has_finished or any(sighting.stage is Stage.TRAINING for sighting in sightings)
+
+
+def renewed(sighting: Sighting) -> Sighting:
+    """Returns a sighting as it is for a launch that starts all nodes anew."""
+    if sighting.stage is not Stage.ENDED:
+        return sighting
+    return replace(sighting, stage=Stage.IDLE, exit_code=None, failure=None)
+
+
+def is_finished(observed: Observed) -> bool:
+    """Returns whether a node has trained to the end of the run."""
+    return any(node.last.state is State.FINISHED for node in observed.nodes)
+
+
+def is_fetched(node: Seen) -> bool:
+    """Returns whether the node no longer runs, and has no files that the run directory lacks."""
+    return not node.used or (node.last.fetched and node.last.stage is not Stage.TRAINING)
+
+
+def is_apart(node: Seen, observed: Observed) -> bool:
+    """Returns whether ``node`` trains without a larger group of nodes that has never heard of it.
+
+    Both would spend the whole budget. Of two equal groups, that with the lowest rank goes on.
+    """
+    for other in (observed.nodes[rank] for rank in node.unmet if rank < len(observed.nodes)):
+        if node.rank not in other.unmet or node.rows is None or other.rows is None:
+            continue
+        overlap_s = min(node.rows[1], other.rows[1]) - max(node.rows[0], other.rows[0])
+        if other.last.state is State.FINISHED:
+            return True
+        if overlap_s > APART_S and _group(other, observed) < _group(node, observed):
+            return True
+    return False
+
+
+def _group(node: Seen, observed: Observed) -> tuple[int, int]:
+    """Returns a key for the nodes that ``node`` has met. The larger group has the smaller key."""
+    return len(node.unmet), min(
+        {node.rank, *range(len(observed.nodes))} - (node.unmet - {node.rank})
+    )
+
+
+def exit_status(observed: Observed) -> int:
+    """Returns the exit status of the node that failed first, or 0.
+
+    A node that was killed or never started is no failure if the others have finished the run.
+    """
+    is_done = is_finished(observed)
+    for node in sorted(observed.nodes, key=lambda node: node.since):
+        last = node.last
+        if not is_fetched(node) or is_apart(node, observed):
+            return ExitCode.NETWORK
+        if last.stage is not Stage.ENDED:
+            if node.failures and not is_done:
+                return node.failures[0].exit_code
+        elif last.was_killed and not node.dismissed:
+            if not is_done or node.signal == signal.SIGKILL:
+                return KILLED
+        elif last.exit_code and not node.dismissed:
+            return last.exit_code
+    has_ended = any(node.last.stage is Stage.ENDED for node in observed.nodes)
+    return ExitCode.FINISHED if is_done else ExitCode.STOPPED if has_ended else ExitCode.NETWORK
+
+
+class _Run:
+    """The facts about the whole run on which the next step of each node depends."""
+
+    def __init__(self, wanted: Wanted, observed: Observed) -> None:
+        self._wanted = wanted
+        self._observed = observed
+        self._now = observed.now
+        nodes = observed.nodes
+        gone = [node for node in nodes if node.last.stage is Stage.ENDED]
+        self._has_trained = any(node.has_joined or node.late for node in nodes)
+        is_misconfigured = any(node.last.exit_code in SETUP_CODES for node in gone)
+        self.is_stopping = wanted.goal in (Goal.STOP, Goal.KILL) or (
+            is_misconfigured and not self._has_trained
+        )
+        # A node that is started after the end would find no peers, and begin a run of its own.
+        ends = [node.since for node in gone if node.last.state is State.FINISHED]
+        if not any(map(self._may_have_peers, nodes)):
+            ends += [node.since for node in gone if node.last.state is State.STOPPED]
+        self._over_at = min(ends, default=None)
+
+    @staticmethod
+    def _may_have_peers(node: Seen) -> bool:
+        is_training = node.last.stage is Stage.TRAINING and not node.last.problem
+        return is_training and (node.has_joined or not node.late)
+
+    def step(self, node: Seen) -> Action | None:
+        """Returns the node's next action if its machine answers, WAIT, or None if it is done."""
+        if not node.last.is_alive:
+            if start := self._start(node):
+                return start
+            wants_files = self._observed.begun and self._wanted.goal is not Goal.DETACH
+            if wants_files and not node.last.fetched and node.tries < TRIES_MAX:
+                return Fetch(node.rank)
+            return None
+        if node.tries >= TRIES_MAX:
+            return None
+        if node.signal or self._signal(node):
+            return self._end(node)
+        if node.last.stage is Stage.READY:
+            return Release(node.rank) if self._observed.begun else None
+        if node.last.stage is Stage.TRAINING and self._wanted.goal is Goal.DETACH:
+            return None
+        return self._follow(node)
+
+    def _follow(self, node: Seen) -> Action:
+        return Step.WAIT if node.last.fetched else Fetch(node.rank)
+
+    def _start(self, node: Seen) -> Action | None:
+        """Starts a node that was never started, was killed, or had ended before this command."""
+        is_due = node.last.stage is Stage.IDLE or node.last.was_killed or not node.was_alive
+        if not is_due or self.is_stopping or self._over_at is not None:
+            return None
+        if not node.starts:
+            if not self._observed.begun or not self._has_trained:
+                return Start(node.rank)
+            return Start(node.rank, True, "the node is not running: starting it")
+        restarts = sum(self._now - at < RESTARTS_S for at in node.starts[1:])
+        must_report = self._wanted.goal is Goal.DETACH or not self._observed.begun
+        if restarts >= len(PAUSES_S) or (must_report and node.failures):
+            return None
+        if self._now < node.since + PAUSES_S[restarts]:
+            return Step.WAIT
+        if not self._observed.begun:
+            return Start(node.rank)
+        count = f"{restarts + 1} of at most {len(PAUSES_S)} times within an hour"
+        return Start(node.rank, True, f"starting it again ({count})")
+
+    def _signal(self, node: Seen) -> Signal | None:
+        """Returns the signal that asks a living node to end, or None if it shall go on."""
+        if node.last.stage is Stage.OUTDATED:
+            return Signal(node.rank, signal.SIGTERM, "ending the process of an earlier launch")
+        if self.is_stopping:
+            return Signal(node.rank, self._wanted.stop_signal)
+        if is_apart(node, self._observed):
+            reason = "it can't reach the other nodes, and would spend the budget again: stopping it"
+            return Signal(node.rank, signal.SIGTERM, reason)
+        # Within ``DRAIN_S``, every node that has taken part in the run has logged its last row.
+        grace_s = 0.0 if node.late else DRAIN_S
+        is_over = self._over_at is not None and self._now >= self._over_at + grace_s
+        if is_over and (not node.has_joined or node.last.stage is not Stage.TRAINING):
+            reason = "the run is over, so this node can't join it"
+            return Signal(node.rank, signal.SIGTERM, reason, dismisses=True)
+        return None
+
+    def _end(self, node: Seen) -> Action | None:
+        """Signals a node that shall end, kills it if it doesn't, and at last gives it up."""
+        wanted = self._wanted
+        waited_s = self._now - node.signalled_at
+        if node.signal == signal.SIGKILL:
+            return Step.WAIT if waited_s < ENDING_S else None
+        if wanted.goal is Goal.KILL:
+            return Signal(node.rank, signal.SIGKILL)
+        if not node.signal:
+            return self._signal(node)
+        if waited_s < wanted.stop_s:
+            return self._follow(node)
+        reason = f"still running {wanted.stop_s:g} s after the signal: killed"
+        return Signal(node.rank, signal.SIGKILL, reason) if wanted.kills else None
+
+    def preparation(self, actions: list[Action], *, is_waiting: bool) -> list[Action]:
+        """Returns the actions before the run begins. ``is_waiting`` says that checks go on."""
+        nodes = self._observed.nodes
+        present = [node for node in nodes if not node.last.problem]
+        problems = [node.last.problem for node in nodes if node.last.problem]
+        must_fail = (
+            any(node.failures for node in nodes)
+            or not all(isinstance(problem, NetworkError) for problem in problems)
+            or len(present) < self._wanted.wait_for
+        )
+        if must_fail and self._now > self._wanted.since + REPORT_S and is_waiting:
+            return [Step.FINISH]
+        if is_waiting:
+            return actions
+        ranks = [node.rank for node in present if node.last.listens]
+        if unprobed := [rank for rank in ranks if not nodes[rank].probed]:
+            return [Probe(rank, tuple(peer for peer in ranks if peer != rank)) for rank in unprobed]
+        ready = sum(node.last.stage is Stage.READY for node in present)
+        return [Step.FINISH if must_fail or ready < self._wanted.wait_for else Step.BEGIN]
+
+    def awaits(self, absent: Sequence[Seen]) -> bool:
+        """Returns whether to wait for the machines of the ``absent`` nodes, which aren't done."""
+        if self._wanted.goal is Goal.DETACH:
+            return False
+        lost_at = [
+            node.lost_at for node in absent if (node.was_alive if self.is_stopping else node.used)
+        ]
+        changed_at = [node.since for node in self._observed.nodes]
+        limit_s = ENDING_S if self.is_stopping or self._over_at is not None else ABSENT_S
+        return bool(lost_at) and self._now < max(*lost_at, *changed_at) + limit_s

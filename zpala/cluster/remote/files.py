@@ -1,0 +1,200 @@
+"""Copies files by digest, to a node's machine and from it, with one function.
+
+A file with a digest gets its name only when it is complete and has that digest. A log has none: it
+only grows, so only its new bytes are copied.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import re
+import shutil
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Annotated, NamedTuple, Protocol
+
+from pydantic import Field, NonNegativeInt
+
+from zpala.errors import RunDirectoryError
+from zpala.runs.checkpoints import BEST, checkpoint_paths, portable_files
+from zpala.system.paths import file_digest
+
+CHUNK_BYTES = 1 << 20  # amount of file content in one message
+FILES_PER_MESSAGE = 1_000
+RESERVE_BYTES = 100_000_000  # disk space to keep free for checkpoints and logs
+PARTIAL = ".partial-"  # An incomplete file's name begins like this.
+# These files of a node's directory are fetched. Replay buffers are too large.
+GROWING = r"metrics\.jsonl|log\.txt|tb/events\.out\.tfevents\.[\w.-]{1,200}"
+REPLACED = r"run\.json|config\.toml|records/[0-9]{6}\.toml"
+CHECKPOINT = r"checkpoints/(best|final|[0-9]{6,12})/[a-z]{1,20}\.(json|toml|safetensors)"
+
+
+class Entry(NamedTuple):
+    """A file's size in bytes, its ``file_digest`` or "" for a log, and whether it is a program."""
+
+    size: NonNegativeInt
+    digest: Annotated[str, Field(pattern=r"^([0-9a-f]{32})?$")]
+    executable: bool = False
+
+
+Listing = Mapping[str, Entry]  # The keys are relative paths.
+Range = tuple[str, int, int]  # a file's name, an offset and a number of bytes
+Piece = tuple[str, Entry, int, bytes]  # a file's name and entry, an offset and the bytes there
+
+
+class Changed(RunDirectoryError):
+    """A file no longer has the content that was listed. The message is its name."""
+
+
+class Files(Protocol):
+    """A folder on this machine or on another; see ``Folder``."""
+
+    def missing(self, files: Listing) -> dict[str, int]: ...
+
+    def free_bytes(self) -> int: ...
+
+    def read(self, ranges: Sequence[Range]) -> list[bytes]: ...
+
+    def write(self, pieces: Sequence[Piece]) -> str | None: ...
+
+
+def copy(source: Files, target: Files, files: Listing) -> None:
+    """Gives ``target`` those of the ``files`` of ``source`` that it doesn't have yet, in order.
+
+    Raises:
+        Changed: A file of ``source`` differs from its entry. The target keeps its earlier version.
+        RunDirectoryError: The target's disk has no room.
+    """
+    offsets = target.missing(files)
+    needed = sum(files[name].size - offset for name, offset in offsets.items())
+    if offsets and needed + RESERVE_BYTES > (free := target.free_bytes()):
+        raise RunDirectoryError(
+            f"the disk that the files go to has {free / 1e6:,.0f} MB free, and needs "
+            f"{(needed + RESERVE_BYTES) / 1e6:,.0f} MB. Free some space, or use another disk."
+        )
+    for ranges in _batches(files, offsets):
+        pieces = []
+        for (name, offset, size), data in zip(ranges, source.read(ranges), strict=True):
+            if len(data) != size:
+                raise Changed(name)
+            pieces.append((name, files[name], offset, data))
+        if (changed := target.write(pieces)) is not None:
+            raise Changed(changed)
+
+
+def _batches(files: Listing, offsets: Mapping[str, int]) -> Iterator[list[Range]]:
+    """Splits the missing bytes into messages, so that many small files share one round trip."""
+    ranges: list[Range] = []
+    batch_bytes = 0
+    for name, first in offsets.items():
+        size = files[name].size
+        for offset in range(first, max(size, 1), CHUNK_BYTES):
+            ranges.append((name, offset, min(size - offset, CHUNK_BYTES)))
+            batch_bytes += ranges[-1][2]
+            if batch_bytes >= CHUNK_BYTES or len(ranges) >= FILES_PER_MESSAGE:
+                yield ranges
+                ranges = []
+                batch_bytes = 0
+    if ranges:
+        yield ranges
+
+
+class Folder:
+    """The files below ``root`` on this machine. The methods raise OSError.
+
+    Args:
+        private: Whether only this user may read the files that it writes, as for a secret key.
+        contents: Names that it reads from other files or from memory instead.
+    """
+
+    def __init__(
+        self,
+        root: Path,
+        *,
+        private: bool = False,
+        contents: Mapping[str, Path | bytes] | None = None,
+    ) -> None:
+        self._root = root
+        self._private = private
+        self._contents = contents or {}
+
+    def missing(self, files: Listing) -> dict[str, int]:
+        """Returns the offset from which it needs each of the ``files`` that it lacks."""
+        offsets = {}
+        for name, (size, digest, _) in files.items():
+            path = self._root / name
+            own_size = path.stat().st_size if path.is_file() else None
+            if own_size is None or (digest and (own_size != size or digest_of(path) != digest)):
+                offsets[name] = 0
+            elif own_size < size:
+                offsets[name] = own_size
+        return offsets
+
+    def free_bytes(self) -> int:
+        nearest = next(path for path in (self._root, *self._root.parents) if path.exists())
+        return shutil.disk_usage(nearest).free
+
+    def read(self, ranges: Sequence[Range]) -> list[bytes]:
+        """Returns the bytes of each range. They are fewer if the file has shrunk or is gone."""
+        return [self._read(*piece) for piece in ranges]
+
+    def write(self, pieces: Sequence[Piece]) -> str | None:
+        """Writes the ``pieces``. If a file gets another digest than listed, it returns its name."""
+        for name, (size, digest, executable), offset, data in pieces:
+            path = self._root / name
+            path.parent.mkdir(parents=True, exist_ok=True)
+            written = self._root / f"{PARTIAL}{os.getpid()}" if digest else path
+            if digest and offset == 0:
+                written.unlink(missing_ok=True)
+            private_mode = 0o700 if executable else 0o600
+            mode = private_mode if self._private else 0o666
+            with open(os.open(written, os.O_WRONLY | os.O_CREAT, mode), "wb") as file:
+                file.seek(offset)
+                file.write(data)
+            if digest and offset + len(data) == size:
+                if file_digest(written) != digest:
+                    written.unlink()
+                    return name
+                os.replace(written, path)
+        return None
+
+    def _read(self, name: str, offset: int, size: int) -> bytes:
+        content = self._contents.get(name, self._root / name)
+        if isinstance(content, bytes):
+            return content[offset : offset + size]
+        with suppress(FileNotFoundError), content.open("rb") as file:
+            file.seek(offset)
+            return file.read(size)
+        return b""
+
+
+def node_files(directory: Path) -> dict[str, Entry]:
+    """Lists the files of a node's ``directory`` that are fetched, the newest checkpoint last."""
+    folder = directory / "checkpoints"
+    paths = [path for pattern in ("*", "tb/*", "records/*") for path in directory.glob(pattern)]
+    for checkpoint in (folder / BEST, *checkpoint_paths(folder)):
+        paths += portable_files(checkpoint)
+    files = {}
+    for path in paths:
+        name = str(path.relative_to(directory))
+        with suppress(FileNotFoundError):  # The node is just removing it.
+            if re.fullmatch(GROWING, name):
+                files[name] = Entry(path.stat().st_size, "")
+            elif re.fullmatch(f"{REPLACED}|{CHECKPOINT}", name):
+                files[name] = Entry(path.stat().st_size, digest_of(path))
+    return files
+
+
+def digest_of(path: Path) -> str:
+    """Returns ``file_digest(path)``, without reading a large file again while it is unchanged."""
+    stat = path.stat()
+    if stat.st_size < 10_000:  # It may have been replaced within one tick of the file's clock.
+        return file_digest(path)
+    return _digest_of_version(path, stat.st_ino, stat.st_size, stat.st_ctime_ns)
+
+
+@functools.lru_cache(maxsize=100_000)
+def _digest_of_version(path: Path, *version: int) -> str:
+    return file_digest(path)
