@@ -130,8 +130,10 @@ class Launcher:
             worker.listens = False
             return rules.Sighting(problem=NetworkError("lost"))
         process = machine.process
-        if machine.generation == self.generation:
-            stage = rules.Stage.TRAINING if process else rules.Stage.ENDED
+        if process and not process.held:
+            stage = rules.Stage.TRAINING
+        elif machine.generation == self.generation:
+            stage = rules.Stage.ENDED
         elif process and process.held and process.owner is self:
             stage = rules.Stage.READY if world.now >= process.ready_at else rules.Stage.CHECKING
         else:
@@ -245,11 +247,14 @@ class Launcher:
             world.unfetched.add(action.rank)
         if isinstance(action, rules.Signal) and action.number == signal.SIGKILL and self.wanted.goal is not rules.Goal.KILL:
             require(node.signal and world.now - node.signalled_at >= STOP_S, "a node gets its time for a checkpoint")
+        if isinstance(action, rules.Signal) and not self.begun:
+            process = world.machines[action.rank].process
+            require(world.had_two_launchers or not process or process.held, "a launch that has not begun stops no node that trains")
         if isinstance(action, rules.Signal) and action.dismisses:
             process = world.machines[action.rank].process
             is_member = process and process.joined and process.joins_at < world.now - 10 and not world.had_two_launchers
             require(not (is_member and node.rows), "a node that has trained is left to finish")
-        self.nodes[action.rank] = replace(node, busy=True)
+        self.nodes[action.rank] = rules.submitted(node, action)
         self.workers[action.rank].action = action
 
     def begin(self) -> None:
@@ -272,11 +277,11 @@ class Launcher:
             return
         is_quiet = self.wanted.since > FAULTS_UNTIL_S and not world.had_two_launchers
         for node, machine in zip(observed.nodes, world.machines, strict=True):
-            is_training = machine.process is not None and not machine.process.held and machine.generation == self.generation
-            if rules.is_fetched(node) and node.used and not world.had_two_launchers:
+            is_training = machine.process is not None and not machine.process.held
+            if rules.is_fetched(node) and not world.had_two_launchers:
                 require(not is_training and world.copies[node.rank] == machine.version, "a node that counts as fetched is fetched")
                 world.unfetched.discard(node.rank)
-            if is_quiet and world.now > machine.down_until and self.wanted.goal is not rules.Goal.DETACH:
+            if is_quiet and world.now > machine.down_until and (self.wanted.goal is not rules.Goal.DETACH or rules.is_finished(observed)):
                 require(not is_training and rules.is_fetched(node), "without faults, no node is left running or unfetched")
         if self.wanted.goal is rules.Goal.DETACH and is_quiet and not rules.is_finished(observed):
             require(any(machine.process for machine in world.machines), "a detached run trains")

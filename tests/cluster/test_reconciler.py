@@ -58,7 +58,9 @@ MUTANTS = {
     "kills at once": ("if waited_s < wanted.stop_s:", "if False:"),
     "never kills": ("reason) if wanted.kills else None", "reason) if False else Step.WAIT"),
     "leaves the last files": ("if wants_files and not node.last.fetched", "if False and not node.last.fetched"),
-    "takes a lost node for fetched": ("(node.last.fetched and node.last.stage is not Stage.TRAINING)", "node.last.fetched"),
+    "takes a lost node for fetched": ("(node.last.fetched and not node.last.is_alive)", "node.last.fetched"),
+    "forgets a release": ("used=node.used or isinstance(action, Release)", "used=node.used"),
+    "detaches from a finished run": ("is Goal.DETACH and is_finished(observed):", "is None:"),
     "waits for a lost machine forever": ("self._now < max(*lost_at, *changed_at) + limit_s", "True"),
     "lets a late node train alone": ("if is_over and (not node.has_joined", "if False and (not node.has_joined"),
     "stops a node that finishes": ("(not node.has_joined or node.last.stage is not Stage.TRAINING)", "True"),
@@ -87,9 +89,9 @@ def test_the_simulator_catches_a_mutant(name: str, monkeypatch: pytest.MonkeyPat
         source = source.replace(old, new)
     mutant = ModuleType("mutant")
     monkeypatch.setitem(sys.modules, "mutant", mutant)
-    exec(source, vars(mutant))
+    exec(source, vars(mutant))  # noqa: S102
     with pytest.raises(Violation):
-        list(map(lambda seed: simulate(seed, mutant), range(500)))
+        _ = [simulate(seed, mutant) for seed in range(500)]
 
 
 def training(rank: int, unmet: set[int], until: float) -> Seen:

@@ -110,6 +110,10 @@ def test_changed_data_starts_a_new_run_with_a_warning(caplog: pytest.LogCaptureF
     run = start_run(with_data("first"))
     assert chosen(with_data("first")) == run != chosen(with_data("second"))
     assert "price.txt" in caplog.text
+    start_run(with_data("second"))
+    caplog.clear()
+    chosen(command())
+    assert "price.txt" in caplog.text, "it is missing now"
 
 
 def test_a_run_that_may_be_running_is_not_taken_over() -> None:

@@ -373,7 +373,7 @@ class Display:
         if stopped_by is not None:
             return f"stopped by {stopped_by}"
         if absent := self._names(node for node in nodes if not node.is_fetched):
-            return f"lost the connection to {absent}"
+            return f"lost the connection to {absent}, or can't fetch its files,"
         if apart := self._names(node for node in nodes if node.is_apart):
             return f"failed: {apart} trained without reaching the other nodes,"
         target = " and ".join(map(str, self._config.run.targets))

@@ -12,7 +12,6 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import replace
 from typing import NamedTuple, Protocol, TypeVar
 
 from zpala.cluster.reconciler import (
@@ -22,6 +21,7 @@ from zpala.cluster.reconciler import (
     Sighting,
     after_action,
     after_sighting,
+    submitted,
 )
 from zpala.errors import Error, SecurityError
 from zpala.gossip.hosts import Host
@@ -89,7 +89,7 @@ class Loop:
 
     def submit(self, action: NodeAction) -> None:
         """Has ``action`` performed in its node's thread."""
-        self.nodes[action.rank] = replace(self.nodes[action.rank], busy=True)
+        self.nodes[action.rank] = submitted(self.nodes[action.rank], action)
         self._inboxes[action.rank].put(action)
 
     def collect(self) -> list[Report]:

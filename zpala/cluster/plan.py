@@ -23,6 +23,7 @@ from zpala.gossip.hosts import Host
 from zpala.network.keys import SUFFIX, new_key, read_key
 from zpala.node.resume import LAUNCH_HEADER, PEERS_HEADER
 from zpala.runs.directory import directory_name, write_atomically
+from zpala.runs.record import digest
 from zpala.system.paths import state_folder
 
 _ID_LINE = re.compile(r"^# id ([0-9a-f]{16})$", re.MULTILINE)
@@ -84,6 +85,11 @@ class Plan(BaseModel):
         """The content of the run's hosts.txt."""
         lines = "".join(f"{host.line} {host.key}\n" for host in self.hosts)
         return f"{PEERS_HEADER if self.folder else LAUNCH_HEADER}# id {self.id}\n{lines}"
+
+    @property
+    def launch(self) -> str:
+        """A digest of the run and its nodes, and the generation; see ``Helper.view``."""
+        return f"{digest([self.record, self.hosts_text])} {self.generation}"
 
     def key_file(self, host: Host) -> Path:
         return _folder_of(self.id) / f"{host.rank}{SUFFIX}"

@@ -51,6 +51,7 @@ class PortNode:
         self._answer_s = answer_s
         self._launched = launched
         self._is_stopping = False
+        self._has_left_file = False
 
     def observe(self) -> Sighting:
         facts = self._facts()
@@ -62,6 +63,8 @@ class PortNode:
         is_current = facts is not None and (self._launched or facts.host == platform.node())
         if facts is not None and is_current and facts.exit_code is not None:
             return Sighting(Stage.ENDED, facts.exit_code)
+        if self._has_left_file and facts is not None and not _is_silent(facts):
+            self._stop()  # The node has begun to answer, and may not have seen the file.
         if self._is_stopping:  # The node no longer answers, but holds its port until it has ended.
             if is_closed(self.host):
                 return Sighting(Stage.ENDED)
@@ -97,13 +100,18 @@ class PortNode:
 
     def perform(self, action: NodeAction) -> None:
         """Asks the node to stop, which is the only action that its port allows."""
+        self._stop()
+
+    def _stop(self) -> None:
         facts = self._facts()
+        self._has_left_file = False
         if self._directory is not None and facts and facts.alive and _is_silent(facts):
             try:
                 write_atomically(self._directory / STOP_REQUEST, "")
             except OSError as error:
                 text = f"can't write into {self._directory} ({error.strerror}). Send it SIGTERM."
                 raise RunDirectoryError(text) from None
+            self._has_left_file = True
         else:
             answer = ask_node(self.host, self._key, self._answer_s, stop=self._run_id())
             if answer.problem is NoAnswer.REJECTED:

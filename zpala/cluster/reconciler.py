@@ -39,7 +39,7 @@ class Stage(Enum):
     """How far a node's process is."""
 
     IDLE = auto()  # It has not been started since the run was last launched as a whole.
-    OUTDATED = auto()  # A process of an earlier launch still runs.
+    OUTDATED = auto()  # A process of a lost connection, or with other settings, still runs.
     CHECKING = auto()
     READY = auto()  # It has passed its checks, and ends with the connection unless it is released.
     TRAINING = auto()
@@ -162,7 +162,7 @@ class Seen:
         was_alive: Whether this command has seen the node train, or has started it.
         starts: The times at which this command has started it.
         late: Whether its last start was a restart, or came after other nodes had trained.
-        failures: The errors of its last start, or of stopping it.
+        failures: The errors of its last start, of stopping it, or of fetching its last files.
         signal: The last signal that its process was sent, or 0.
         dismissed: Whether that signal has ended a process that came too late for the run.
         tries: The number of actions that have not changed its stage; see ``TRIES_MAX``.
@@ -281,6 +281,11 @@ def after_sighting(node: Seen, sighting: Sighting, now: float) -> Seen:
     return replace(node, last=sighting)
 
 
+def submitted(node: Seen, action: NodeAction) -> Seen:
+    """Returns what is known about ``node`` while ``action`` is under way."""
+    return replace(node, busy=True, used=node.used or isinstance(action, Release))
+
+
 def after_action(node: Seen, action: NodeAction, error: Error | None, now: float) -> Seen:
     """Returns what is known about ``node`` after ``action``, which may have raised ``error``."""
     if isinstance(action, Start):
@@ -294,7 +299,8 @@ def after_action(node: Seen, action: NodeAction, error: Error | None, now: float
         node = replace(node, signal=action.number, signalled_at=now, dismissed=dismissed)
     elif not (isinstance(action, Fetch) and node.last.is_alive):
         node = replace(node, tries=node.tries + 1)
-    if error is None or isinstance(error, NetworkError) or isinstance(action, Fetch):
+    is_retried = isinstance(action, Fetch) and node.tries < TRIES_MAX
+    if error is None or isinstance(error, NetworkError) or is_retried:
         return replace(node, busy=False)
     tries = TRIES_MAX if isinstance(action, Signal) else node.tries  # The node has refused.
     return replace(node, busy=False, failures=(*node.failures, error), tries=tries)
@@ -311,8 +317,10 @@ def after_row(node: Seen, unmet: frozenset[int], now: float) -> Seen:
 def reconcile(wanted: Wanted, observed: Observed) -> list[Action]:
     """Returns the actions that are due: at most one per node, or else BEGIN or FINISH.
 
-    The caller marks a node as busy until it has the result of its action and a newer sighting.
+    The caller applies ``submitted``, and later ``after_action`` together with a newer sighting.
     """
+    if wanted.goal is Goal.DETACH and is_finished(observed):  # Only its files are left to fetch.
+        wanted = replace(wanted, goal=Goal.RUN)
     run = _Run(wanted, observed)
     gives_up = wanted.goal is Goal.KILL and observed.now > wanted.since + ENDING_S
     if gives_up or wanted.goal is Goal.LEAVE or (run.is_stopping and not observed.begun):
@@ -351,7 +359,7 @@ def is_finished(observed: Observed) -> bool:
 
 def is_fetched(node: Seen) -> bool:
     """Returns whether the node no longer runs, and has no files that the run directory lacks."""
-    return not node.used or (node.last.fetched and node.last.stage is not Stage.TRAINING)
+    return not node.used or (node.last.fetched and not node.last.is_alive)
 
 
 def is_apart(node: Seen, observed: Observed) -> bool:
@@ -383,6 +391,7 @@ def exit_status(observed: Observed) -> int:
     A node that was killed or never started is no failure if the others have finished the run.
     """
     is_done = is_finished(observed)
+    is_stopped = any(node.last.state is State.STOPPED for node in observed.nodes)
     for node in sorted(observed.nodes, key=lambda node: node.since):
         last = node.last
         if not is_fetched(node) or is_apart(node, observed):
@@ -391,7 +400,7 @@ def exit_status(observed: Observed) -> int:
             if node.failures and not is_done:
                 return node.failures[0].exit_code
         elif last.was_killed and not node.dismissed:
-            if not is_done or node.signal == signal.SIGKILL:
+            if not (is_done or is_stopped) or node.signal == signal.SIGKILL:
                 return KILLED
         elif last.exit_code and not node.dismissed:
             return last.exit_code
@@ -508,7 +517,8 @@ class _Run:
             or not all(isinstance(problem, NetworkError) for problem in problems)
             or len(present) < self._wanted.wait_for
         )
-        if must_fail and self._now > self._wanted.since + REPORT_S and is_waiting:
+        is_running = any(node.last.stage is Stage.TRAINING for node in nodes)  # It answered late.
+        if is_running or (must_fail and is_waiting and self._now > self._wanted.since + REPORT_S):
             return [Step.FINISH]
         if is_waiting:
             return actions

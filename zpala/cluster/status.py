@@ -114,8 +114,9 @@ class Nodes:
         self._source = None
         text, hosts = read_hosts(peers / "hosts.txt" if run else peers)
         directories = [run and node_path(run, host.name) for host in hosts]
-        for directory in filter(None, directories):
-            _refuse_copy(directory)
+        if not text.startswith(PEERS_HEADER):  # Its directories are copies of the machines'.
+            for directory in filter(None, directories):
+                _refuse_copy(directory)
         keys = self._keys(hosts, run or peers.parent) if hosts.keyed else ()
         launched = run is not None and text.startswith((LAUNCH_HEADER, PEERS_HEADER))
         self.backends = [

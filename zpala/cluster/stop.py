@@ -82,6 +82,10 @@ def _outcome(node: Seen, had_finished: bool) -> tuple[str, bool]:
         return str(node.failures[-1]), False
     if last.is_alive:
         return "still running: it writes a large checkpoint, or hangs; read its log.txt", False
+    if not last.fetched:
+        return " ".join(
+            ["ended, but its last files are not fetched.", *map(str, node.failures)]
+        ), False
     if had_finished or last.state is State.FINISHED:
         return "finished already", True
     if node.signal and last.exit_code is None:  # A port doesn't tell an exit status.

@@ -114,9 +114,9 @@ class Watch:
 
     def summarise(self, observed: Observed) -> int:
         """Prints how the run has ended, and returns the launcher's exit status."""
-        if self.wanted.goal is Goal.LEAVE or (
-            self.wanted.goal is Goal.DETACH and any(node.last.is_alive for node in observed.nodes)
-        ):
+        is_running = any(node.last.is_alive for node in observed.nodes)
+        detaches = self.wanted.goal is Goal.DETACH and is_running and not is_finished(observed)
+        if detaches or self.wanted.goal is Goal.LEAVE:
             self._display.leave(self._never_reached(observed))
             return self.cancelled()
         status = exit_status(observed)
@@ -201,7 +201,8 @@ class Watch:
         ranks = [
             node.rank
             for node in observed.nodes
-            if is_apart(node, observed) or not (node.used or node.was_alive)
+            if is_apart(node, observed)
+            or not (node.used or node.was_alive or node.last.stage is Stage.ENDED)
         ]
         return self._labels(ranks, "never reached ")
 

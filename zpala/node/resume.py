@@ -266,7 +266,9 @@ def _unfinished_run(command: Command, runs: list[Path]) -> Path | None:
             if obstacle and not _has_finished(run):
                 _log.info("%s %s, so this is a new run. %s", run, obstacle, command.advice(run))
             return None if obstacle else run
-        only_files_differ = differences.keys() <= command.record.checksums().keys()
+        only_files_differ = differences.keys().isdisjoint(
+            command.record.settings | command.record.spaces
+        )
         if run == runs[0] and only_files_differ and not _has_finished(run):
             _log.warning(
                 "%s is not continued, because %s has changed. %s",

@@ -80,15 +80,16 @@ def test_an_edit_is_shipped_although_size_and_time_are_the_same(node: RemoteNode
         os.utime(file, ns=(1, 1))
         copy(source, _RemoteFolder(node, Path()), dict.fromkeys(names, Entry(1, file_digest(file))))
         (there(node) / "files/output").write_text("of the simulator")
-        node.call(type(None), "keep_shipped", names=names)
+        node.call(type(None), "keep_shipped", digests=dict.fromkeys(names, file_digest(file)))
     with pytest.raises(Changed):
         copy(source, _RemoteFolder(node, Path()), {"files/a": Entry(1, 32 * "0")})
     assert {path.name: path.read_text() for path in (there(node) / "files").iterdir()} == {"a": "2", "output": "of the simulator"}
 
     folder(original(node)).write(content(1), final=True)
+    (there(node) / "files/a").write_text("changed by the simulator")
     assert node.tidy() == str(there(node))
-    assert [path.name for path in there(node).rglob("*")] == ["files", "output"]
-    (there(node) / "files/output").unlink()
+    assert sorted(path.name for path in there(node).rglob("*")) == ["a", "files", "output"]
+    shutil.rmtree(there(node) / "files")
     assert node.tidy() == ""
     assert not list((tmp_path / "home").iterdir())
 
@@ -108,6 +109,8 @@ def test_a_bad_checkpoint_does_not_replace_a_good_one(node: RemoteNode, tmp_path
     assert "its checkpoint final is not fetched" in node.output.pop()
     assert [path.name for path in (tmp_path / "run/nodes/n0/checkpoints").iterdir()] == ["final"]
     assert load_checkpoint(tmp_path / "run/nodes/n0").state["updates"] == 1
+    assert node.tidy()
+    assert bad.exists(), "it is the only copy"
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,6 @@ terminal, so it can't ask a question, and Ctrl-C doesn't reach it.
 
 from __future__ import annotations
 
-import functools
 import os
 import random
 import re
@@ -136,7 +135,7 @@ class Connection:
                     stream.sendall(messages.encode([method, arguments]))
                 reply = messages.Reply.model_validate(messages.receive(read))
             if reply.error is None:
-                return _adapter(result).validate_python(reply.result)
+                return TypeAdapter(result).validate_python(reply.result)
         except (OSError, EOFError):
             raise Unreachable("the connection has ended.") from None
         except (ValueError, TypeError):
@@ -276,11 +275,6 @@ def with_real_address(host: Host) -> Host:
                     replace(moved, name=moved.host_port) if host.name == host.host_port else moved
                 )
     return host
-
-
-@functools.cache
-def _adapter(result: type[T]) -> TypeAdapter[T]:
-    return TypeAdapter(result)
 
 
 def _ssh_failure(address: str, output: str) -> Error:

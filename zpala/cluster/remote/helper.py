@@ -29,7 +29,7 @@ from typing import Any
 from zpala.cluster.ports import PortNode
 from zpala.cluster.reconciler import Stage
 from zpala.cluster.remote import messages
-from zpala.cluster.remote.files import Folder, node_files
+from zpala.cluster.remote.files import Folder, digest_of, node_files
 from zpala.cluster.remote.messages import NodeAnswer, NodeView, Place, Reply
 from zpala.errors import Error, NetworkError
 from zpala.gossip import codec
@@ -52,7 +52,7 @@ OUTPUT_BYTES = 1 << 14  # maximum size of a node's stderr in one answer
 _OUTPUT = "output.txt"
 _PID = "pid"
 _SHIPPED = "shipped.json"
-_GENERATION = "generation"  # The file exists once the process is released, and names its launch.
+_LAUNCH = "launch"  # The file exists once the process is released, and names its launch.
 _STATUS = "exit-status"
 _SCRIPT = """\
 # Written by zpala launch. The inner shell becomes the node, so its process id is the node's.
@@ -77,17 +77,18 @@ class Helper:
         self._name = name
         return Place(folder=str(self._folder), python=sys.executable)
 
-    def view(self, generation: int, output_size: int) -> NodeView:
+    def view(self, launch: str, output_size: int) -> NodeView:
         """Returns the node's process and files, and its stderr after ``output_size`` bytes.
 
-        A process of another ``generation`` is outdated, and its exit status is ignored.
+        ``launch`` is a digest of the run and the number of its launch. The exit status of another
+        launch is ignored, and a process of a run with another digest is outdated.
         """
-        stage = self._stage(generation)  # first, so that the files of an ended node are complete
+        stage = self._stage(launch)  # first, so that the files of an ended node are complete
         has_ended = stage is Stage.ENDED or (stage is Stage.IDLE and self._held is not None)
         output, output_size = _tail(self._folder / _OUTPUT, output_size)
         facts = read_process_facts(self._directory)
         return NodeView(
-            stage=stage.name,  # type: ignore[arg-type]
+            stage=stage.name,
             exit_code=self._number(_STATUS) if has_ended else None,
             has_reason=facts is not None and facts.reason is not None,
             listens=self._listener is not None,
@@ -104,13 +105,15 @@ class Helper:
             self._is_new = True
         return getattr(Folder(self._folder / folder, private=True), operation)(*arguments)
 
-    def keep_shipped(self, names: Sequence[str]) -> None:
-        """Deletes earlier uploads that are not in ``names``, and saves the list for next time."""
+    def keep_shipped(self, digests: Mapping[str, str]) -> None:
+        """Deletes the earlier uploads that ``digests`` doesn't name, unless they were changed here."""
         listing = self._folder / _SHIPPED
         with suppress(FileNotFoundError, ValueError):
-            for name in set(json.loads(listing.read_text())) - set(names):
-                (self._folder / name).unlink(missing_ok=True)
-        listing.write_text(json.dumps(names))
+            for name, digest in json.loads(listing.read_text()).items():
+                file = self._folder / name
+                if name not in digests and file.is_file() and digest_of(file) == digest:
+                    file.unlink()
+        listing.write_text(json.dumps(digests))
 
     def set_aside(self) -> None:
         """Moves the node's logs and checkpoints to a new folder, to make room for newer ones."""
@@ -131,14 +134,18 @@ class Helper:
                 "runs/latest. Otherwise choose another port; 'ss -ltnp' there shows the program."
             ) from None
         self._listener = claim.listener
+        self._listener.setblocking(True)
+        arguments = (self._listener, self._token(claim.rank))
+        threading.Thread(target=_serve_token, args=arguments, daemon=True).start()
 
     def reach(self, hosts_text: str, ranks: Sequence[int]) -> list[str]:
         """Connects to the nodes ``ranks``, and returns the address and reason of each failure."""
         hosts = parse_hosts(hosts_text, messages.HOSTS)
         with ThreadPoolExecutor(64) as pool:
-            return list(
-                filter(None, pool.map(_connection_problem, (hosts[rank] for rank in ranks)))
+            reasons = pool.map(
+                lambda rank: _connection_problem(hosts[rank], self._token(rank)), ranks
             )
+        return list(filter(None, reasons))
 
     def start(self, cwd: str, variables: Mapping[str, str]) -> None:
         """Starts the node's process. It checks this machine, and trains after ``release``."""
@@ -160,7 +167,7 @@ class Helper:
                 status=shlex.quote(str(folder / _STATUS)),
             )
             (folder / "start.sh").write_bytes(os.fsencode(text))
-            for name in (_GENERATION, _STATUS, _PID):
+            for name in (_LAUNCH, _STATUS, _PID):
                 (folder / name).unlink(missing_ok=True)
             Path(cwd).mkdir(parents=True, exist_ok=True)
             with (folder / _OUTPUT).open("wb") as output:
@@ -178,13 +185,13 @@ class Helper:
         finally:
             os.close(descriptor)
 
-    def release(self, generation: int) -> None:
+    def release(self, launch: str) -> None:
         """Lets the node that ``start`` has started train. From now on, it outlives this process."""
         node = self._held
         if node is None:  # It was started by an earlier connection, and has ended with that.
             return
         self._stop_listening()
-        (self._folder / _GENERATION).write_text(str(generation))
+        (self._folder / _LAUNCH).write_text(launch)
         self._held = None
         self._is_new = False
         with suppress(BrokenPipeError):  # It has just ended, and its exit status tells so.
@@ -220,7 +227,7 @@ class Helper:
         """
         if not self._folder.exists() or is_locked(self._folder):
             return self._folder.exists()
-        self.keep_shipped([])
+        self.keep_shipped({})
         fetched = [self._directory / name for name in reversed(node_files(self._directory))]
         own = [*self._folder.iterdir(), *(self._folder / messages.RUN).glob("*")]
         for file in (*fetched, *own):
@@ -239,7 +246,7 @@ class Helper:
             self._held.wait(KILL_S)
         elif is_locked(self._folder):  # The helper of a later connection may have started a node.
             return
-        if self._is_new and not (self._folder / _GENERATION).exists():
+        if self._is_new and not (self._folder / _LAUNCH).exists():
             shutil.rmtree(self._folder, ignore_errors=True)
             self._remove_empty_folders()
 
@@ -247,10 +254,15 @@ class Helper:
     def _directory(self) -> Path:
         return node_path(self._folder / messages.RUN, self._name)
 
-    def _stage(self, generation: int) -> Stage:
+    def _stage(self, launch: str) -> Stage:
         is_running = is_locked(self._folder)
-        if self._number(_GENERATION) == generation:
-            return Stage.TRAINING if is_running else Stage.ENDED
+        released = ""
+        with suppress(FileNotFoundError):
+            released = (self._folder / _LAUNCH).read_text()
+        if is_running and released.split()[:1] == launch.split()[:1]:
+            return Stage.TRAINING
+        if released == launch:
+            return Stage.ENDED
         if self._held is not None and self._held.poll() is None:
             is_ready, _, _ = select.select([self._held.stdout], [], [], 0.0)
             return Stage.READY if is_ready and not self._number(_STATUS) else Stage.CHECKING
@@ -262,13 +274,19 @@ class Helper:
             return int((self._folder / name).read_text())
         return None
 
+    def _token(self, rank: int) -> bytes:
+        """Returns what the port of ``rank`` answers in the test, to show that it is the node's."""
+        return f"{self._folder.parent.name} {rank}\n".encode()
+
     def _stop_listening(self) -> None:
         if self._listener is not None:
+            with suppress(OSError):
+                self._listener.shutdown(socket.SHUT_RDWR)  # ends the other thread's ``accept``
             self._listener.close()
             self._listener = None
 
     def _remove_empty_folders(self) -> None:
-        inner = [folder for folder, _, _ in os.walk(self._folder, topdown=False)]
+        inner = [Path(folder) for folder, _, _ in os.walk(self._folder, topdown=False)]
         for folder in (*inner, self._folder.parent, Path.home() / messages.RUNS):
             with suppress(OSError):
                 os.rmdir(folder)
@@ -302,13 +320,22 @@ def _tail(path: Path, offset: int) -> tuple[bytes, int]:
         return file.read(OUTPUT_BYTES), file.tell()
 
 
-def _connection_problem(host: Host) -> str:
-    """Connects to the port of ``host``, and returns its address and the reason if that fails."""
+def _serve_token(listener: socket.socket, token: bytes) -> None:
+    with suppress(OSError):  # The listener is closed.
+        while True:
+            caller, _ = listener.accept()
+            with caller, suppress(OSError):
+                caller.sendall(token)
+
+
+def _connection_problem(host: Host, token: bytes) -> str:
+    """Returns the address of ``host`` and the reason, unless its port answers with ``token``."""
     try:
-        socket.create_connection((host.address, host.port), REACH_S).close()
+        with socket.create_connection((host.address, host.port), REACH_S) as connection:
+            answer = connection.recv(len(token))
     except OSError as error:
         return f"{host.host_port} ({error.strerror or error})"
-    return ""
+    return "" if answer == token else f"{host.host_port} (another program answers)"
 
 
 def _read(size: int) -> bytes:

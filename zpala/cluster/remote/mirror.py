@@ -28,7 +28,7 @@ class Mirror:
         self.directory = directory
         self._checkpoints = directory / "checkpoints"
         self._folder = CheckpointFolder(self._checkpoints, directory.name, keep_every_s=math.inf)
-        self._damaged: list[Listing] = []  # checkpoints that are not fetched again
+        self.damaged: list[Listing] = []  # checkpoints that are not fetched again
 
     def is_ahead_of(self, view: NodeView) -> bool:
         """Returns whether the copy has a newer checkpoint than a machine on which no node trains.
@@ -86,12 +86,12 @@ class Mirror:
         return [
             name
             for name, files in reversed(checkpoints.items())
-            if files not in self._damaged and Folder(self._checkpoints / name).missing(files)
+            if files not in self.damaged and Folder(self._checkpoints / name).missing(files)
         ]
 
     def _superseded(self, checkpoints: dict[str, dict[str, Entry]]) -> bool:
         """Returns whether the copy has checkpoints that the node has replaced by intact ones."""
-        if checkpoints.keys() <= {BEST} or any(map(self._damaged.count, checkpoints.values())):
+        if checkpoints.keys() <= {BEST} or any(map(self.damaged.count, checkpoints.values())):
             return False
         return any(path.name not in checkpoints for path in checkpoint_paths(self._checkpoints))
 
@@ -105,7 +105,7 @@ class Mirror:
             try:
                 self._folder.adopt(hidden, name)
             except RunDirectoryError as error:
-                self._damaged.append(files)
+                self.damaged.append(files)
                 return [f"its checkpoint {name} is not fetched: {error}"]
         finally:
             shutil.rmtree(hidden, ignore_errors=True)

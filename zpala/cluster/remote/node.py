@@ -15,6 +15,8 @@ from typing import TypeVar
 
 from zpala.cluster.plan import Plan
 from zpala.cluster.reconciler import (
+    FINISHED_CODES,
+    STOPPED_CODES,
     Fetch,
     NodeAction,
     Probe,
@@ -117,7 +119,7 @@ class RemoteNode:
                 case Probe(peers=peers):
                     self._probe(peers)
                 case Release():
-                    self.call(type(None), "release", generation=self._plan.generation)
+                    self.call(type(None), "release", launch=self._plan.launch)
                     self.output.extend(self._check[0] if self._check else ())
                     self._check = None
                 case Signal(number=number):
@@ -129,7 +131,8 @@ class RemoteNode:
     def tidy(self) -> str:
         """Deletes the run from the machine, and returns the folder if other files remain there."""
         with self._errors():
-            return printable(self._open()[1].folder) if self.call(bool, "tidy") else ""
+            has_files = self._mirror.damaged or self.call(bool, "tidy", TRANSFER_S)
+            return printable(self._open()[1].folder) if has_files else ""
 
     def close(self) -> None:
         """Ends the connection. A node that trains goes on, and one that waits is killed."""
@@ -182,13 +185,13 @@ class RemoteNode:
 
     def _view(self) -> NodeView:
         """Returns a snapshot from the machine, and takes its new output and any failed check."""
-        generation = self._plan.generation
-        view = self.call(
-            NodeView, "view", generation=generation, output_size=self._output_size or 0
-        )
+        launch = self._plan.launch
+        view = self.call(NodeView, "view", launch=launch, output_size=self._output_size or 0)
         now = time.monotonic()
         lines = []
-        if self._output_size is not None and (view.output or view.stage in ("IDLE", "ENDED")):
+        has_crashed = view.exit_code not in (None, *FINISHED_CODES, *STOPPED_CODES)
+        is_new = self._output_size is not None or has_crashed
+        if is_new and (view.output or view.stage in ("IDLE", "ENDED")):
             root = f"{self._open()[1].folder}/{messages.FILES}"
             lines = [line.replace(root, "") for line in self._limiter.take(view.output, now)]
         self._output_size = view.output_size
@@ -247,8 +250,8 @@ class RemoteNode:
         elif not self._mirror.is_complete(self._view()):
             raise Unreachable("its files change, although its node has ended.")
         shipment = Shipment(plan, self.host, self._open()[1].folder)
-        names = shipment.send(_RemoteFolder(self, Path()))
-        self.call(type(None), "keep_shipped", names=names)
+        digests = shipment.send(_RemoteFolder(self, Path()))
+        self.call(type(None), "keep_shipped", TRANSFER_S, digests=digests)
         copied = self._mirror.directory
         there = _RemoteFolder(self, node_path(Path(messages.RUN), self.host.name))
         copy(Folder(copied), there, node_files(copied))
@@ -297,7 +300,7 @@ class _RemoteFolder:
         self._path = str(path)
 
     def missing(self, files: Listing) -> dict[str, int]:
-        offsets = {}
+        offsets: dict[str, int] = {}
         entries = iter(files.items())
         while some := dict(itertools.islice(entries, FILES_PER_MESSAGE)):
             extra_s = sum(entry.size for entry in some.values()) / DIGEST_BYTES_PER_S

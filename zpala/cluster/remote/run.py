@@ -23,6 +23,7 @@ from zpala.cluster.reconciler import (
     Observed,
     Release,
     Sighting,
+    Stage,
     Step,
     Wanted,
     first_seen,
@@ -218,13 +219,19 @@ class RemoteRun:
                 folder = node.tidy()
             except Error as error:
                 return f"its copy of the run is not deleted: {error}"
-            return folder and f"{folder} keeps the replay buffer, or files that your code wrote"
+            return (
+                folder and f"{folder} keeps the files that are not fetched, such as a replay buffer"
+            )
 
         for node, text in zip(nodes, at_once(nodes, tidy), strict=True):
             self._display.note(node.host.name, text)
 
     def _raise_problems(self, observed: Observed) -> int:
         """Raises one error that lists the problems of all machines."""
+        if any(node.last.stage is Stage.TRAINING for node in observed.nodes):
+            raise NetworkError(
+                "a machine has answered late, and the run goes on there. Repeat the command."
+            )
         labels: dict[str, list[str]] = {}  # the nodes, by error message
         errors = []
         for node in observed.nodes:

@@ -44,8 +44,8 @@ class Shipment:
         self._init_files = plan.init_files if all(map(os.path.exists, plan.init_files)) else []
         self.cwd = f"{self._root}{plan.cwd}"
 
-    def send(self, target: Files) -> list[str]:
-        """Copies data, code, settings, hosts.txt and key to ``target``, and returns their names.
+    def send(self, target: Files) -> dict[str, str]:
+        """Copies data, code, settings, hosts.txt and key to ``target``, and returns their digests.
 
         Raises the errors of ``copy``. Data must still have the digests in the run's record.
         """
@@ -66,7 +66,7 @@ class Shipment:
             contents.setdefault(name, Path(file.path))
             listing.setdefault(name, Entry(file.size, file.checksum, os.access(file.path, os.X_OK)))
         copy(Folder(Path(), contents=contents), target, listing)
-        return list(listing)
+        return {name: entry.digest for name, entry in listing.items()}
 
     def variables(self) -> dict[str, str]:
         """Returns the user's environment variables, and those by which the node finds its files."""
