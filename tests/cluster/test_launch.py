@@ -102,7 +102,7 @@ def test_a_child_that_ends_early_with_status_0_has_failed(tmp_path: Path) -> Non
 def test_a_child_that_cannot_start_ends_the_others(tmp_path: Path) -> None:
     status, text = start(configure(tmp_path, n0="wait", n1=3))
     assert status == 3
-    assert "[n0] ended with exit status 75" in text
+    assert re.search(r"^n0 .* stopped", text, re.MULTILINE), text
 
 
 @pytest.mark.slow

@@ -171,6 +171,8 @@ class Watch:
             ranks = re.findall(r"\b[0-9]{1,5}\b", str(row.get("gossip/unmet", "")))
             node = after_row(node, frozenset(map(int, ranks)), time.monotonic())
         shown.state = replace(node.last, phase=shown.phase).state
+        if node.busy and shown.state is State.NOT_STARTED:
+            shown.state = State.STARTING
         if node.dismissed and shown.state is State.FAILED:
             shown.state = State.STOPPED
         shown.exit_code = node.last.exit_code

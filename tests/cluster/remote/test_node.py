@@ -107,7 +107,7 @@ def test_a_bad_checkpoint_does_not_replace_a_good_one(node: RemoteNode, tmp_path
         os.truncate(bad / "model.safetensors", 10)
     fetch(node)
     assert "its checkpoint final is not fetched" in node.output.pop()
-    assert [path.name for path in (tmp_path / "run/nodes/n0/checkpoints").iterdir()] == ["final"]
+    assert sorted(path.name for path in (tmp_path / "run/nodes/n0/checkpoints").iterdir()) == ["000001", "final"]
     assert load_checkpoint(tmp_path / "run/nodes/n0").state["updates"] == 1
     assert node.tidy()
     assert bad.exists(), "it is the only copy"

@@ -106,7 +106,7 @@ class Helper:
         return getattr(Folder(self._folder / folder, private=True), operation)(*arguments)
 
     def keep_shipped(self, digests: Mapping[str, str]) -> None:
-        """Deletes the earlier uploads that ``digests`` doesn't name, unless they were changed here."""
+        """Deletes the earlier uploads that ``digests`` lacks, unless they were changed here."""
         listing = self._folder / _SHIPPED
         with suppress(FileNotFoundError, ValueError):
             for name, digest in json.loads(listing.read_text()).items():
@@ -229,7 +229,8 @@ class Helper:
             return self._folder.exists()
         self.keep_shipped({})
         fetched = [self._directory / name for name in reversed(node_files(self._directory))]
-        own = [*self._folder.iterdir(), *(self._folder / messages.RUN).glob("*")]
+        tops = (self._folder, self._folder / messages.RUN, self._directory)
+        own = [file for folder in tops for file in folder.glob("*")]
         for file in (*fetched, *own):
             if file.is_file():
                 file.unlink()
