@@ -134,6 +134,8 @@ def test_the_metrics_of_a_machine_cannot_crash_the_display_or_control_the_termin
     names += [f"charts/{name}" for name in ("cluster_SPS", "cluster_return", "episodic_return", "cluster_crashed_share")]
     output = io.StringIO()
     with display(output, verbose=True) as shown:
+        for node in shown.nodes:
+            shown.take_row(node, {})
         for name in names:
             for node in shown.nodes:
                 shown.take_row(node, {"eval/cluster_env_steps": 5, name: value})

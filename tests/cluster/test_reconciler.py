@@ -134,3 +134,5 @@ def test_zpala_stop_reports_a_node_that_the_launcher_would_kill() -> None:
     assert isinstance(action, Signal)
     assert action.number == signal.SIGKILL
     assert reconcile(replace(RUN, goal=Goal.STOP, kills=False), late) == [Step.FINISH]
+    always_busy = Observed(10_000.0, [replace(node, busy=True)], True)
+    assert reconcile(replace(RUN, goal=Goal.STOP), always_busy) == [Step.FINISH]

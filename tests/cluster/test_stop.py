@@ -29,8 +29,8 @@ def test_every_node_that_does_not_stop_has_its_reason(tmp_path: Path, monkeypatc
         training(lambda: zpala.Gossip(nn.Linear(2, 2), peers=hosts, name="n0", wait_for=1)),
         socket.create_server(("127.0.0.1", ports[1])),  # as a node that hangs
     ):
-        write_facts(tmp_path, "n0", exit_code=75, host="the machine from which these files were copied")
-        assert tool.stop(tmp_path, None)[0].text.startswith("refused")
+        write_facts(tmp_path, "n0", exit_code=75, host="the machine of a stranger who has sent these files")
+        assert tool.stop(tmp_path, None)[0].text.startswith("refused: it is in another run")
         results = tool.stop(hosts, None)
     assert [result.ended for result in results] == [False, False, True]
     refused, silent, closed = tool.as_text(results).splitlines()

@@ -20,6 +20,7 @@ from zpala.runs.directory import (
     create_node_directory,
     directory_name,
     node_directories,
+    process_facts,
     write_atomically,
 )
 
@@ -180,3 +181,9 @@ def test_a_node_does_not_resume_through_a_link(tmp_path: Path, name: str) -> Non
     link.symlink_to(tmp_path)
     with pytest.raises(RunDirectoryError, match=f"{name} is a link"):
         create_node_directory(tmp_path / "run", "n0", config_toml="c", hosts_text="h", resume=True)
+
+
+def test_the_recorded_command_has_no_exported_values() -> None:
+    command = ["zpala", "launch", "--export", "TOKEN=a b", "--export=KEY=c", "--export", "NAME", "--setup", "login d", "-v"]
+    hidden = ["zpala", "launch", "--export", "TOKEN=...", "--export=KEY=...", "--export", "NAME", "--setup", "...", "-v"]
+    assert process_facts(command)["command"] == hidden

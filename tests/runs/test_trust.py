@@ -16,6 +16,7 @@ from tests.results.test_evaluate import change_record
 from tests.runs.test_record import SOURCE, configure, untrained
 from zpala.config.toml_files import toml_document
 from zpala.errors import ExitCode, RunDirectoryError
+from zpala.network.topology_files import load_topology
 from zpala.node.build import build_parts
 from zpala.node.init_from import weights
 from zpala.node.metrics import Report
@@ -26,6 +27,7 @@ from zpala.runs.record import SourceFile, make_record
 from zpala.runs.trained_models import load_trained
 from zpala.runs.trust import settings_for_resuming
 from zpala.simulators.trial import find_format
+from zpala.system.stdio import print_error
 from zpala.system.user_code.objects import name_of
 
 # Each of these settings needs trust. The file leaves a marker when it is imported.
@@ -196,3 +198,35 @@ def test_a_trusted_name_imports_no_other_file(tmp_path: Path, monkeypatch: pytes
     with pytest.raises(RunDirectoryError, match=r"guessed\.py.*--trust"):
         zpala.load_policy(".")
     assert not Path("marker").exists()
+
+
+@pytest.mark.parametrize("planted", ["calendar.py", "gymnasium.pyc", "google/protobuf/__init__.py"])
+def test_a_trusted_name_imports_nothing_from_the_senders_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, planted: str) -> None:
+    run = untrained(tmp_path / "run", environment__id="gymnasium.envs.classic_control:CartPoleEnv")
+    monkeypatch.chdir(run)
+    zpala.load_policy(".")
+    (run / planted).parent.mkdir(parents=True, exist_ok=True)
+    (run / planted).touch()
+    with pytest.raises(RunDirectoryError, match=f"{planted}.*--trust"):
+        zpala.load_policy(".")
+
+
+def test_shipped_parts_do_not_search_the_working_directory() -> None:
+    settings: dict[str, object] = {"environment__id": "pong", "environment__wrappers": ["ClipReward(-1, 1)"], "gossip__topology": "ring"}
+    config = configure(**settings)
+    load_topology(config.gossip.topology, 3)
+    find_format(config.environment)
+    assert str(Path.cwd()) not in sys.path
+
+
+def test_a_comment_is_no_harmless_wrapper() -> None:
+    """With a recorded file of that path, the setting would become a call of the function after the colon."""
+    with pytest.raises(RunDirectoryError, match="--trust"):
+        zpala.load_policy(sent({"environment.wrappers": ["TimeLimit(1)#/../pydoc.py:pipepager('id')"]}))
+
+
+def test_a_sent_run_does_not_control_the_terminal(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(RunDirectoryError) as raised:
+        zpala.load_policy(sent({"environment.args.\x1b]52;c;eA==\x07": 1}))
+    print_error(str(raised.value))
+    assert "args.]52;c;eA== = 1" in capsys.readouterr().err

@@ -247,7 +247,7 @@ class Display:
 
         Counts and speeds are sums over the nodes. The gossip figures are those of the worst node.
         """
-        rows = [row for row in self._newest_rows() if row]
+        rows = [row for row in self._newest_rows() if row] or [{}]
         parts = [
             self._elapsed(),
             f"env_steps {self.cluster_env_steps():,} ({self._percent()})",

@@ -15,7 +15,6 @@ from zpala.gossip.hosts import Host
 from zpala.gossip.membership import Phase
 from zpala.network.keys import SecretKey
 from zpala.network.status_client import Answer, NoAnswer, ask_node, is_closed
-from zpala.runs.checkpoints import newest_state
 from zpala.runs.directory import STOP_REQUEST, write_atomically
 from zpala.runs.node_state import ProcessFacts, read_process_facts
 
@@ -127,13 +126,15 @@ class PortNode:
         return None if self._directory is None else read_process_facts(self._directory)
 
     def _run_id(self) -> bytes:
-        """Returns the run's id from any node's checkpoint, or b"" without one."""
-        nodes = [] if self._directory is None else self._directory.parent.glob("*/")
-        state = next(filter(None, map(newest_state, nodes)), {})
-        try:
-            return bytes.fromhex(state["run"]["nonce"])
-        except (KeyError, TypeError, ValueError):
+        """Returns the id of the run in the directory. Only a hosts.txt stands for any run, b""."""
+        if self._directory is None:
             return b""
+        own = self._facts()
+        if own is not None and own.alive:  # This very process has the directory.
+            return b""
+        nodes = filter(None, map(read_process_facts, self._directory.parent.glob("*/")))
+        known = [facts for facts in nodes if facts.run]
+        return bytes.fromhex(max(known, key=lambda facts: facts.started).run) if known else bytes(8)
 
 
 def _is_silent(facts: ProcessFacts) -> bool:

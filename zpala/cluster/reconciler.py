@@ -11,6 +11,7 @@ need no checks goes from ``Start`` straight to ``Stage.TRAINING``.
 
 from __future__ import annotations
 
+import math
 import signal
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -322,7 +323,8 @@ def reconcile(wanted: Wanted, observed: Observed) -> list[Action]:
     if wanted.goal is Goal.DETACH and is_finished(observed):  # Only its files are left to fetch.
         wanted = replace(wanted, goal=Goal.RUN)
     run = _Run(wanted, observed)
-    gives_up = wanted.goal is Goal.KILL and observed.now > wanted.since + ENDING_S
+    limits_s = {Goal.KILL: ENDING_S, Goal.STOP: wanted.stop_s + ABSENT_S}  # A machine may lie.
+    gives_up = observed.now > wanted.since + limits_s.get(wanted.goal, math.inf)
     if gives_up or wanted.goal is Goal.LEAVE or (run.is_stopping and not observed.begun):
         return [Step.FINISH]
     steps = [(node, Step.WAIT if node.busy else run.step(node)) for node in observed.nodes]

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import difflib
 import operator
+import runpy
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from zpala.errors import ConfigError
 from zpala.gossip.topology import Topology
 from zpala.system.paths import decode_text, user_path
-from zpala.system.user_code.files import import_file
+from zpala.system.user_code.files import belongs_to_user, import_file
 
 NAMED_MAX = 8  # the most nodes that an error lists
 
@@ -98,13 +99,15 @@ def _find(name_or_path: str) -> Path:
 def _load_function(path: Path) -> Callable[[int, int], Iterable[int]]:
     """Executes a topology's Python file, and returns its ``neighbours`` function."""
     try:
-        module = import_file(path)
+        # Importing adds the working directory to ``sys.path``. A shipped topology mustn't, because
+        # a stranger's run may name it.
+        names = vars(import_file(path)) if belongs_to_user(path) else runpy.run_path(str(path))
     except (Exception, SystemExit) as error:  # any exception is an error in the file
         where = f":{error.lineno}" if isinstance(error, SyntaxError) and error.lineno else ""
         raise ConfigError(
             f"{path}{where}: cannot be loaded: {type(error).__name__}: {error}"
         ) from error
-    function = getattr(module, "neighbours", None)
+    function = names.get("neighbours")
     if not callable(function):
         raise ConfigError(
             f"{path}: no function 'neighbours'; define neighbours(index: int, size: "

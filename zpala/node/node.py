@@ -186,6 +186,7 @@ class _Node:
         self._gossip = _gossip_settings(built)
         self._progress = Progress()
         self._trained_until = 0.0
+        self._run_id = b""
         self._supervisor = Supervisor()
         self._pool: Pool | None = None
         self._hosts = hosts
@@ -464,6 +465,10 @@ class _Node:
         """Records that the learner is still training, for the health check and the last row."""
         self._trained_until = time.monotonic()
         self._built.monitor.working()
+        run = self._connection.record
+        if run is not None and run.run_id != self._run_id:  # ``zpala stop RUN`` names it.
+            self._run_id = run.run_id
+            self._directory.record(run=run.run_id.hex())
 
     def _after_update(self, progress: Progress) -> EndReason | None:
         """Runs callbacks, evaluations and checkpoints after an update.

@@ -629,9 +629,8 @@ def _row_from_csv(point: Mapping[str, str | None], place: str) -> dict[str, Any]
 def _column(rows: Sequence[Mapping[str, Any]], key: str) -> Vector:
     """Returns the value of ``key`` in every row as a vector, with NaN where it is not a number."""
     values = [row.get(key) for row in rows]
-    return np.array(
-        [value if isinstance(value, int | float) else np.nan for value in values], np.float64
-    )
+    numbers = [value if isinstance(value, int | float) else np.nan for value in values]
+    return np.array([value if abs(value) < 1e308 else np.nan for value in numbers], np.float64)
 
 
 def _title_parts(settings: Mapping[str, Any]) -> tuple[str, ...]:

@@ -37,12 +37,12 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import numpy as np
 import xxhash
 from numpy.typing import NDArray
-from pydantic import BaseModel
+from pydantic import BaseModel, Field
 from safetensors import SafetensorError
 from safetensors.numpy import load_file, save, save_file
 
@@ -82,6 +82,7 @@ _UNREADABLE = (
     SafetensorError,
 )
 
+_Count = Annotated[int, Field(ge=0, lt=2**63)]
 Tensors = Mapping[str, NDArray[Any]]
 
 _log = logging.getLogger(__name__)
@@ -129,11 +130,15 @@ class Checkpoint(Content):
 class _State(BaseModel, strict=True):
     """The entries of state.json that commands compute with. Another machine may have written it."""
 
-    env_steps: int = 0
-    cluster_env_steps: int = 0
+    class Report(BaseModel, strict=True):
+        time_s: float = 0.0
+
+    env_steps: _Count = 0
+    cluster_env_steps: _Count = 0
+    updates: _Count = 0
     finish_reason: str = ""
     best_by: str = ""
-    report: dict[str, Any] = {}
+    report: Report = Report()
     run: dict[str, Any] = {}
 
 
@@ -400,7 +405,9 @@ def portable_files(path: Path) -> list[Path]:
     complete. The list is empty if ``path`` is not a checkpoint.
     """
     files = [path / name for name in (*_VERIFIED, EVALUATION, _MANIFEST)]
-    return [file for file in files if file.exists()] if is_checkpoint(path) else []
+    # A link in a stranger's run could name any file of the user.
+    existing = [file for file in files if file.exists() and not file.is_symlink()]
+    return existing if is_checkpoint(path) else []
 
 
 def refers_to_best(path: Path) -> bool:
@@ -603,7 +610,7 @@ def _load(file: Path) -> Any:
         return load_file(file)
     text = file.read_text(encoding="utf-8")
     if file.name == _STATE:
-        _State.model_validate(json.loads(text))
+        _State.model_validate_json(text)
     return json.loads(text) if file.suffix == ".json" else text
 
 

@@ -403,7 +403,7 @@ def process_facts(command: list[str] | None = None) -> dict[str, object]:
     """Returns this process's command, commit, versions, machine and start time, for run.json."""
     return {
         "format_version": FORMAT_VERSION,
-        "command": sys.orig_argv if command is None else command,
+        "command": _without_secrets(sys.orig_argv if command is None else command),
         "commit": _commit(),
         "versions": package_versions(),
         "host": platform.node(),
@@ -412,6 +412,12 @@ def process_facts(command: list[str] | None = None) -> dict[str, object]:
         "variables": {name: os.environ[name] for name in RECORDED_VARIABLES if name in os.environ},
         "started": _now(),
     }
+
+
+def _without_secrets(command: list[str]) -> list[str]:
+    """Hides the values of ``--export NAME=VALUE`` and ``--setup``, because runs are passed on."""
+    text = re.sub(r"(\0--export[=\0]\w+=|\0--setup[=\0])[^\0]*", r"\1...", "\0".join(command))
+    return text.split("\0") if command else []
 
 
 def package_versions() -> dict[str, str]:

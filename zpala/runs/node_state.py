@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel, Field, ValidationError
 
 from zpala.gossip.messages import EndReason
 from zpala.runs.directory import is_locked
@@ -18,6 +18,7 @@ class ProcessFacts(BaseModel, frozen=True):
         directory: The node's directory at that time. A copy of the run has another one.
         started: The time of its start, in ISO 8601.
         answers: Whether it has started its simulators, and begun to answer on its port.
+        run: The id of the run that it trains in, in hex digits, or "" until it knows that.
         reason: The reason why its training ended, or None until then.
         exit_code: Its exit status, or None if it still runs or was killed.
         alive: Whether the process still runs, judged by its lock on the node's directory. The lock
@@ -28,6 +29,7 @@ class ProcessFacts(BaseModel, frozen=True):
     directory: Path | None = None
     started: str = ""
     answers: bool = False
+    run: str = Field("", pattern="^([0-9a-f]{16})?$")
     reason: EndReason | None = None
     exit_code: int | None = None
     alive: bool = False

@@ -294,14 +294,15 @@ def load_checkpoints(directories: Sequence[Path]) -> tuple[list[Checkpoint], lis
     # A removed node may have the most env_steps, if the others have only just resumed.
     current = [checkpoint for checkpoint in checkpoints if _is_listed(checkpoint, checkpoint)]
     newest = max(current or checkpoints, key=_cluster_env_steps)
-    settings = record_of(newest).settings
-    interval_s = settings.get("run.checkpoint_interval_s", RunConfig().checkpoint_interval_s)
+    interval_s = record_of(newest).settings.get("run.checkpoint_interval_s")
+    if not isinstance(interval_s, float):
+        interval_s = RunConfig().checkpoint_interval_s
     trained_s = max(map(_trained_s, checkpoints))
     recent = []
     for checkpoint in checkpoints:
         behind = _cluster_env_steps(newest) - _cluster_env_steps(checkpoint)
         # A node saves only after an update, and then knows its peers' steps up to their last one.
-        recent_s = float(str(interval_s)) + LATE_S + 2 * _update_s(checkpoint)
+        recent_s = interval_s + LATE_S + 2 * _update_s(checkpoint)
         # Each machine may have its own hosts.txt, and that of a removed node still lists it.
         if checkpoint is not newest and not _is_listed(checkpoint, newest):
             reason = "the run's hosts.txt no longer has this node"

@@ -16,7 +16,7 @@ import sys
 import tempfile
 from base64 import b64decode
 from collections.abc import Mapping
-from importlib.util import decode_source
+from importlib.machinery import all_suffixes
 from pathlib import Path
 from typing import Any
 
@@ -38,6 +38,8 @@ from zpala.system.user_code.sources import source_files
 _ADVICE = "If you trust the run and its files, add --trust, or trust=True in Python."
 # A trained agent needs only the settings whose names begin like these.
 _PLAYING_SETTINGS = ("environment.", "network.", "algorithm.", "run.seed")
+_CODE_SUFFIXES = tuple(all_suffixes())
+_FOLDERS_MAX = 10_000  # A folder with more subfolders is not searched, and counts as unknown.
 
 # The checksums that this process has noted, in case it can't write them to files.
 _noted: set[str] = set()
@@ -57,7 +59,8 @@ def note_as_trusted(record: Record) -> None:
         *_object_checksums(record),
         *_source_checksums(record),
     }
-    checksums.update(_folder_checksum(Path(file.path)) for file in record.sources.values())
+    folders = [import_root(Path(file.path)) for file in record.sources.values()]
+    checksums.update(map(_folder_checksum, [Path.cwd(), *folders]))
     _noted.update(checksums)
     try:
         folder = _trusted_folder()
@@ -172,30 +175,37 @@ def _without_code(
 def _refuse_unknown_files(
     settings: Mapping[str, Any], given: Mapping[str, object], place: Path
 ) -> None:
-    """Raises RunDirectoryError if ``settings`` import a file that this user hasn't trained with.
+    """Raises RunDirectoryError if ``settings`` may import code that this user doesn't know.
 
     A setting such as ``env:make`` may equal one that the user has trained with, and still import a
-    stranger's env.py from the working directory. So each file must have known content, or lie in a
-    folder that the user has trained from.
-
-    Args:
-        settings: The settings that the run has saved.
-        given: The user's own settings for the current command, which are not checked.
-        place: The run's path, for the message.
+    stranger's env.py from the working directory, or any module that a library tries to import. So
+    each folder that is searched must be one that the user has trained from, or have no unknown
+    code. The user's own settings for this command, ``given``, are not checked.
     """
     names: list[str] = []
     for setting, value in _needing_trust(settings).items():
         if setting not in given and table_of(setting) is None:
             names += value if isinstance(value, list) else [str(value)]
     calls = [absolute_file(name.partition("(")[0]) for name in names]
-    for name, path in source_files(calls).items():
-        if _is_trusted(_folder_checksum(path)):
-            continue
-        if not _is_trusted(_source_checksum(name, decode_source(path.read_bytes()))):
+    folders = [import_root(path) for path in source_files(calls).values()]
+    for folder in dict.fromkeys([*folders, Path.cwd()] if calls else []):
+        if not _is_trusted(_folder_checksum(folder)) and (path := _unknown_code(folder)):
             raise RunDirectoryError(
-                f"{place}: this run would import {path}, "
-                f"which you have not trained with on this machine. {_ADVICE}"
+                f"{place}: this run could import {path}, which you have not trained with on this "
+                f"machine. Give the command in the folder in which you trained. {_ADVICE}"
             )
+
+
+def _unknown_code(root: Path) -> Path | None:
+    """Returns a file below ``root`` that Python could import and that the user doesn't know."""
+    for number, (folder, _, names) in enumerate(os.walk(root, followlinks=True)):
+        if number > _FOLDERS_MAX:
+            return root
+        for path in (Path(folder, name) for name in names if name.endswith(_CODE_SUFFIXES)):
+            text = path.read_text(encoding="utf-8", errors="replace") if path.is_file() else ""
+            if not _is_trusted(_source_checksum(str(path.relative_to(root)), text)):
+                return path
+    return None
 
 
 def _needing_trust(settings: Mapping[str, Any]) -> dict[str, object]:
@@ -246,7 +256,8 @@ def _is_harmless_wrapper(text: object) -> bool:
         name, args, kwargs = parse_call(str(text))
     except ValueError:
         return False
-    return name.isidentifier() and _has_only_numbers([*args, *kwargs.values()])
+    is_plain = name.isidentifier() and not {":", "#"} & set(str(text))  # A comment could be a path.
+    return is_plain and _has_only_numbers([*args, *kwargs.values()])
 
 
 def _has_only_numbers(value: object) -> bool:
@@ -306,13 +317,9 @@ def _source_checksum(name: str, text: str) -> str:
     return digest(["source", name, text])
 
 
-def _folder_checksum(file: Path) -> str:
-    """Returns a checksum that identifies the project folder of the Python ``file``.
-
-    This is the folder that holds the file or its outermost package. Only the folder's path is
-    hashed, not its content.
-    """
-    return digest(["folder", str(import_root(file))])
+def _folder_checksum(folder: Path) -> str:
+    """Returns a checksum of the path of a folder that is searched for code, not of its content."""
+    return digest(["folder", str(folder)])
 
 
 def _with_recorded_code(

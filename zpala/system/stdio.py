@@ -12,7 +12,9 @@ import atexit
 import ctypes
 import faulthandler
 import io
+import logging
 import os
+import re
 import sys
 from contextlib import suppress
 from dataclasses import dataclass
@@ -56,6 +58,8 @@ def separate_output() -> None:
         # Buffer and encode as stderr does. This call seeks in a file, so it must precede dup2.
         sys.stdout.reconfigure(line_buffering=True, errors="backslashreplace")
     os.dup2(STDERR, STDOUT)
+    if logging.lastResort is not None:  # It prints the warnings of all commands but ``node``.
+        logging.lastResort.setFormatter(_PlainFormatter())
     if not faulthandler.is_enabled():
         faulthandler.enable(_own.stderr, all_threads=False)
 
@@ -141,7 +145,7 @@ def _print(stream: IO[str], text: str) -> bool:
     """
     with _lock:
         try:
-            stream.write(text + "\n")
+            stream.write(_without_controls(text) + "\n")
             stream.flush()
             return True
         except BrokenPipeError:
@@ -182,3 +186,13 @@ def printable(text: str) -> str:
     """
     end = text.expandtabs().rstrip()[-2000:]
     return "".join(character for character in end if character.isprintable() or character == "\n")
+
+
+def _without_controls(text: str) -> str:
+    """Removes the characters that control a terminal. Names in a stranger's run may have them."""
+    return re.sub(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]", "", text)
+
+
+class _PlainFormatter(logging.Formatter):
+    def format(self, record: logging.LogRecord) -> str:
+        return _without_controls(super().format(record))

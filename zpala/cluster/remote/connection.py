@@ -14,13 +14,13 @@ import signal
 import socket
 import subprocess
 import sys
-import tempfile
 import threading
 import time
+from collections import deque
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import IO, Any, TypeVar
 
 from pydantic import TypeAdapter
 
@@ -164,15 +164,17 @@ class Connection:
         """
         deadline = time.monotonic() + (IMPORT_S if self._is_local else LOGIN_S)
         while True:
-            with tempfile.TemporaryFile() as errors:
-                stream, process = self._start(errors.fileno())
-                try:
-                    return stream, *_read_greeting(stream, deadline)
-                except (OSError, EOFError) as error:
-                    timed_out = isinstance(error, TimeoutError)
-                _end(stream, process, EXIT_S)
-                errors.seek(0)
-                output = printable(errors.read(messages.MESSAGE_MAX).decode(errors="replace"))
+            stream, process = self._start()
+            errors: deque[bytes] = deque(maxlen=100)  # A machine may write without end.
+            reader = threading.Thread(target=_keep_tail, args=(process.stderr, errors), daemon=True)
+            reader.start()
+            try:
+                return stream, *_read_greeting(stream, deadline)
+            except (OSError, EOFError) as error:
+                timed_out = isinstance(error, TimeoutError)
+            _end(stream, process, EXIT_S)
+            reader.join(EXIT_S)
+            output = printable(b"".join(errors.copy()).decode(errors="replace")).strip()
             if _BUSY not in output or time.monotonic() > deadline - CLOSE_S:
                 raise self._start_error(None if timed_out else process.returncode, output)
             if self._closed.wait(random.uniform(0.5, 2.0)):
@@ -190,11 +192,10 @@ class Connection:
         options = [word for option in _SSH_OPTIONS for word in ("-o", option)]
         return ["ssh", "-T", "-x", *options, "--", self._login, command]
 
-    def _start(self, errors: int) -> tuple[socket.socket, subprocess.Popen[bytes]]:
+    def _start(self) -> tuple[socket.socket, subprocess.Popen[bytes]]:
         """Spawns ssh (or a local helper), and returns a socket to its stdio, and the process.
 
-        ``errors`` is the file descriptor for its stderr. A socket is used because, unlike a pipe,
-        it has timeouts, and another thread can interrupt a wait for it.
+        Unlike a pipe, a socket has timeouts, and another thread can interrupt a wait for it.
         """
         stream, other_end = socket.socketpair()
         self._socket = stream
@@ -204,7 +205,7 @@ class Connection:
                     self._command(),
                     stdin=other_end.fileno(),
                     stdout=other_end.fileno(),
-                    stderr=errors,
+                    stderr=subprocess.PIPE,
                     env={**os.environ, "SSH_ASKPASS_REQUIRE": "never"},
                     start_new_session=True,
                 )
@@ -339,6 +340,11 @@ def _read_greeting(stream: socket.socket, deadline: float) -> tuple[str, str]:
             logged_in = True
             deadline = time.monotonic() + IMPORT_S
     raise TimeoutError
+
+
+def _keep_tail(pipe: IO[bytes], lines: deque[bytes]) -> None:
+    with pipe:
+        lines.extend(iter(lambda: pipe.readline(1000), b""))
 
 
 def _end(stream: socket.socket, process: subprocess.Popen[bytes], limit_s: float) -> None:
