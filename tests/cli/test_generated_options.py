@@ -41,7 +41,17 @@ def test_node_and_launch_have_the_same_options(run: Run) -> None:
     def options(text: str) -> set[str]:
         return set(re.findall(r"--[a-z-]+", text))
 
-    assert options(node) == options(launched) - {"--nodes", "--verbose", "--trust", "--no-resume", "--python", "--data", "--detach"}
+    assert options(node) == options(launched) - {
+        "--nodes",
+        "--verbose",
+        "--trust",
+        "--no-resume",
+        "--python",
+        "--setup",
+        "--export",
+        "--data",
+        "--detach",
+    }
     assert "--max-staleness" in node
 
 

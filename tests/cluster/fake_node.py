@@ -70,6 +70,9 @@ def follow_plan(plan: int | str, directory: NodeDirectory, metrics: MetricsLog) 
             else:
                 print("what went wrong", file=sys.stderr)
             return plan
+        case "alone":  # finishes without ever having heard of the other node
+            metrics.log({**row, "gossip/unmet": "1" if name == "n0" else "0"})
+            directory.record(reason=EndReason.BUDGET)
         case "killed" | "killed once" | "killed, then late":
             with (run / f"{name}.starts").open("a") as starts:
                 starts.write("x")

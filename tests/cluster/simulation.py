@@ -9,6 +9,7 @@ beside it. Actions take time, may have their effect and still fail, and sighting
 from __future__ import annotations
 
 import argparse
+import math
 import random
 import signal
 import tempfile
@@ -29,6 +30,7 @@ from zpala.errors import ConfigError, Error, NetworkError
 FAULTS_UNTIL_S = 240.0
 END_S = 20_000.0  # Every command must have ended by then.
 STOP_S = 25.0
+OUTAGES_S = (2, 2, 20, 20, 200, 200, 3000, math.inf)
 START_TIMEOUT_S = 60.0  # After this time, a node without peers trains alone.
 FAULTS = ("lost connection", "killed node", "hanging node", "restarted machine", "killed launcher", "second launcher", "stop", "Ctrl-C")
 
@@ -170,6 +172,7 @@ class Launcher:
         elif isinstance(action, rules.Fetch):
             world.fetch(action.rank)
         if world.now < FAULTS_UNTIL_S and world.random.random() < 0.02:  # The answer is lost.
+            machine.down_until = world.now + world.random.choice((0, *OUTAGES_S))
             self.disconnect(action.rank)
             raise NetworkError("lost")
 
@@ -371,7 +374,7 @@ class World:
         rank = self.random.randrange(len(self.machines))
         machine = self.machines[rank]
         if fault in ("lost connection", "restarted machine"):
-            machine.down_until = max(machine.down_until, self.now + self.random.choice((2, 20, 200, 3000)))
+            machine.down_until = max(machine.down_until, self.now + self.random.choice(OUTAGES_S))
             for launcher in self.launchers:
                 launcher.disconnect(rank)
             if fault == "restarted machine" and machine.process:

@@ -86,6 +86,12 @@ def test_the_status_is_that_of_the_child_that_failed(tmp_path: Path) -> None:
     assert "failed: n1 ended with exit status 7 after" in text
 
 
+def test_nodes_that_never_met_do_not_report_success(tmp_path: Path) -> None:
+    status, text = start(configure(tmp_path, n0="alone", n1="alone"))
+    assert status == ExitCode.NETWORK
+    assert re.fullmatch(r"never reached n0 \(127.0.0.1:\d+\), n1 \(127.0.0.1:\d+\)", text.splitlines()[-1])
+
+
 def test_nodes_that_are_stopped_over_the_network_have_not_failed(tmp_path: Path) -> None:
     status, text = start(configure(tmp_path, n0="stopped", n1="stopped"))
     assert status == ExitCode.STOPPED

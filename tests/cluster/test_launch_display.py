@@ -121,7 +121,9 @@ def test_the_same_lines_of_several_nodes_are_printed_once_with_their_names() -> 
 def test_a_warning_of_the_start_is_printed_once_even_if_a_node_is_late() -> None:
     output = io.StringIO()
     with display(output) as shown:
+        shown.omit(["the launcher has said this"])
         for name in ("n0", "n1"):
+            shown.log(name, LogLine(logging.WARNING, "the launcher has said this"))
             shown.log(name, LogLine(logging.WARNING, "this setting has no effect"))
             shown.log(name, LogLine(logging.ERROR, "no licence"))
             shown.__exit__()

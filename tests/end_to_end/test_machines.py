@@ -274,7 +274,8 @@ def test_machines_with_their_own_users_pythons_and_modules(tmp_path: Path, proce
         desk = Desk(place, processes)
         names = ("USER", "WHICH", "LOADED", "LICENCE", "TOKEN", "SSH_AUTH_SOCK")
         note = f"import os\nopen(os.path.expanduser('~/seen'), 'w').write(repr([os.environ.get(name) for name in {names}]))\n"
-        (desk.folder / "env.py").write_text(f"{note}import gymnasium\nmake = lambda: gymnasium.make('CartPole-v1')\n")
+        warn = "import warnings\nwarnings.warn('old ' + 'solver')\n"
+        (desk.folder / "env.py").write_text(f"{note}{warn}import gymnasium\nmake = lambda: gymnasium.make('CartPole-v1')\n")
         options = ("--env", "env.py:make", *SETTINGS, "--total-env-steps", 1000, "--setup", "module load sumo", "--export", "LICENCE")
         agent = (*place.desk.at_home, "ssh-agent", *ZPALA)
         launcher = processes("launch", "--peers", "../hosts.txt", *options, command=agent, cwd=desk.folder)
@@ -282,6 +283,7 @@ def test_machines_with_their_own_users_pythons_and_modules(tmp_path: Path, proce
         for machine, user in ((first, "kim"), (second, "root")):
             assert (machine.home / "seen").read_text() == repr([user, machine.address, "sumo", "27000@licences", None, None])
         assert "peers 1/1" in launcher.text
+        assert launcher.text.count("old solver") == 1, launcher.text
 
 
 def test_the_problems_of_all_machines_are_reported_together(

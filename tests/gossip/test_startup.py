@@ -92,7 +92,10 @@ def test_after_the_timeout_it_starts_with_the_connected_nodes_and_logs_it() -> N
     assert {node.learner.state for node in cluster.nodes} == {"waiting"}
     cluster.run(2.5)
     assert [node.learner.state for node in cluster.nodes] == ["waiting", "learning", "learning"]
-    assert any("without ['n0']" in log.text for log in cluster.nodes[1].logs)
+    assert any("without n0 (" in log.text for log in cluster.nodes[1].logs)
+    view = cluster.nodes[1].learner.view
+    assert view is not None
+    assert view.unmet == (0,)
 
 
 def test_wait_for_a_number() -> None:

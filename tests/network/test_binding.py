@@ -240,7 +240,7 @@ def test_two_lines_of_one_address_need_a_name(claim: Claimer, ports: list[int]) 
     with pytest.raises(NetworkError, match="--name") as caught:
         claim(hosts, insecure=True, machine=here)
     assert caught.value.exit_code == 3
-    assert f"a 10.9.8.6:{ports[0]}, b 10.9.8.6:{ports[1]}." in str(caught.value)
+    assert f"a (10.9.8.6:{ports[0]}), b (10.9.8.6:{ports[1]})." in str(caught.value)
     assert claim(hosts, name="b", insecure=True, machine=here).rank == 1
 
 
@@ -291,7 +291,7 @@ def test_a_name_picks_its_line(claim: Claimer, ports: list[int]) -> None:
     assert claim(hosts, name="right").rank == 1
     with pytest.raises(NetworkError, match=r"in use: line 2 \(right"):
         claim(hosts, name="right")
-    with pytest.raises(ConfigError, match=r"'middle'.*left 127\.0\.0\.1.*right") as caught:
+    with pytest.raises(ConfigError, match=r"'middle'.*left \(127\.0\.0\.1.*right") as caught:
         claim(hosts, name="middle")
     assert caught.value.exit_code == 2
 

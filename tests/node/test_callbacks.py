@@ -153,7 +153,7 @@ def test_arguments_that_other_nodes_could_not_get_are_rejected(value: object, re
 
 
 def test_only_one_node_decides_and_the_others_follow() -> None:
-    callbacks = connected(decides=False)
+    callbacks = connected("zpala:Callback", decides=False)
     callbacks.set_env_args({"level": 3})
     callbacks.stop()
     assert (callbacks.env_args, callbacks.stopped) == ({}, False)
@@ -163,7 +163,7 @@ def test_only_one_node_decides_and_the_others_follow() -> None:
 
 
 def test_every_call_sets_its_attributes_and_no_others_on_all_nodes() -> None:
-    deciding, following = connected(), connected(decides=False)
+    deciding, following = connected("zpala:Callback"), connected("zpala:Callback", decides=False)
     received: list[list[Arguments]] = [[], []]
     for callbacks, calls in zip((deciding, following), received, strict=True):
         callbacks.connect(callbacks._connection, calls.append)

@@ -212,10 +212,9 @@ def test_a_trusted_name_imports_nothing_from_the_senders_folder(tmp_path: Path, 
 
 
 def test_shipped_parts_do_not_search_the_working_directory() -> None:
-    settings: dict[str, object] = {"environment__id": "pong", "environment__wrappers": ["ClipReward(-1, 1)"], "gossip__topology": "ring"}
-    config = configure(**settings)
-    load_topology(config.gossip.topology, 3)
-    find_format(config.environment)
+    load_topology("ring", 3)
+    for config in (configure(environment__id="pong"), configure(environment__wrappers=["ClipReward(-1, 1)"])):
+        find_format(config.environment)
     assert str(Path.cwd()) not in sys.path
 
 

@@ -9,22 +9,23 @@ from __future__ import annotations
 import os
 import shlex
 import time
+import warnings
 from collections import deque
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, NamedTuple
+from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
 from zpala.cluster.children import ChildNode, NodeMain
 from zpala.cluster.launch_display import Display
 from zpala.cluster.loop import Loop
+from zpala.cluster.machines import RemoteRun, exported
 from zpala.cluster.plan import Machines, Plan, find_plan, is_on_machines, load_plan, new_plan
 from zpala.cluster.preload import preload_nodes
 from zpala.cluster.reconciler import Goal, Sighting, Wanted, first_seen
 from zpala.cluster.remote.connection import with_real_address
-from zpala.cluster.remote.run import RemoteRun, exported
 from zpala.cluster.remote.shipping import data_files
 from zpala.cluster.watch import Watch
 from zpala.config.sections import Config
@@ -146,7 +147,7 @@ def launch(
         hosts = list(parse_hosts(hosts_text, "hosts.txt"))
     load_topology(config.gossip.topology, len(hosts))
     preload_nodes()  # The fork server prepares while the settings are checked.
-    with progress("trying the environment and the network"):
+    with progress("trying the environment and the network"), _shown_warnings() as warned:
         trial, record = _check_before_start(
             config, len(hosts), resume, local=isinstance(nodes, int)
         )
@@ -176,6 +177,7 @@ def launch(
         resume = resume or bool(used_directories)
         names = [host.name for host in hosts]
         display = Display(config, run, names, output or own_stdout(), facts=facts, verbose=verbose)
+        display.omit(warned)
         for shown in display.nodes.values() if resume else ():
             display.take_row(shown.name, _counts_before(run, shown.name), outdated=True)
         if isinstance(nodes, Machines):
@@ -208,6 +210,24 @@ def _hosts_and_data(
         assert plan is not None  # noqa: S101  # see ``choose_nodes``
         hosts = plan.hosts
     return hosts, replace(machines, data=data)
+
+
+@contextmanager
+def _shown_warnings() -> Iterator[list[str]]:
+    """Yields a list that gets the lines of the warnings that Python shows within the block."""
+    lines: list[str] = []
+    show = warnings.showwarning
+
+    def note(message: Any, category: Any, filename: str, lineno: int, *rest: Any) -> None:
+        lines.extend(warnings.formatwarning(message, category, filename, lineno).splitlines())
+        show(message, category, filename, lineno, *rest)
+
+    warnings.showwarning = note  # type: ignore[assignment]
+    try:
+        yield lines
+    finally:
+        if warnings.showwarning is note:  # The user's code may have installed its own.
+            warnings.showwarning = show
 
 
 def _counts_before(run: Path, node: str) -> dict[str, object]:

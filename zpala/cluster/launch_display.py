@@ -170,6 +170,11 @@ class Display:
         for line in (*self._facts, f"run directory {self._run}"):
             self.tell(line)
 
+    def omit(self, lines: Iterable[str]) -> None:
+        """Keeps the nodes from repeating ``lines``, which this process has printed itself."""
+        for line in lines:
+            self._messages.told.setdefault(line, Counter())[""] += 1
+
     def log(self, name: str, line: LogLine) -> None:
         """Shows a node's log line if it is a notice or above INFO, or if the display is verbose."""
         if line.text.startswith(NOTICE_PREFIX) and not self._verbose:
@@ -561,13 +566,13 @@ class _Messages:
         # A key is a line and the number of times that its nodes have sent it before. A value is
         # the time of the first arrival, and the names of the nodes.
         self._waiting: dict[tuple[str, int], tuple[float, list[str]]] = {}
-        self._told: dict[str, Counter[str]] = {}  # how often each node has sent a line of ``once``
+        self.told: dict[str, Counter[str]] = {}  # how often each node has sent a line of ``once``
 
     def add(self, name: str, line: str, now: float, *, once: bool = False) -> None:
         """Queues a line. With ``once``, it drops one that only other nodes have printed before."""
         line = line.removeprefix(f"{name}: ")
-        if once and len(self._told) < 10_000:
-            counts = self._told.setdefault(line, Counter())
+        if once and len(self.told) < 10_000:
+            counts = self.told.setdefault(line, Counter())
             is_repeated = counts[name] < max(counts.values(), default=0)
             counts[name] += 1
             if is_repeated and (line, 0) not in self._waiting:

@@ -53,7 +53,7 @@ def silence_limit_s(waited_s: float) -> float:
 
     It grows after a minute, so that a simulator's slow start doesn't fill the log of a job.
     """
-    return FIRST_NOTICE_S - 0.5 if waited_s < 60.0 else NOTICE_INTERVAL_S
+    return FIRST_NOTICE_S - 1.5 if waited_s < 60.0 else NOTICE_INTERVAL_S
 
 
 def waiting_for(subject: str) -> AbstractContextManager[None]:
@@ -72,7 +72,7 @@ def reminders(remind: Callable[[float], None], *, eager: bool = False) -> Iterat
     ended = threading.Event()
 
     def repeat() -> None:
-        pause_s = FIRST_NOTICE_S
+        pause_s = silence_limit_s(0.0) if eager else FIRST_NOTICE_S
         while not ended.wait(pause_s):
             now = time.monotonic()
             pause_s = Notices.last_told_at + NOTICE_INTERVAL_S + FIRST_NOTICE_S - now

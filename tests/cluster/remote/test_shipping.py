@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from tests.faults.machines import make_key
+from zpala.cluster.machines import exported
 from zpala.cluster.plan import load_plan, new_plan
 from zpala.cluster.remote.connection import with_real_address
 from zpala.cluster.remote.files import Changed, Folder
-from zpala.cluster.remote.run import exported
 from zpala.cluster.remote.shipping import Shipment, data_files
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, RunDirectoryError

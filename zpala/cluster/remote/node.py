@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import os
 import re
 import time
 from collections import deque
@@ -131,7 +132,7 @@ class RemoteNode:
     def tidy(self) -> str:
         """Deletes the run from the machine, and returns the folder if other files remain there."""
         with self._errors():
-            has_files = self._mirror.damaged or self.call(bool, "tidy", TRANSFER_S)
+            has_files = bool(self._mirror.damaged) or self.call(bool, "tidy", TRANSFER_S)
             return printable(self._open()[1].folder) if has_files else ""
 
     def close(self) -> None:
@@ -206,7 +207,7 @@ class RemoteNode:
         self._check = (kept, now if notices else heard_at)
         if view.stage == "IDLE":
             kept.extend([*self._limiter.take(b"", now), *self._limiter.last_hidden()])
-            self._failure = self._failed_check(view.exit_code, printable("\n  ".join(kept)))
+            self._failure = self._failed_check(view.exit_code, printable("\n".join(kept)))
             self._check = None
         elif view.stage == "CHECKING" and now > heard_at + CHECK_S and not notices:
             self._failure = ConfigError(f"its checks have made no progress for {CHECK_S:g} s.")
@@ -273,10 +274,16 @@ class RemoteNode:
 
     def _failed_check(self, exit_code: int | None, text: str) -> ConfigError:
         """Returns the error for a node that ended during its checks with the stderr ``text``."""
+        # Python's warnings, each with its line of code, would be mistaken for the cause.
+        text = re.sub(r"^.*:\d+: \w*Warning: .*\n(  .*\n)?", "", text, flags=re.MULTILINE)
+        text = text.replace("\n", "\n  ")
         if exit_code is None or exit_code > 128 or not text:
             reason = "it was killed" if exit_code is None else describe_status(exit_code)
             return ConfigError(f"the node ended while it checked its machine: {reason}. {text}")
         advice = "If it needs an environment variable or a module there, add --export or --setup."
+        unshipped = os.environ.keys() - self._plan.variables.keys()
+        for name in sorted(unshipped & set(re.findall(r"\b[A-Z]+_[A-Z0-9_]+\b", text))):
+            advice = f"It works here, where {name} is set. To pass that on, add --export {name}."
         if missing := re.search(r"No module named '(\w+)|module '(\w+)[\w.]*' not found", text):
             module = missing[1] or missing[2]
             advice = f"If {module} is your own code, ship it with --data."

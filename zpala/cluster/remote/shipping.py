@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
 import xxhash
+from rich import filesize
 
 from zpala.cluster.plan import Plan
 from zpala.cluster.remote import messages
@@ -113,7 +114,8 @@ def data_files(paths: Sequence[Path]) -> tuple[dict[str, DataFile], str]:
     except OSError as error:
         advice = "Name files and folders that you can read."
         raise ConfigError(f"--data: {error.filename}: {error.strerror}. {advice}") from None
-    text = f"--data ships {len(data):,} file(s), {sum(f.size for f in data.values()) / 1e6:,.1f} MB"
+    size = filesize.decimal(sum(file.size for file in data.values()))
+    text = f"--data ships {size} in {len(data):,} file(s)"
     if names := [name for name in map(os.path.relpath, left_out) if name not in data]:
         more = f" and {len(names) - 3:,} more" if len(names) > 3 else ""
         text += (
