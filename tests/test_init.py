@@ -32,6 +32,10 @@ def test_launch_can_start_the_fork_server_before_it_imports_pytorch() -> None:
     assert "torch" not in modules_loaded_by("import zpala.cli.commands, zpala.cluster.preload")
 
 
+def test_status_and_stop_answer_without_pytorch() -> None:
+    assert "torch" not in modules_loaded_by("import zpala.cluster.status, zpala.cluster.stop, zpala.cluster.remote.helper")
+
+
 @pytest.mark.slow
 def test_gossip_loads_nothing_of_reinforcement_learning_or_the_commands() -> None:
     modules = modules_loaded_by("from zpala import Gossip, rank")

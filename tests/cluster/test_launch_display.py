@@ -14,7 +14,7 @@ from zpala.cluster.reconciler import State
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.errors import ExitCode
-from zpala.node.resume import PEERS_HEADER
+from zpala.runs.directory import PEERS_HEADER
 from zpala.runs.log_file import LogLine
 from zpala.system import waiting
 

@@ -16,9 +16,9 @@ import pytest
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.network.binding import free_ports
-from zpala.node.resume import LAUNCH_HEADER, PEERS_HEADER, UNFETCHED, Command, choose_run, resumed_launch, starts_anew
+from zpala.node.resume import Command, choose_run, resumed_launch, starts_anew
 from zpala.runs.checkpoints import CheckpointFolder, Content
-from zpala.runs.directory import Resume, lock, node_path, write_run_files
+from zpala.runs.directory import LAUNCH_HEADER, PEERS_HEADER, UNFETCHED, Resume, lock, node_path, write_run_files
 from zpala.runs.record import DataFile, Record, SourceFile, add_revision
 
 HOSTS = "n0 10.0.0.1:5670\nn1 10.0.0.2:5670\n"

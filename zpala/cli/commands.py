@@ -517,8 +517,8 @@ def status(
         if Path("runs/latest/hosts.txt").exists() and not as_json:
             print_result("\nzpala status runs/latest shows the nodes of the newest run.")
         return
-    with progress("loading PyTorch"):
-        from zpala.cluster import status as cluster_status
+    from zpala.cluster import status as cluster_status
+
     render = cluster_status.as_json if as_json else cluster_status.as_text
     if watch:
         cluster_status.watch(peers, key, render)

@@ -34,10 +34,12 @@ from zpala.gossip.hosts import Host, parse_hosts
 from zpala.network.binding import free_ports
 from zpala.network.discovery import read_hosts
 from zpala.network.topology_files import load_topology
-from zpala.node.resume import LAUNCH_HEADER, PEERS_HEADER, Command, choose_run
+from zpala.node.resume import Command, choose_run
 from zpala.node.start import check_wandb
 from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint
 from zpala.runs.directory import (
+    LAUNCH_HEADER,
+    PEERS_HEADER,
     STOP_REQUEST,
     Resume,
     lock,

@@ -36,9 +36,16 @@ from zpala.cluster.remote.node import RemoteNode
 from zpala.cluster.watch import Watch
 from zpala.errors import ConfigError, Error, ExitCode, NetworkError, RunDirectoryError
 from zpala.gossip.hosts import Host
-from zpala.node.resume import PEERS_HEADER, RUNS, UNFETCHED, Command
+from zpala.node.resume import Command
 from zpala.runs.checkpoints import portable_files
-from zpala.runs.directory import unwritable, write_atomically, write_run_files
+from zpala.runs.directory import (
+    PEERS_HEADER,
+    RUNS,
+    UNFETCHED,
+    unwritable,
+    write_atomically,
+    write_run_files,
+)
 from zpala.runs.record import add_revision, describe_differences, parse_record
 from zpala.runs.trained_models import load_agents
 from zpala.system.tables_and_progress import progress

@@ -21,8 +21,7 @@ from pydantic import BaseModel
 from zpala.errors import RunDirectoryError
 from zpala.gossip.hosts import Host
 from zpala.network.keys import SUFFIX, new_key, read_key
-from zpala.node.resume import LAUNCH_HEADER, PEERS_HEADER
-from zpala.runs.directory import directory_name, write_atomically
+from zpala.runs.directory import LAUNCH_HEADER, PEERS_HEADER, directory_name, write_atomically
 from zpala.runs.record import digest
 from zpala.system.paths import state_folder
 

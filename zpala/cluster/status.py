@@ -32,8 +32,7 @@ from zpala.gossip.messages import PeerStatus, Status
 from zpala.network.discovery import is_file, read_hosts
 from zpala.network.keys import SecretKey, read_key, secret_keys
 from zpala.network.status_client import ANSWER_S, key_among
-from zpala.node.resume import LAUNCH_HEADER, PEERS_HEADER, UNFETCHED
-from zpala.runs.directory import node_path
+from zpala.runs.directory import LAUNCH_HEADER, PEERS_HEADER, UNFETCHED, node_path
 from zpala.runs.metrics_log import format_return
 from zpala.runs.node_state import read_process_facts
 from zpala.system.stdio import own_stdout, print_result, printable

@@ -18,7 +18,7 @@ from zpala.runs.directory import STOP_REQUEST, is_locked, lock, write_atomically
 from zpala.simulators.settings import EnvironmentConfig
 from zpala.system.stdio import printable
 
-START_S = 15.0  # A node may need this long to answer, because it first loads PyTorch.
+START_S = 15.0  # A starting node may need this long to answer, because it loads PyTorch.
 # A node may need ten minutes to write a large replay buffer, and then closes its simulators.
 END_S = 600.0 + EnvironmentConfig().timeout_s
 

@@ -30,7 +30,16 @@ from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.gossip.messages import FINISH_REASONS
 from zpala.network.discovery import read_hosts
 from zpala.runs.checkpoints import newest_state
-from zpala.runs.directory import Resume, directory_name, node_path, reserve_run
+from zpala.runs.directory import (
+    LAUNCH_HEADER,
+    PEERS_HEADER,
+    RUNS,
+    UNFETCHED,
+    Resume,
+    directory_name,
+    node_path,
+    reserve_run,
+)
 from zpala.runs.node_state import read_process_facts
 from zpala.runs.record import (
     Differences,
@@ -40,14 +49,6 @@ from zpala.runs.record import (
     task_checksum,
 )
 from zpala.runs.trust import settings_for_resuming
-
-RUNS = Path("runs")
-# The hosts.txt of a launched run begins with one of these lines.
-LAUNCH_HEADER = "# Written by zpala launch: all nodes on this machine.\n"
-PEERS_HEADER = "# Written by zpala launch --peers.\n"
-# In a run on other machines, this file names the nodes that may run, or have files that are not
-# fetched yet. It doesn't exist if there are none.
-UNFETCHED = "unfetched"
 
 _log = logging.getLogger(__name__)
 

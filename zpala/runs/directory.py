@@ -45,6 +45,13 @@ from zpala.version import exact_version
 FORMAT_VERSION = 1
 # run.json records only these environment variables, because others may hold secrets.
 RECORDED_VARIABLES = ("CUDA_VISIBLE_DEVICES", "OMP_NUM_THREADS", "SLURM_JOB_ID", "SLURM_PROCID")
+RUNS = Path("runs")
+# The hosts.txt of a launched run begins with one of these lines.
+LAUNCH_HEADER = "# Written by zpala launch: all nodes on this machine.\n"
+PEERS_HEADER = "# Written by zpala launch --peers.\n"
+# In a run on other machines, this file names the nodes that may run, or have files that are not
+# fetched yet. It doesn't exist if there are none.
+UNFETCHED = "unfetched"
 STOP_REQUEST = "stop"
 LOCK_S = 1.0  # time for which a node tries to get its lock
 _log = logging.getLogger(__name__)

@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import BaseModel, Field
 
-from zpala.config.sections import Config
 from zpala.config.toml_files import toml_document, toml_tables
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.codec import shortened
@@ -31,6 +30,7 @@ from zpala.system.user_code.objects import comparable_name, is_stored_object, pi
 from zpala.system.user_code.sources import checksum, source_files
 
 if TYPE_CHECKING:
+    from zpala.config.sections import Config
     from zpala.rl.spec import EnvironmentSpec
 
 Differences = dict[str, tuple[object, object]]  # name -> (old value, new value)

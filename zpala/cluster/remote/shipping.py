@@ -22,7 +22,7 @@ from zpala.config.toml_files import toml_document, toml_tables
 from zpala.errors import ConfigError
 from zpala.gossip.hosts import Host
 from zpala.node.console import FOLLOWED_VARIABLE
-from zpala.node.resume import RUNS
+from zpala.runs.directory import RUNS
 from zpala.runs.record import DataFile, Record, SourceFile, parse_record
 from zpala.system.user_code.files import SHIPPED_VARIABLE, import_root
 from zpala.system.user_code.sources import checksum
