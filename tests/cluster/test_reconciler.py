@@ -29,6 +29,7 @@ from zpala.cluster.reconciler import (
     after_row,
     exit_status,
     first_seen,
+    never_reached,
     reconcile,
 )
 from zpala.errors import ExitCode
@@ -66,8 +67,8 @@ MUTANTS = {
     "stops a node that finishes": ("(not node.has_joined or node.last.stage is not Stage.TRAINING)", "True"),
     "starts a running run anew": ("return has_finished or any(", "return has_finished and any("),
     "reports success after a stop": (
-        "ExitCode.FINISHED if is_done else",
-        "ExitCode.FINISHED if True else",
+        "    if is_done:",
+        "    if True:",
         "elif last.exit_code and not node.dismissed:",
         "elif False:",
     ),
@@ -116,6 +117,12 @@ def test_nodes_that_finish_without_having_met_are_no_success() -> None:
         return exit_status(Observed(2.0, nodes, True))
 
     assert (status(set(), set()), status({1}, {0})) == (ExitCode.FINISHED, ExitCode.NETWORK)
+
+
+def test_a_node_that_started_too_late_for_the_run_was_never_reached() -> None:
+    late = first_seen(1, Sighting(Stage.TRAINING), 0.0)
+    assert never_reached(Observed(2.0, [training(0, {1}, 1.0), late], True)) == [1]
+    assert never_reached(Observed(2.0, [training(0, set(), 1.0), late], True)) == []
 
 
 def test_a_machine_that_always_has_new_files_is_given_up() -> None:

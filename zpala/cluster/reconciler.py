@@ -382,9 +382,20 @@ def is_apart(node: Seen, observed: Observed) -> bool:
 
 def _group(node: Seen, observed: Observed) -> tuple[int, int]:
     """Returns a key for the nodes that ``node`` has met. The larger group has the smaller key."""
-    return len(node.unmet), min(
-        {node.rank, *range(len(observed.nodes))} - (node.unmet - {node.rank})
-    )
+    met = set(range(len(observed.nodes))) - node.unmet
+    return len(node.unmet), min(met, default=node.rank)
+
+
+def never_reached(observed: Observed) -> list[int]:
+    """Returns the ranks of the nodes that never ran, or that the others have never heard of."""
+    trained = [node for node in observed.nodes if node.rows is not None]
+    ranks = []
+    for node in observed.nodes:
+        has_run = node.used or node.was_alive or node.last.stage is Stage.ENDED
+        is_unheard = bool(trained) and all(node.rank in other.unmet for other in trained)
+        if not has_run or is_unheard or is_apart(node, observed):
+            ranks.append(node.rank)
+    return ranks
 
 
 def exit_status(observed: Observed) -> int:
@@ -406,8 +417,10 @@ def exit_status(observed: Observed) -> int:
                 return KILLED
         elif last.exit_code and not node.dismissed:
             return last.exit_code
+    if is_done:
+        return ExitCode.FINISHED
     has_ended = any(node.last.stage is Stage.ENDED for node in observed.nodes)
-    return ExitCode.FINISHED if is_done else ExitCode.STOPPED if has_ended else ExitCode.NETWORK
+    return ExitCode.STOPPED if has_ended else ExitCode.NETWORK
 
 
 class _Run:

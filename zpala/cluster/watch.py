@@ -36,6 +36,7 @@ from zpala.cluster.reconciler import (
     is_apart,
     is_fetched,
     is_finished,
+    never_reached,
     reconcile,
 )
 from zpala.cluster.remote.node import RemoteNode
@@ -114,10 +115,11 @@ class Watch:
 
     def summarise(self, observed: Observed) -> int:
         """Prints how the run has ended, and returns the launcher's exit status."""
+        last_line = self._labels(never_reached(observed), "never reached ")
         is_running = any(node.last.is_alive for node in observed.nodes)
         detaches = self.wanted.goal is Goal.DETACH and is_running and not is_finished(observed)
         if detaches or self.wanted.goal is Goal.LEAVE:
-            self._display.leave(self._never_reached(observed))
+            self._display.leave(last_line)
             return self.cancelled()
         status = exit_status(observed)
         if not any(node.was_alive or node.used for node in observed.nodes):
@@ -133,7 +135,7 @@ class Watch:
             shown.end(read_process_facts(node_path(self._run, shown.name)))
             shown.is_fetched = is_fetched(node)
             shown.is_apart = is_apart(node, observed)
-        self._display.summarise(status, stopped_by, self._never_reached(observed))
+        self._display.summarise(status, stopped_by, last_line)
         return status
 
     def _update_goal(self) -> None:
@@ -197,16 +199,6 @@ class Watch:
             self._display.note(name, text)
         if text or (result and isinstance(result.action, Start)):
             self._told[name] = text
-
-    def _never_reached(self, observed: Observed) -> str:
-        """Returns a line about the nodes that never ran or never met the others, or ""."""
-        ranks = [
-            node.rank
-            for node in observed.nodes
-            if is_apart(node, observed)
-            or not (node.used or node.was_alive or node.last.stage is Stage.ENDED)
-        ]
-        return self._labels(ranks, "never reached ")
 
     def _labels(self, ranks: Sequence[int], prefix: str) -> str:
         return prefix + labels_of([self._backends[rank].host for rank in ranks]) if ranks else ""
