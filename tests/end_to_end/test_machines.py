@@ -237,6 +237,8 @@ def test_a_detached_run_of_a_script_is_stopped_and_gets_its_missing_machine(
         status = desk.result("status", desk.run, status=ExitCode.NETWORK)
         assert re.search(r"m0 +running", status), status
         assert re.search(r"m1 +unreachable", status), status
+        (desk.folder / "more.txt").write_text((place.project / "hosts.txt").read_text() + "m2 nowhere.invalid:1\n")
+        assert "still running" in desk.result("launch", desk.run, "--resume", "--peers", "more.txt", status=ExitCode.USAGE)
         assert "m0: stopped" in desk.result("stop", desk.run, status=ExitCode.NETWORK)
         stopped_at = load_checkpoint(desk.run / "nodes/m0").state["env_steps"]
 

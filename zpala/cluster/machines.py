@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 import os
 import re
+import secrets
 import shlex
 import time
 from collections.abc import Sequence
@@ -46,7 +47,7 @@ from zpala.runs.directory import (
     write_atomically,
     write_run_files,
 )
-from zpala.runs.record import add_revision, describe_differences, parse_record
+from zpala.runs.record import add_revision, describe_differences, digest, parse_record
 from zpala.runs.trained_models import load_agents
 from zpala.system.tables_and_progress import progress
 
@@ -185,10 +186,10 @@ class RemoteRun:
         if self._is_new and config.run.init_from is not None:
             checkpoints, _ = load_agents([config.run.init_from])
             plan.init_files = [file for old in checkpoints for file in portable_files(old.path)]
-        plan.generation += 1
         plan.cwd = Path.cwd()
         plan.config = config.to_toml()
         plan.record = self._command.record.to_toml()
+        plan.launch = f"{digest([plan.record, plan.hosts_text])} {secrets.token_hex(4)}"
 
     def _before_action(self, action: Action) -> None:
         """Saves what a later command must know of ``action``, in case this one is killed."""

@@ -22,7 +22,6 @@ from zpala.errors import RunDirectoryError
 from zpala.gossip.hosts import Host
 from zpala.network.keys import SUFFIX, new_key, read_key
 from zpala.runs.directory import LAUNCH_HEADER, PEERS_HEADER, directory_name, write_atomically
-from zpala.runs.record import digest
 from zpala.system.paths import state_folder
 
 _ID_LINE = re.compile(r"^# id ([0-9a-f]{16})$", re.MULTILINE)
@@ -58,7 +57,8 @@ class Plan(BaseModel):
         run: The absolute path of the run directory.
         folder: The name of the run's folder on other machines, or "" if the nodes are local.
         hosts: The nodes, with their public keys.
-        generation: The number of times that all nodes were started together.
+        launch: A digest of the run and its nodes when all were last started together, and a random
+            word for that start; see ``Helper.view``.
         config: The settings, in TOML.
         record: The run's ``Record``, in TOML. The run directory's copy might have been changed.
         cwd: The working directory of ``zpala launch``.
@@ -69,7 +69,7 @@ class Plan(BaseModel):
     run: Path
     folder: str
     hosts: list[Host] = []
-    generation: int = 0
+    launch: str = "none yet"
     config: str = ""
     record: str = ""
     cwd: Path = Path()
@@ -84,11 +84,6 @@ class Plan(BaseModel):
         """The content of the run's hosts.txt."""
         lines = "".join(f"{host.line} {host.key}\n" for host in self.hosts)
         return f"{PEERS_HEADER if self.folder else LAUNCH_HEADER}# id {self.id}\n{lines}"
-
-    @property
-    def launch(self) -> str:
-        """A digest of the run and its nodes, and the generation; see ``Helper.view``."""
-        return f"{digest([self.record, self.hosts_text])} {self.generation}"
 
     def key_file(self, host: Host) -> Path:
         return _folder_of(self.id) / f"{host.rank}{SUFFIX}"

@@ -80,7 +80,7 @@ class Helper:
     def view(self, launch: str, output_size: int) -> NodeView:
         """Returns the node's process and files, and its stderr after ``output_size`` bytes.
 
-        ``launch`` is a digest of the run and the number of its launch. The exit status of another
+        ``launch`` is a digest of the run and a word for its launch. The exit status of another
         launch is ignored, and a process of a run with another digest is outdated.
         """
         stage = self._stage(launch)  # first, so that the files of an ended node are complete
