@@ -78,7 +78,7 @@ def costly():
 
 class Waits(zpala.Callback):
     def on_update(self):
-        if self.metrics.get("charts/cluster_return", 0) < -1000:
+        if "WAITS" in os.environ and self.metrics.get("charts/cluster_return", 0) < -1000:
             print("waits", flush=True)
             Path("gate").read_text()  # a named pipe
             self.stop()
@@ -132,7 +132,7 @@ def test_the_last_return_of_the_cluster_includes_a_peer_that_ended_first(process
     hosts = processes.hosts(2)
     node = ("node", "--peers", hosts, *SMALL, "--env", "mine.py:costly", "--total-env-steps", 10**8, "--run-dir", "run")
     slow = processes(*node, "--name", "n0", "--callback", "mine.py:Waits", WAITS="1")
-    fast = processes(*node, "--name", "n1")
+    fast = processes(*node, "--name", "n1", "--callback", "mine.py:Waits")
     slow.wait_for("^waits")
     with gate.open("w"):
         fast.send(signal.SIGTERM)
