@@ -90,7 +90,12 @@ def test_an_episode_stays_complete_if_the_reset_after_it_crashes(start: Start, w
 
 @SLOW
 def test_a_worker_that_dies_at_its_start_is_started_again(start: Start) -> None:
-    assert start(("exit", "create"), workers=3).row.next_observation[:, 0].tolist() == [0, 1, 0]
+    pool = start(("exit", "create"), workers=3)
+    deadline = time.monotonic() + 30
+    while pool.down():  # The others don't wait for the replacement.
+        assert time.monotonic() < deadline
+        steps(pool, 1)
+    assert pool.row.next_observation[:, 0].tolist() == [0, 1, 0]
 
 
 @SLOW
